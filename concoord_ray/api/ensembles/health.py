@@ -11,6 +11,7 @@ from concoord_ray.api.ensembles.status_warnings import (
     member_notes,
     member_warnings,
     notes_on_versions,
+    restart_notes,
     run_notes,
     starvation_notes,
 )
@@ -179,7 +180,8 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     run = gcs.find_run(plan)  # It may have taken over meanwhile.
     if run is not None and run.is_guest:
         status = _status_of_guest(run, status)
-    return dataclasses.replace(status, notes=(*status.notes, *run_notes(run), *starved, *notes_on_versions()))
+    last_notes = (*run_notes(run), *restart_notes(plan.name), *starved, *notes_on_versions())
+    return dataclasses.replace(status, notes=status.notes + last_notes)
 
 
 def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:

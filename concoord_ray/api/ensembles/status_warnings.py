@@ -11,11 +11,14 @@ import sys
 import sysconfig
 from collections.abc import Collection, Iterable
 
+from concoord_ray.advice import advise
+from concoord_ray.on_ray.cluster import named_actors
 from concoord_ray.on_ray.cluster.placement import placement_warnings
 from concoord_ray.on_ray.cluster.placement.placement import Observed
 from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.layout import Layout
+from concoord_ray.on_ray.cluster.records.run_plan import restarter_name
 from concoord_ray.on_ray.ray_private.self_test import untested_release
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.executor_results import ExecutorLoad
@@ -67,6 +70,18 @@ def run_notes(run: Run | None) -> list[str]:
     if run.way_back:
         notes.append(run.way_back)
     return notes
+
+
+def restart_notes(name: str) -> list[str]:
+    """Return a note if a restart has lost its process, and has members beside those that serve."""
+    # The record is read again, since a restart may have ended in order between the first two looks.
+    if not gcs.find_beside(name) or named_actors.find_actor(restarter_name(name)) or not gcs.find_beside(name):
+        return []
+    text = (
+        f"A restart has lost its process, so there is a second set of members. If they had all started, it goes on. "
+        f"Otherwise they stay idle until you repeat it, with the settings that it had: {advise('restart', name)}."
+    )
+    return [text]
 
 
 def _memory_warnings(reports: Iterable[MemberReport]) -> list[str]:

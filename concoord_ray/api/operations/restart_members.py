@@ -126,7 +126,7 @@ def _one_at_a_time(name: str, until_s: float) -> Iterator[None]:
         """Only the name of this actor matters. Ray gives it to one process, and frees it if that process dies."""
 
     turns = ray.remote(Restarter).options(
-        name=f"restart of {name}", namespace=run_plan.NAMESPACE, num_cpus=0, resources=ray_nodes.on_head()
+        name=run_plan.restarter_name(name), namespace=run_plan.NAMESPACE, num_cpus=0, resources=ray_nodes.on_head()
     )
     turn: Any = None
     while turn is None:

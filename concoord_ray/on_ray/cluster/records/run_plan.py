@@ -33,6 +33,11 @@ def new_secret() -> bytes:
     return secrets.token_bytes(_SECRET_BYTES)
 
 
+def restarter_name(name: str) -> str:
+    """Return the name of the actor that lives while a process restarts an ensemble."""
+    return f"restart of {name}"
+
+
 def new_run_id() -> str:
     """Return a random id for a new run."""
     return secrets.token_hex(_TOKEN_BYTES)
