@@ -74,12 +74,12 @@ class RequestHandler:
     def trim(self) -> bool:
         """Return free memory to the system, and return whether that is done for now (see ``Trimmer.trim``).
 
-        Deleted objects may have cycles, which Python would not collect while it is at rest. So this collects them.
+        Deleted objects and replaced classes have cycles, which Python would not collect at rest. So this collects them.
         """
         deletion = self.machine.deletion
-        is_trimmed = self._trimmer.trim(collects=deletion.has_deleted and not self._has_kept_garbage)
+        is_trimmed = self._trimmer.trim(collects=deletion.has_garbage and not self._has_kept_garbage)
         if is_trimmed:
-            deletion.has_deleted = False
+            deletion.has_garbage = False
         return is_trimmed
 
     def _execute(self, job: Execute) -> Executed:

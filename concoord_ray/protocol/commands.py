@@ -373,7 +373,7 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     migration_id: bytes = b""
     #: It is made for this object in the same step, so that no new task runs with the old modules.
     claim: ClaimCalls | None = None
-    #: Whether it stays out of the leader's log, as for each run of a ``durable_map``.
+    #: Whether it stays out of the leader's log and the object's history, as for each run of a ``durable_map``.
     is_routine: bool = False
     #: As in ``Create``. With None the object keeps its limit, which the options of its creation may have given it.
     max_concurrency: int | None = None

@@ -15,6 +15,7 @@ _MOST_WRAPPERS = 8
 _Found = TypeVar("_Found")
 _Function = TypeVar("_Function")
 _added_methods: set[Any] = set()
+_caches_by_class: list[Any] = []
 
 
 class OnClass:
@@ -148,3 +149,16 @@ def once_if_shipped(read: Callable[[type], _Found]) -> Callable[[type], _Found]:
         return read_once(cls) if is_shipped(cls) else read(cls)
 
     return read_class
+
+
+def cached_by_class(function: Callable[[type], _Found]) -> Callable[[type], _Found]:
+    """Cache a function of a class until ``forget_classes``. A weak key would make each look-up slower."""
+    cached = functools.lru_cache(maxsize=256)(function)
+    _caches_by_class.append(cached)
+    return cached
+
+
+def forget_classes() -> None:
+    """Empty those caches. They would keep hundreds of old versions of a class alive, each with all its globals."""
+    for cached in _caches_by_class:
+        cached.cache_clear()

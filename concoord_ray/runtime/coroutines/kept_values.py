@@ -25,7 +25,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextvars import Context, ContextVar, Token
 from enum import Enum
-from functools import lru_cache, partial
+from functools import partial
 from itertools import chain, islice
 from pathlib import PurePath
 from types import (
@@ -41,6 +41,7 @@ from types import (
 from typing import Any, NamedTuple
 
 from concoord_ray.protocol.commands import PLAIN_TYPES
+from concoord_ray.runtime.class_members import cached_by_class
 from concoord_ray.runtime.context import AlwaysPicklable, Primitive, current
 from concoord_ray.runtime.coroutines import asyncio_private, contexts
 from concoord_ray.runtime.coroutines.frames import Frame, arguments_of, has_begun, make_variables_resumable, users_frame
@@ -60,7 +61,7 @@ _TRUSTED = (
     *(ContextVar, decimal.Context, decimal.Decimal, contexts.LOCAL_CONTEXT),
     *(Enum, dt.date, dt.time, dt.timedelta, PurePath),
 )
-_is_trusted: Callable[[type], bool] = lru_cache(256)(lambda kind: kind in PLAIN_TYPES or issubclass(kind, _TRUSTED))
+_is_trusted = cached_by_class(lambda kind: kind in PLAIN_TYPES or issubclass(kind, _TRUSTED))
 _CONTAINERS = frozenset({list, tuple, set, frozenset, deque})
 _MAPPINGS = frozenset({dict, OrderedDict, defaultdict, Counter})
 _SEQUENCES: tuple[Any, ...] = [], (), range(0), reversed([]), deque(), reversed(deque())
@@ -339,7 +340,7 @@ def _parts_of(value: Any) -> Any:
     return None
 
 
-@lru_cache(maxsize=256)
+@cached_by_class
 def _is_reduced_to_parts(kind: type) -> bool:
     """Return whether a value of this type can be pickled if all parts in its ``__reduce__`` can."""
     if kind in _REDUCED:

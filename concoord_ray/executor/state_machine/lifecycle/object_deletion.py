@@ -55,8 +55,8 @@ class Deletion:
         self._cancellation = cancellation
         self._quarantines = quarantines
         self._idempotency_ttl_s = config.idempotency_ttl_s
-        #: Whether a ``Delete`` has run since the executor has last collected Python's garbage.
-        self.has_deleted = False
+        #: Whether a ``Delete`` or an ``Upgrade`` has run since the executor has last collected Python's garbage.
+        self.has_garbage = False
 
     # On request.
 
@@ -89,7 +89,7 @@ class Deletion:
             object_ids = [record.info.object_id for record in records]
             self._remove(object_ids, cause)
             self.collect_garbage(object_ids)
-        self.has_deleted = True
+        self.has_garbage = True
         return value(None)
 
     def refuse_if_held(self, object_id: int, advice: str, *, counts_expired: bool = False) -> Answer | None:

@@ -91,6 +91,7 @@ class Upgrades:
         upgraded_ids = [record.info.object_id for record in outdated]
         self._state.given_up_checks.forget(upgraded_ids, self._state.next_slot)
         if outdated:
+            self._deletion.has_garbage = True  # The old class has cycles, and the old data may have.
             self._state.checks.note_upgrade(command.object_id, self._state.next_slot, self._effects.outbox.applied)
         in_code = ids_of_handles(command.cls)
         in_migrate = ids_of_handles(command.migrate)

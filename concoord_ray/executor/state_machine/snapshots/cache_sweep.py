@@ -14,7 +14,7 @@ brings another. What a snapshot cannot hold of those is just left out, as by a `
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cached_property, lru_cache
+from functools import cached_property
 from typing import Any
 
 from typing_extensions import override
@@ -25,6 +25,7 @@ from concoord_ray.executor.state_machine.user_code.user_code import Code, Librar
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime import coroutines
+from concoord_ray.runtime.class_members import cached_by_class
 from concoord_ray.runtime.context import Effects, Primitive
 from concoord_ray.runtime.pickling.class_versions.code_versions import LruCache
 from concoord_ray.runtime.pickling.function_caches import CommandCache
@@ -170,7 +171,7 @@ class _Visitor(OutOfOrderPickler):
         return super().reducer_override(obj)
 
 
-@lru_cache
+@cached_by_class
 def _cached_properties(cls: type) -> list[str]:
     members = (item for base in cls.__mro__ for item in vars(base).items())
     return [name for name, member in members if issubclass(type(member), cached_property)]

@@ -515,6 +515,11 @@ class Record:
         self.info = info
         self.migrations = migrations
 
+    def forget_upgrades(self) -> None:
+        """Drop the record of earlier versions, and of their migrations."""
+        self.past_classes = ()
+        self.migrations = None
+
     def count_as_past(self, class_ids: Iterable[bytes]) -> None:
         """Record versions to which a later upgrade must not go back."""
         self._add_past_classes((class_id, "") for class_id in class_ids)

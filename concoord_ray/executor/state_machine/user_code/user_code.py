@@ -33,7 +33,7 @@ from concoord_ray.executor.state_machine.user_code.shared_values import SharedVa
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.runtime.class_members import is_added_method
+from concoord_ray.runtime.class_members import forget_classes, is_added_method
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.hash_numbers import give_number, numbering, series
 from concoord_ray.runtime.pickling.class_versions.class_names import name_of
@@ -321,6 +321,7 @@ class Library:
         if code.users:
             return
         del self.codes[code.id]
+        forget_classes()
         for class_id in code.classes:
             self._counts[class_id] -= 1
             if not self._counts[class_id]:

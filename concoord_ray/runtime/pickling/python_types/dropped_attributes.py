@@ -11,12 +11,12 @@ import pickle
 import re
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
-from functools import lru_cache, partial
+from functools import partial
 from types import FunctionType, MemberDescriptorType, SimpleNamespace
 from typing import Any
 
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.class_members import find_definition
+from concoord_ray.runtime.class_members import cached_by_class, find_definition
 from concoord_ray.runtime.pickling.cloudpickle_private import slot_names
 from concoord_ray.runtime.safe_repr import type_name
 
@@ -83,7 +83,7 @@ def _slots_of(error: BaseException) -> dict[str, Any]:
     return values
 
 
-@lru_cache
+@cached_by_class
 def _member_descriptors(kind: type) -> dict[str, Any]:
     members = {name: member for base in reversed(kind.__mro__) for name, member in vars(base).items()}
     return {name: member for name, member in members.items() if type(member) is MemberDescriptorType}
