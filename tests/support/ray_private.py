@@ -15,12 +15,14 @@ from typing import Any
 
 import ray
 from ray.cluster_utils import Cluster
+from ray.experimental.internal_kv import _internal_kv_list
 
 __all__ = [
     "ONE_ITEM_AT_A_TIME",
     "QUICK_HEALTH_CHECKS",
     "Cluster",
     "autoscaling_head",
+    "count_keys",
     "fail_calls",
     "id_of_actor",
     "is_actor_dead",
@@ -170,3 +172,8 @@ def ray_start_options(arguments: list[str]) -> dict[str, Any]:
 
     options: dict[str, Any] = start.make_context("ray start", arguments).params
     return options
+
+
+def count_keys(namespace: str | None) -> int:
+    """Return the number of keys in a namespace of the GCS's key-value store."""
+    return len(_internal_kv_list("", namespace=namespace))
