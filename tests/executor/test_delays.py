@@ -154,3 +154,18 @@ def test_the_thread_that_pyarrow_starts_is_no_reason_to_load_the_state_anew() ->
             slot = max(here.applied_slots())
             until(lambda: supervisor._next_slot >= slot and not supervisor.rollback._ahead_bytes)  # noqa: B023
             assert supervisor._snapshots.fork_lacks_threads is is_missed
+
+
+class NotesNiceness:
+    def __getstate__(self) -> dict[str, str]:
+        return {"note": f"pickled at niceness {os.nice(0)}."}
+
+
+def test_a_snapshot_gives_way_to_calls_unless_they_wait_for_it() -> None:
+    with members(replicas=1) as here:
+        here.create(NotesNiceness)
+        leader = leader_of(here)
+        usual = NotesNiceness().__getstate__()["note"].encode()
+        assert usual not in here._run(leader.snapshot(0))
+        leader.stop_serving()
+        until(lambda: usual in here._run(leader.snapshot(0)))  # One may have been under way.

@@ -26,6 +26,7 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.api.durable_map import durable_maps
 from concoord_ray.api.durable_map.map_hashes import MapItems, digest_of, has_changed, signature_of
+from concoord_ray.api.outgoing_calls import read_summary
 from concoord_ray.executor.sandbox.sandbox import SANDBOX
 from concoord_ray.executor.state_machine.effects.effects import LogEffects
 from concoord_ray.testing import LocalEnsemble, local
@@ -656,3 +657,38 @@ def test_an_item_may_lose_three_actors(n_losses: int, monkeypatch: pytest.Monkey
     error = in_background(as_class(abs), [1]).exception(60)
     assert not losses
     assert error is None if n_losses == 3 else isinstance(error, concoord.ItemsFailed)
+
+
+# What stays after a run.
+
+
+def is_dispatcher_needed() -> bool:
+    return bool(read_summary(concoord.get("map").concoord_connection()).jobs)
+
+
+@pytest.mark.parametrize("wrap", [lambda function: function, as_class])
+def test_a_map_needs_its_dispatcher_only_while_items_run_or_await_a_retry(ensemble: LocalEnsemble, wrap: Any) -> None:
+    has_begun = threading.Event()
+    may_end = threading.Event()
+
+    def fail(_item: int) -> None:
+        has_begun.set()
+        may_end.wait(60)
+        raise ValueError
+
+    outcome = in_background(wrap(fail), [1], retries=7)
+    until(has_begun.is_set)
+    assert is_dispatcher_needed()
+    may_end.set()
+    until(lambda: "0 running, 1 waiting" in text())
+    assert is_dispatcher_needed()
+    assert isinstance(hurried(ensemble, outcome).exception(), concoord.ItemsFailed)
+    until(lambda: not is_dispatcher_needed())
+
+
+def test_a_map_keeps_no_history_of_its_runs(ensemble: LocalEnsemble) -> None:
+    for _ in range(2):
+        concoord.durable_map(abs, [1], name="map")
+    (replica,) = ensemble._clock.replicas
+    (record,) = replica.machine.objects.by_id.values()
+    assert (record.info.version, record.past_classes, record.migrations) == (2, (), None)

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 import concoord_ray as concoord
+from concoord_ray.api.ensembles.status_warnings import restart_notes
 from concoord_ray.api.operations import restart_members
 from concoord_ray.on_ray.cluster import member_requests, members, named_actors
 from concoord_ray.on_ray.cluster.records import gcs
@@ -78,6 +79,17 @@ def test_the_last_release_can_read_both_records_throughout_an_update(
     restart_members._finish_last_restart("here", math.inf)
     assert releases_as_the_old_members_read_them() == [LAST_RELEASE if is_undone else RELEASE]
     assert cluster.store.keys("origin:") == [gcs._origin_key(old if is_undone else new)]
+
+
+@pytest.mark.usefixtures("runs")
+def test_the_status_tells_of_a_restart_only_while_it_lacks_its_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patched:
+        patched.setattr(named_actors, "find_actor", {"restart of here": object()}.get)
+        assert restart_notes("here") == []
+    (note,) = restart_notes("here")
+    assert "concoord restart --name here" in note
+    restart_members._finish_last_restart("here", math.inf)
+    assert restart_notes("here") == []
 
 
 def test_a_shutdown_ends_a_restart(cluster: Cluster, runs: tuple[Plan, Plan]) -> None:

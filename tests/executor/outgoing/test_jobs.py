@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 import random
 from collections import Counter
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -17,6 +18,7 @@ from concoord_ray.executor.state_machine.effects.effects import LogEffects
 from concoord_ray.executor.state_machine.effects.outgoing_calls import find_outbox
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.on_ray.dispatcher.ledger import Ledger
+from concoord_ray.protocol.applied import DispatchersMissing
 from concoord_ray.protocol.callers import Creator, JobEnvironment
 from concoord_ray.protocol.commands import (
     Attach,
@@ -29,6 +31,7 @@ from concoord_ray.protocol.commands import (
     Resume,
 )
 from concoord_ray.protocol.outgoing import (
+    MAP_MODULE,
     CallSpec,
     Grounds,
     Order,
@@ -43,7 +46,7 @@ from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteClass, Remot
 from concoord_ray.runtime.pickling.values.caller_classes import decode
 from tests.executor.state_machine.families.test_families import of_key
 from tests.executor.state_machine.lifecycle.test_reinstate import copy_of
-from tests.executor.state_machine.log import creation, result, upgrading
+from tests.executor.state_machine.log import Log, creation, result, upgrading
 from tests.executor.state_machine.restored import AlwaysRestoredLog, RestoredLog
 
 FIRST, SECOND, THIRD = (JobEnvironment(digest, has_files=True, cluster="old") for digest in ("1", "2", "3"))
@@ -448,3 +451,30 @@ def test_self_is_a_handle_in_the_constructor_of_an_object_and_of_a_key(jobs: Job
     jobs.caller.ask(Construct(plain, "main", arguments))
     (order,) = jobs.first.exchange()
     assert argument_of(order).object_id == plain
+
+
+# Finished maps.
+
+
+def test_a_finished_map_gets_a_dispatcher_again_only_for_new_work() -> None:
+    class LikeMap(ingest(b"v1")):  # type: ignore[misc]
+        progress = SimpleNamespace(n_waiting=0)
+
+    def reported() -> list[tuple[str, ...]]:
+        return [event.jobs for event in log.applied.events_of(DispatchersMissing)]
+
+    log = Log()
+    caller = log.open()
+    for job in "ab":
+        command = replace(creation(LikeMap, name=job), creator=Creator(job))
+        map_id = result(caller.ask(replace(command, about=replace(command.about, module=MAP_MODULE)))).object_id
+        caller.ask(Enlist(map_id))
+        assert reported() == [()]
+        assert not msgspec.msgpack.decode(result(log.look(FindRefs(job))), type=RefsInUse).has_objects
+    caller.call(map_id, "start", "late")
+    assert reported() == [("b",)]
+    other_id = result(caller.ask(replace(creation(ingest(b"v1")), creator=Creator("a")))).object_id
+    caller.call(other_id, "start", "first")
+    assert reported() == [("a", "b")]
+    caller.ask(Delete(other_id))
+    assert reported() == [("b",)]

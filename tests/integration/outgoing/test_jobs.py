@@ -16,6 +16,8 @@ from ray.util.placement_group import PlacementGroup
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 import concoord_ray as concoord
+from concoord_ray.api import outgoing_calls
+from concoord_ray.on_ray.cluster.dispatchers import jobs_with_dispatchers
 from tests.executor.outgoing.programs import echo, remote, zeros
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.drivers import Drivers
@@ -115,6 +117,36 @@ def test_calls_wait_for_files_after_a_start_without_them(
     else:
         jobs.run("new")
         assert get(ref) == ("new", "NEW")
+
+
+NIGHT = """
+    class Model:
+        def __call__(self, item):
+            return -item
+
+    concoord.durable_map(abs, range(3), name="tasks", max_in_flight=1, redo=[1])
+    print(concoord.durable_map(Model, range(3), name="actors", max_in_flight=1, redo=[1]))
+"""
+
+
+def test_an_ended_job_leaves_a_dispatcher_only_for_objects_other_than_finished_maps(
+    cluster: str, drivers: Drivers, own_ensemble: MakeEnsemble, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outgoing_calls, "_MANY_DISPATCHERS", 1)
+    monkeypatch.setenv("CONCOORD_ENSEMBLE", "nights")
+    settings: dict[str, Any] = {"storage": str(tmp_path / "state"), "acceptors": 1, "replicas": 1}
+    plan = own_ensemble("nights", **settings).plan
+    assert drivers.run(NIGHT) == ["{0: 0, 1: -1, 2: -2}"]
+    until(lambda: not jobs_with_dispatchers(plan))
+    concoord.shutdown("nights")
+    plan = concoord.init("nights", timeout_s=INIT_TIMEOUT_S, **settings).plan
+    assert not jobs_with_dispatchers(plan)
+    assert drivers.run(NIGHT) == ["{0: 0, 1: -1, 2: -2}"]
+
+    Submissions(cluster, drivers, tmp_path, "nights").run(None)
+    until(lambda: (status := concoord.status("nights")).is_ready and "1 ended jobs" in str(status.warnings))
+    concoord.delete("following", ensemble="nights")
+    until(lambda: not concoord.status("nights").warnings)
 
 
 def kill_dispatcher() -> None:
