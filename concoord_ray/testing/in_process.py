@@ -30,7 +30,7 @@ from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, s
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.cluster.records.settings import config_of
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.commands import REFUSED, Call, MethodFlag, encode_message
+from concoord_ray.protocol.commands import REFUSED, Call, Keep, MethodFlag, encode_message
 from concoord_ray.roles.messaging.member_directory import Boot
 from concoord_ray.runtime.timer import LONGEST_DELAY_S
 from concoord_ray.testing.clock import Clock
@@ -101,7 +101,7 @@ class _SteppingClient(Client):
         if self.pid != os.getpid():
             raise ConfigurationError(_FORKED)
         self.clock.note_call(call, self.replica)
-        if not self.is_on_loop:
+        if not self.is_on_loop and type(call.command) is not Keep:  # Only the loop sends a command without a session.
             self._attempt(call)
         if call.ending is None:
             super().begin(call)  # The loop sends the same entry again, and the log executes it once.

@@ -413,3 +413,12 @@ def test_a_task_that_is_cancelled_after_the_block_does_not_start_ray() -> None:
     may_end.set()
     assert not dispatcher.is_alive()
     of_ray.assert_not_called()
+
+
+def test_a_returned_handle_leaves_no_answer_in_the_state() -> None:
+    handles: Any = concoord.Map.remote({"hits": concoord.Counter.remote()})
+    assert [handles["hits"].increment() for _ in range(20)][-1] == 20
+    replica = handles.concoord_connection().client.replica
+    replica.settle()
+    (session,) = replica.machine.state.sessions.values()
+    assert len(session.answers) <= 1  # The next call acknowledges the last.
