@@ -17,7 +17,7 @@ from concoord_ray.on_ray.cluster import dispatchers
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.ray_private.worker import own_job, worker_id
-from concoord_ray.protocol.callers import JobEnvironment, job_id_of
+from concoord_ray.protocol.callers import JobEnvironment, cluster_of, job_id_of
 from concoord_ray.protocol.commands import ClaimCalls, DescribeOutgoing, Enlist
 from concoord_ray.protocol.outgoing import Grounds, OutgoingSummary
 
@@ -159,18 +159,19 @@ def _start(connection: EnsembleConnection, jobs: list[str]) -> None:
         in_cluster(dispatchers.start_dispatchers, connection.plan, jobs)
 
 
-def read_summary(connection: EnsembleConnection, timeout_s: float | None = None) -> OutgoingSummary:
+def read_summary(connection: EnsembleConnection, timeout_s: float | None = None, cluster: str = "") -> OutgoingSummary:
     """Ask the leader about outgoing calls and refs."""
-    answer = connection.client.call(DescribeOutgoing(), readonly=True, timeout_s=timeout_s)
+    answer = connection.client.call(DescribeOutgoing(cluster), readonly=True, timeout_s=timeout_s)
     return msgspec.msgpack.decode(answer, type=OutgoingSummary)
 
 
 def outgoing_notes(plan: Plan, *, has_unserved_jobs: bool) -> list[str]:
-    """Return the notes for the status of an ensemble that has a leader. One without dispatchers is not asked."""
-    if not has_unserved_jobs and not dispatchers.jobs_with_dispatchers(plan):
+    """Return the notes for the status of an ensemble that has a leader. It is asked only if there may be some."""
+    cluster = cluster_of(own_job()) if plan.config.archive else ""
+    if not cluster and not has_unserved_jobs and not dispatchers.jobs_with_dispatchers(plan):
         return []
     try:
-        summary = read_summary(connection_to(plan.name, plan.ensemble), _STATUS_TIMEOUT_S)
+        summary = read_summary(connection_to(plan.name, plan.ensemble), _STATUS_TIMEOUT_S, cluster)
     except ConcoordError as error:
         return [f"the leader has not said which outgoing calls are held, and which objects have refs: {error}"]
     notes = [f"the outgoing calls of job {job_id_of(job)} wait for a dispatcher." for job in summary.stalled_jobs]
@@ -181,6 +182,12 @@ def outgoing_notes(plan: Plan, *, has_unserved_jobs: bool) -> list[str]:
             f"the outgoing calls of these objects wait for a job with a working_dir or py_modules, as theirs had: "
             f"{summary.without_files}. Submit that job again: its get_if_exists or upgrade takes them over. "
             f"concoord.resume lets them go without files."
+        )
+    if summary.of_other_clusters:
+        notes.append(
+            f"jobs of another cluster have left these objects without a name, which may still be working: "
+            f"{summary.of_other_clusters}. If that cluster is gone, delete each by its number, with "
+            f"concoord.delete(NUMBER, ensemble={plan.name!r}) (or: concoord delete NUMBER --ensemble {plan.name})."
         )
     if summary.with_refs:
         notes.append(f"these objects hold ObjectRefs, whose values are not replicated: {summary.with_refs}.")

@@ -140,7 +140,7 @@ class Audited(_SlotEvent, frozen=True):
 
 
 class EndedUnfinished(_SlotEvent, frozen=True):
-    """An object has ended with its handles or its creator, in the middle of some calls. ``text`` is for the log."""
+    """An object has ended with its handles, job or creator, amid some calls. ``text`` is for the log and the status."""
 
     text: str
 

@@ -65,6 +65,11 @@ def cluster_of(name: str) -> str:
     return name.partition("/")[0]
 
 
+def is_of_other_cluster(name: str, cluster: str) -> bool:
+    """Return whether a job or a process is of another cluster than this one. False if either is unknown."""
+    return cluster != "" and cluster_of(name) not in ("", cluster)
+
+
 def job_id_of(job: str) -> str:
     """Return Ray's id of a job that is named as in ``Creator.job``."""
     return job.rpartition("/")[2]

@@ -628,6 +628,8 @@ class Ended(_Command, frozen=True, array_like=True, tag=52):
     """Drop what these Ray jobs and processes have kept alive, named as in ``Keep.job`` and ``Create.ends_with``."""
 
     names: tuple[str, ...]
+    #: If this is given, the jobs and processes of all other clusters have ended too.
+    only_cluster: str = ""
 
 
 class SetLease(_Command, frozen=True, array_like=True, tag=30):
@@ -736,6 +738,9 @@ class FindRefs(_Command, frozen=True, array_like=True, tag=84):
 
 class DescribeOutgoing(_Command, frozen=True, array_like=True, tag=85):
     """Read: return the encoded ``OutgoingSummary``."""
+
+    #: The reader's cluster, if it wants ``OutgoingSummary.of_other_clusters``.
+    cluster: str = ""
 
 
 # The leader proposes these for objects that call other objects, without a session.

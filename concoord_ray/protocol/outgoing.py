@@ -227,3 +227,5 @@ class OutgoingSummary(msgspec.Struct, frozen=True, array_like=True):
     without_files: str = ""
     #: The jobs that have unfinished calls, or actors, of an object which needs no handle to live.
     working_jobs: list[str] = []
+    #: A text that names the objects which would end with the jobs of other clusters, and which no caller keeps.
+    of_other_clusters: str = ""

@@ -44,7 +44,10 @@ class Addition(NamedTuple):
 #: A key is a command (``"Flush"``), a field of a command or of a record in it (``"Delete.is_trial"``), a method of a
 #: shipped class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``). A field counts only if it has
 #: another value than its default, and a keyword only if it is neither None nor False.
-ADDITIONS: dict[str, Addition] = {}
+ADDITIONS: dict[str, Addition] = {
+    "DescribeOutgoing.cluster": Addition("1.0.0rc1", ""),
+    "Ended.only_cluster": Addition("1.0.0rc1", ""),
+}
 
 
 @functools.cache

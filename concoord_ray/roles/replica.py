@@ -362,7 +362,7 @@ class ReplicaRole(MessageHandler):
             archive=None if self._archiver is None else self._archiver.report,
             divergences=self._anti_entropy.notes,
             polling=core.batcher.turns.describe_polling(now_ns),
-            state_notes=usage.notes_at(now_ns),
+            state_notes=usage.notes_at(now_ns) + self._monitor.describe_ends(now_ns),
             state_warnings=usage.warnings,
             clock_jumps=self._monitor.clock_jumps,
             unserved_jobs=self._unserved_jobs,

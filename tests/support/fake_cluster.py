@@ -155,6 +155,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     )
     monkeypatch.setattr(members, "_announce_shutdown", fake.take_leave)
     monkeypatch.setattr(starting, "retry_missing_code", lambda _: None)
+    monkeypatch.setattr(starting, "report_former_clusters", lambda _: None)
     monkeypatch.setattr(starting, "adopt_calls", lambda _: None)
     monkeypatch.setattr(recovery, "adopt_calls", lambda _: None)
     monkeypatch.setattr(member_requests, "describe", fake.describe)

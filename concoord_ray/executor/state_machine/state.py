@@ -52,7 +52,7 @@ from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.commands import HandleRef
 from concoord_ray.protocol.fencing_tokens import LOST_TOKENS
 from concoord_ray.protocol.intervals import Ranges
-from concoord_ray.protocol.object_sessions import session_of
+from concoord_ray.protocol.object_sessions import object_of, session_of
 from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.runtime.context import Alarm, Primitive
 
@@ -274,6 +274,31 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
         """Let an object keep all that another keeps, as a new key does with the handles in its family's arguments."""
         for reference in self.keepers.kept_by(session_of(giver_id)):
             self.keep_handles(object_id, (reference.object_id,), reference.number)
+
+    def find_orphans(self, has_ended: Callable[[str], bool], is_gone: Callable[[Keeper], bool]) -> list[int]:
+        """Return the unnamed objects of the jobs that have ended, unless something else than these objects keeps them.
+
+        The handles of a deleted object do not count, nor those of a process or a job that ``is_gone``.
+        """
+        orphans = set()
+        for record in filter(None, map(self.objects.record, self.keepers)):
+            object_id = record.info.object_id
+            # A condition has its lock without a handle, and the calls that a quarantine keeps may pass an object on.
+            is_counted = len(record.group.objects) == 1 and not self.quarantines.has_kept_calls(object_id)
+            if is_counted and record.creator is not None and has_ended(record.creator.job):
+                orphans.add(object_id)
+
+        def is_alive(keeper: Keeper) -> bool:
+            if isinstance(keeper, int) and (keeper_id := object_of(keeper)):
+                return keeper_id not in orphans and self.objects.record(keeper_id) is not None
+            return not is_gone(keeper)
+
+        reached = [object_id for object_id in orphans if any(map(is_alive, self.keepers.keepers_of(object_id)))]
+        while reached:
+            if (object_id := reached.pop()) in orphans:
+                orphans.remove(object_id)
+                reached += (reference.object_id for reference in self.keepers.kept_by(session_of(object_id)))
+        return sorted(orphans)
 
     def frozen_records(self) -> list[Frozen]:
         """Return the record of each frozen group."""

@@ -271,7 +271,7 @@ class StateMachine:
         }
         shares = {setting: count / getattr(config, setting) for setting, count in used.items()}
         keys_until_ns = NEVER if state.waiting_keys else state.keys.last_used_ns + int(config.idempotency_ttl_s * 1e9)
-        notes = find_status_notes(state, self.effects)
+        notes = *find_status_notes(state, self.effects), *self.deletion.describe_unkept()
         return Usage(shares, min(keys_until_ns, NEVER), notes, tuple(find_flood_warnings(state, config)))
 
     # Slots.

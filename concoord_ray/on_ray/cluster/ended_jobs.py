@@ -7,8 +7,9 @@ GCS. A thread of the reconciler asks Ray about these names, and logs those that 
 A job also lasts while a named object has calls or actors in it, since those may use the job's other objects. The calls
 of an unnamed object do not count: the object and its job would then keep each other alive.
 
-Each cluster reports only its own jobs, also as the guest of another cluster. Nobody reports those of a cluster that is
-gone, since nobody can tell it from one that is cut off.
+Each cluster reports only its own jobs, also as the guest of another cluster. With an archive, nobody reports those of a
+cluster that is gone, since nobody can tell it from one that is cut off. Without one, the ``init`` that starts the
+ensemble from its disks does.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ from concoord_ray.on_ray.cluster import discovery, dispatchers
 from concoord_ray.on_ray.cluster.records import gcs_notes
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.ray_private.cluster import ended_among
+from concoord_ray.on_ray.ray_private.worker import own_job
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.callers import cluster_of
 from concoord_ray.protocol.commands import DescribeOutgoing, Ended
 from concoord_ray.protocol.outgoing import OutgoingSummary
 
@@ -55,6 +58,15 @@ def keep_reporting(plan: Plan) -> None:
                 due_s |= dict.fromkeys(_report(plan, ended).intersection(ended), began_s + _MOST_PAUSE_S)
         except Exception as error:  # Ray raises various errors while its GCS is away, and there may be no leader.
             logger.info("%r: cannot report the jobs that have ended, and tries again: %r", plan.name, error)
+
+
+def report_former_clusters(plan: Plan) -> None:
+    """Log the end of all jobs of other Ray sessions, for an ensemble that has started from its disks."""
+    boot = plan.boot(Role.CLIENT, 0)
+    # The process's own client may owe its next call the news of an expired session.
+    with contextlib.closing(Client(boot, discovery.RayDiscovery(boot), "init")) as client:
+        client.start()
+        client.call(Ended((), only_cluster=cluster_of(own_job())))
 
 
 def _report(plan: Plan, ended: list[str]) -> set[str]:

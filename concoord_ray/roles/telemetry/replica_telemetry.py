@@ -6,7 +6,7 @@ Every replica executes every slot, so only the leader counts and logs what happe
 from __future__ import annotations
 
 import logging
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -33,6 +33,9 @@ _NAMED_COMMANDS = 8
 #: The status names at most this many jumps of the clock, each for this long.
 _NOTED_JUMPS = 4
 _JUMP_NOTED_S = 24 * 3600.0
+#: The status names this many of the latest objects that have ended with unfinished calls, each for this long.
+_NOTED_ENDS = 10
+_END_NOTED_NS = 24 * 3600 * 10**9
 #: A follower keeps this many of the latest ``Audited`` lines.
 _KEPT_LINES = 1000
 #: Only this many audit lines in an hour are warnings, for one action from one source line of one process. Ray prints
@@ -79,6 +82,8 @@ class ReplicaMonitor:
         self._offset_ns: int | None = None
         self._has_kept_time = False
         self._jumps: tuple[_Jump, ...] = ()
+        #: The notes on those objects, and one more, each with its ensemble time. A follower may have to show them.
+        self._ends: deque[tuple[int, str]] = deque(maxlen=_NOTED_ENDS + 1)
         #: The ``Audited`` lines that an earlier leader was to log, by session and seq. If this replica has
         #: to answer such a call, that leader may have died too soon.
         self._unlogged: dict[tuple[int, int], str] = {}
@@ -90,6 +95,13 @@ class ReplicaMonitor:
     def clock_jumps(self) -> tuple[str, ...]:
         """The descriptions of the recent jumps of wall time that this replica has seen as the leader."""
         return tuple(jump.text for jump in self._jumps)
+
+    def describe_ends(self, time_ns: int) -> tuple[str, ...]:
+        """Return the status's notes on the objects that have lately ended with unfinished calls."""
+        notes = [text for ended_ns, text in self._ends if time_ns - ended_ns < _END_NOTED_NS]
+        if len(notes) > _NOTED_ENDS:
+            notes[0] = "More objects have ended with unfinished calls than these. The log has each as 'object ended'."
+        return tuple(notes)
 
     def sent(self, messages: list[ToClient]) -> None:
         """Count the replies, by outcome, and the ``Busy`` refusals in messages that are going to clients."""
@@ -119,8 +131,8 @@ class ReplicaMonitor:
                     self._log_or_keep_audit(event, applied.wall_ns, is_own=is_own)
                 case Expiry() if is_own:
                     self._log_expiry(event)
-                case EndedUnfinished() if is_own:
-                    log_event(EventKind.OBJECT_ENDED, self._boot.name, event.text)
+                case EndedUnfinished():
+                    self._note_end(event, applied, is_own=is_own)
                 case TimerRaised() if is_own:
                     self._log_timer_error(event)
         if not is_own:
@@ -252,6 +264,11 @@ class ReplicaMonitor:
         self._meter.counts[metrics.TIMER_ERRORS, ""] += 1
         if error.traceback:
             log_event(EventKind.TIMER_ERROR, self._boot.name, f"{error.timer} has raised", traceback=error.traceback)
+
+    def _note_end(self, event: EndedUnfinished, applied: Applied, *, is_own: bool) -> None:
+        self._ends.append((applied.time_ns, f"At {time_text(applied.wall_ns)}, {event.text}"))
+        if is_own:
+            log_event(EventKind.OBJECT_ENDED, self._boot.name, event.text)
 
     def _log_expiry(self, expiry: Expiry) -> None:
         self._meter.counts[metrics.EXPIRIES, "died" if expiry.has_died else "silent"] += 1

@@ -8,7 +8,7 @@ import pytest
 
 from concoord_ray.objects import Lock, Map, RWLock, Semaphore
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.applied import Applied
+from concoord_ray.protocol.applied import Applied, EndedUnfinished
 from concoord_ray.protocol.client_messages import Busy, Reply
 from concoord_ray.protocol.commands import Delete, Outcome, Quarantine, Refusal, Resize, encode_message
 from concoord_ray.roles.telemetry import metric_definitions
@@ -55,6 +55,17 @@ def test_a_failover_is_one_warning_and_a_start_is_none(caplog: pytest.LogCapture
     cluster.run(1.0)
     assert warnings(caplog) == ["election: replica 1 leads from slot 0, after replica 0"]
     assert cluster.meter().counts[metric_definitions.ELECTIONS, ""] == 1
+
+
+def test_a_follower_too_tells_for_a_day_of_the_objects_that_have_ended_unfinished() -> None:
+    cluster = Monitored()
+    follower = next(node for node in cluster.monitors if node is not cluster.leader)
+    monitor = cluster.monitors[follower]
+    monitor.executed(follower.core, Applied(events=[EndedUnfinished(f"object {n}") for n in range(15)]), 0.0)
+    more, *latest = monitor.describe_ends(23 * 3600 * 10**9)
+    assert more.startswith("More objects")
+    assert [int(note.split()[-1]) for note in latest] == list(range(5, 15))
+    assert monitor.describe_ends(25 * 3600 * 10**9) == ()
 
 
 def check_clocks(cluster: Monitored, seconds: float = 0.1) -> None:

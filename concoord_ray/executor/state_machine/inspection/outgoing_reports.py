@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import gc
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import partial
 from itertools import islice
 
 from concoord_ray.config import Config
@@ -25,6 +26,8 @@ from concoord_ray.executor.state_machine.effects.outgoing_calls import (
 from concoord_ray.executor.state_machine.effects.parked_calls import most_parked_of_objects
 from concoord_ray.executor.state_machine.state import ReplicatedState
 from concoord_ray.executor.state_machine.tables.dispatchers import JobRecord
+from concoord_ray.executor.state_machine.tables.handle_references import LOST_KEEPERS, Keeper
+from concoord_ray.protocol.callers import is_of_other_cluster
 from concoord_ray.protocol.commands import PLAIN, DescribeOutgoing, FindRefs, encode_message
 from concoord_ray.protocol.executor_results import NEAR_LIMIT
 from concoord_ray.protocol.object_sessions import object_of
@@ -85,7 +88,7 @@ def _encoded_parts(state: ReplicatedState) -> Iterator[bytes]:
         yield from (entry.command for batch in incident.batches for entry in batch.entries)
 
 
-def describe_outgoing(state: ReplicatedState, _: DescribeOutgoing) -> bytes:
+def describe_outgoing(state: ReplicatedState, command: DescribeOutgoing) -> bytes:
     """Return the encoded ``OutgoingSummary``."""
     table = state.dispatchers
     summary = OutgoingSummary(
@@ -95,8 +98,20 @@ def describe_outgoing(state: ReplicatedState, _: DescribeOutgoing) -> bytes:
         without_files=_name_objects(state, list(filter(table.waits_for_files, table.histories))),
         with_refs=_name_objects(state, {ref.holder_id for ref in list(watched.values()) if ref.kept_keys()}),
         working_jobs=[name for name, job in table.jobs.items() if _has_lasting_work(state, job)],
+        of_other_clusters=_name_left_objects(state, command.cluster) if command.cluster else "",
     )
     return encode_message(summary)
+
+
+def _name_left_objects(state: ReplicatedState, cluster: str) -> str:
+    """Name the unnamed objects that other clusters have left. Those that may still act come first."""
+    has_ended = partial(is_of_other_cluster, cluster=cluster)
+
+    def is_gone(keeper: Keeper) -> bool:
+        return keeper == LOST_KEEPERS or (keeper not in state.sessions and has_ended(state.keepers.job_of(keeper)))
+
+    orphans = state.find_orphans(has_ended, is_gone)
+    return _name_objects(state, orphans, order=lambda object_id: state.objects[object_id].tasks is None)
 
 
 def _find_copies_that_call_ray(state: ReplicatedState) -> set[int]:
@@ -133,8 +148,8 @@ def _has_lasting_work(state: ReplicatedState, job: JobRecord) -> bool:
     return any(state.keepers.is_permanent(family_or_own_id(record.info)) for record in records)
 
 
-def _name_objects(state: ReplicatedState, object_ids: Collection[int]) -> str:
-    infos = list(filter(None, map(state.objects.info, sorted(object_ids))))
+def _name_objects(state: ReplicatedState, object_ids: Collection[int], order: Callable[[int], int] = int) -> str:
+    infos = list(filter(None, map(state.objects.info, sorted(object_ids, key=order))))
     more = [f"and {len(infos) - _NAMED_OBJECTS} more"] if len(infos) > _NAMED_OBJECTS else []
     return "; ".join([*map(named, infos[:_NAMED_OBJECTS]), *more])
 

@@ -16,7 +16,7 @@ from concoord_ray.executor.state_machine.tables.handle_references import IN_CODE
 from concoord_ray.executor.state_machine.tables.keyed_objects import not_one_object
 from concoord_ray.executor.state_machine.tables.object_table import refuse_unusable
 from concoord_ray.executor.state_machine.tables.sessions import Session
-from concoord_ray.protocol.callers import Creator, cluster_of
+from concoord_ray.protocol.callers import Creator, cluster_of, is_of_other_cluster
 from concoord_ray.protocol.commands import Construct, Create, Delete, LinkShards, ObjectInfo, Outcome
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.family_keys import LONGEST_NAME, other_ensembles_error, split_name
@@ -158,11 +158,11 @@ class Creation:
         state = self._state
         existing = state.objects.find(command.name or "")
         this_cluster = cluster_of((command.creator or Creator()).job)
-        if existing is None or existing.object_id not in state.non_detached or not this_cluster:
+        if existing is None or existing.object_id not in state.non_detached:
             return
         session_id, ends_with = state.non_detached[existing.object_id]
-        is_of_other_cluster = cluster_of(ends_with) not in ("", this_cluster)
-        if is_of_other_cluster and (command.is_only_cluster or session_id not in state.sessions):
+        is_gone = command.is_only_cluster or session_id not in state.sessions
+        if is_gone and is_of_other_cluster(ends_with, this_cluster):
             self._deletion.delete(Delete(existing.object_id))
 
     def _create_or_get(self, session: Session, seq: int, command: Create) -> Answer:

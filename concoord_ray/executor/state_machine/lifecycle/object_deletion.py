@@ -3,6 +3,7 @@
 - somebody asks for it;
 - it ends with the process that has created it, which has ended;
 - it has no name, neither a handle nor a condition refers to it, and no call of its own keeps it alive;
+- it has no name, its job has ended, and only its own calls or other such objects keep it alive;
 - it is the object of a key, and is as new, or has been idle for too long (``idle_keys``).
 """
 
@@ -23,8 +24,10 @@ from concoord_ray.executor.state_machine.tables.answers import Answer, no_such_i
 from concoord_ray.executor.state_machine.tables.groups import Frozen, Record, object_id_of
 from concoord_ray.executor.state_machine.tables.handle_references import IN_DATA
 from concoord_ray.protocol.applied import EndedUnfinished
+from concoord_ray.protocol.callers import is_of_other_cluster
 from concoord_ray.protocol.commands import Delete, Ended, HandleRef, Keep, Keeping, shares_locks
 from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.executor_results import TimedNote
 from concoord_ray.protocol.object_sessions import session_of
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import Primitive, Waiter, entered
@@ -34,9 +37,13 @@ from concoord_ray.runtime.waiting import WaitQueue
 #: The time after which a reply is probably acknowledged, so that its call can no longer be cancelled.
 _ACKNOWLEDGED_NS = 1_000_000_000
 _WITHOUT_HANDLE = "No handle of it is left. Give it a name if it should outlive its handles."
+_WITH_JOB = "Its job has ended. Give it a name if it should outlive its job."
 _WITH_CREATOR = 'It has lifetime="non_detached", and the process that has created it has ended.'
 #: The log names so many different unfinished calls of an object.
 _NAMED_CALLS = 5
+#: The status names so many of the objects that only their own calls have kept alive for this long.
+_NOTED_OBJECTS = 10
+_NOTED_AFTER_NS = 60 * 1_000_000_000
 
 
 class Deletion:
@@ -57,6 +64,8 @@ class Deletion:
         self._idempotency_ttl_s = config.idempotency_ttl_s
         #: Whether a ``Delete`` or an ``Upgrade`` has run since the executor has last collected Python's garbage.
         self.has_garbage = False
+        #: Since when this process has seen that only its own calls keep an object. Replicas may differ in this.
+        self._unkept_since_ns: dict[int, int] = {}
 
     # On request.
 
@@ -164,13 +173,39 @@ class Deletion:
         self.collect_garbage(self._state.keepers.end(session_id))
 
     def end_jobs(self, command: Ended) -> Answer:
-        """Delete the objects that end with these jobs or processes, or that only these jobs had handles of."""
+        """Delete the objects that end with these jobs or processes, or that only these jobs had handles of.
+
+        An object's own calls keep it no longer than its job lasts, or a worker would take the items of all later jobs.
+        """
+
+        def has_ended(name: str) -> bool:
+            return name in command.names or is_of_other_cluster(name, command.only_cluster)
+
         state = self._state
         for object_id, (_, ends_with) in list(state.non_detached.items()):
-            if ends_with in command.names:
+            if has_ended(ends_with):
                 self.delete(Delete(object_id), _WITH_CREATOR)
-        self.collect_garbage([object_id for name in command.names for object_id in state.keepers.end_job(name)])
+        unkept_ids = state.keepers.end_jobs(has_ended)
+        self._remove(state.find_orphans(has_ended, is_gone=lambda _: False), _WITH_JOB)
+        self.collect_garbage(unkept_ids)
         return value(None)
+
+    def describe_unkept(self) -> list[TimedNote]:
+        """Return the status's notes on the objects that only their own calls keep alive."""
+        state = self._state
+        self._unkept_since_ns = {
+            object_id: self._unkept_since_ns.get(object_id, state.clock.time_ns)
+            for object_id in islice(filter(state.has_open_calls, state.keepers.find_unkept()), _NOTED_OBJECTS)
+        }
+        return [
+            TimedNote(
+                f"{named(state.objects[object_id].info)}, has neither a name nor a handle, and only its own calls have "
+                f"kept it alive for over a minute. If it should not go on, call concoord.delete({object_id}, "
+                f"ensemble=ENSEMBLE) (or: concoord delete {object_id} --ensemble ENSEMBLE).",
+                since_ns + _NOTED_AFTER_NS,
+            )
+            for object_id, since_ns in self._unkept_since_ns.items()
+        ]
 
     def collect_garbage(self, object_ids: Iterable[int], n_lost: int = 1) -> None:
         """Delete the objects that have become unreachable because ``object_ids`` lost their handles or were deleted.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from concoord_ray.protocol.commands import HandleRef
@@ -12,6 +12,8 @@ Keeper = int | str
 #: The ``HandleRef.number`` of an object's reference: for a handle that it has received, and for one in its code.
 IN_DATA = 0
 IN_CODE = 1
+#: Stands for the keepers that a recovery may have lost. It is named like a job of no cluster, so it never ends.
+LOST_KEEPERS = "/lost"
 
 
 class Keepers:
@@ -41,6 +43,9 @@ class Keepers:
 
     def __len__(self) -> int:
         return len(self._on_object)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._on_object)
 
     def stored(self) -> tuple[list[int], list[tuple[Keeper, HandleRef, bool]]]:
         """Return the ids of the counted objects, and all references as (session, reference, is being given)."""
@@ -76,6 +81,18 @@ class Keepers:
     def kept_by(self, session: Keeper) -> tuple[HandleRef, ...]:
         """Return the references of a session."""
         return tuple(self._of_keeper.get(session, ()))
+
+    def keepers_of(self, object_id: int) -> list[Keeper]:
+        """Return the sessions and jobs that have a reference to a counted object."""
+        return [keeper for keeper, _ in self._on_object[object_id]]
+
+    def job_of(self, keeper: Keeper) -> str:
+        """Return the job with which a keeper ends. Empty for an object, and if it is unknown."""
+        return keeper if isinstance(keeper, str) else self.jobs.get(keeper, "")
+
+    def find_unkept(self) -> list[int]:
+        """Return the counted objects that have no reference."""
+        return [object_id for object_id, references in self._on_object.items() if not references]
 
     def begin(self, session: int, object_id: int, job: str) -> None:
         """Start counting the references to a new object. The session that created it has the first reference."""
@@ -128,14 +145,14 @@ class Keepers:
         self.keep_for(self.jobs.get(session, ""), given)
         return self.let_go(session, self.kept_by(session))
 
-    def end_job(self, job: str) -> list[int]:
-        """Remove all references of a job that has ended, and of its sessions. The result is as for ``end``."""
-        keepers = [job, *(session for session, its_job in self.jobs.items() if its_job == job)]
+    def end_jobs(self, has_ended: Callable[[str], bool]) -> list[int]:
+        """Remove all references of the jobs that have ended, and of their sessions. The result is as for ``end``."""
+        keepers = [keeper for keeper in self._of_keeper if has_ended(self.job_of(keeper))]
         return [object_id for keeper in keepers for object_id in self.let_go(keeper, self.kept_by(keeper))]
 
     def keep_all(self) -> None:
-        """Make every object permanent that has a reference, since others may have been lost with a part of the log."""
-        self.forget([object_id for object_id, references in self._on_object.items() if references])
+        """Keep every object for good that has a reference, since others may have been lost with a part of the log."""
+        self.keep_for(LOST_KEEPERS, list(filter(self.is_kept, self)))
 
     def forget(self, objects: Collection[int]) -> None:
         """Stop counting the references to these objects, because they were deleted or have become permanent."""

@@ -97,7 +97,7 @@ def test_no_job_takes_an_object_along_after_a_recovery(log: Log, ensemble: str, 
     keep(driver, Keeping.FOR_GOOD, create(driver))
     moved = StateMachine(ensemble)
     moved.restore(log.machines[0].moved_to(ensemble))
-    assert len(moved.state.keepers.end_job(JOB)) == 1 - left
+    assert len(moved.state.keepers.end_jobs(JOB.__eq__)) == 1 - left
 
 
 @pytest.mark.parametrize("end", ["exits", "is killed", "is reported"])
