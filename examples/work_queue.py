@@ -21,10 +21,11 @@ def consume(jobs: concoord.WorkQueue[int], results: concoord.Map[int, int], cras
                 results[delivery.item] = delivery.item**2  # A job may run twice, so this step is safe to repeat.
 
 
-# With options(name=...) the queue outlives this program too. A failed job waits a second before its first retry.
-jobs = concoord.WorkQueue[int].remote(visibility_timeout=60, retry_delay=1)
-results = concoord.Map[int, int].remote()
-jobs.put_many(range(20))
+# Both have names, so if this program is killed, its next run goes on. A failed job waits a second before its retry.
+jobs = concoord.WorkQueue[int].options(name="numbers", get_if_exists=True).remote(visibility_timeout=60, retry_delay=1)
+results = concoord.Map[int, int].options(name="squares", get_if_exists=True).remote()
+with contextlib.suppress(concoord.ShutDown):  # An earlier run has filled the queue.
+    jobs.put_many(range(20))
 jobs.shutdown()  # Consumers end when all jobs are done.
 
 try:
@@ -32,5 +33,6 @@ try:
 except WorkerCrashedError:
     print("a consumer has crashed in the middle of a job")
 ray.get([consume.remote(jobs, results, False) for _ in range(2)])
-stats = jobs.stats()
-print(f"{stats.done} of 20 jobs are done, and {stats.dead} have failed for good")
+print(f"{len(results)} of 20 jobs are done, and {jobs.stats().dead} have failed for good")
+concoord.delete("numbers")
+concoord.delete("squares")
