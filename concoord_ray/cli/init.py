@@ -13,12 +13,16 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.on_ray.cluster.node_disks.disk_scan import count_nodes
+from concoord_ray.on_ray.cluster.node_disks.start_from_disks import has_enough_data
 from concoord_ray.on_ray.cluster.placement.ray_nodes import find_nodes
 from concoord_ray.on_ray.cluster.records import gcs_notes
 from concoord_ray.on_ray.cluster.records.settings import config_of, parse, with_environment
+from concoord_ray.storage.archive.ownership import DesiredState
 
 _DEFAULTS = Config()
 _POLL_INTERVAL_S = 0.5
+#: A wait for nodes can last an hour, so it reads their disks less often than it counts them.
+_SCAN_INTERVAL_S = 5.0
 #: How long ``init`` lets members catch up, before it warns of those that are missing.
 _SETTLING_S = 15.0
 
@@ -70,7 +74,12 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "-l", "--log-to", metavar="HOST:PORT", help="send the logs of all members to a `concoord logdaemon`"
     )
     parser.add_argument(
-        "--wait-for-nodes", type=int, default=0, metavar="N", help="first wait for N nodes that fit the label selector"
+        "--wait-for-nodes",
+        type=int,
+        default=0,
+        metavar="N",
+        help="first wait for N nodes that fit the label selector, or until those that have joined have enough data "
+        "in --storage to continue the ensemble",
     )
     parser.add_argument(
         "--timeout", type=float, default=600.0, metavar="SECONDS", help="give up after this long; default: %(default)g"
@@ -89,11 +98,11 @@ def _init(options: argparse.Namespace) -> int:
         raise ConfigurationError(f"--timeout {options.timeout:g}: give a positive number of seconds.")
     until_s = time.monotonic() + options.timeout
     connect(options.address)
-    if options.wait_for_nodes:
-        _wait_for_nodes(options.name, options.wait_for_nodes, config, until_s)
+    has_all_nodes = not options.wait_for_nodes or _wait_for_nodes(options.name, options.wait_for_nodes, config, until_s)
     left_s = max(1.0, until_s - time.monotonic())
-    start = ensemble.take_over if options.take_over else ensemble.init
-    started = start(options.name, timeout_s=left_s, **given)
+    desired = DesiredState.OWN if options.take_over else None
+    # The nodes whose data have ended the wait early may leave again, and the start would then find nothing.
+    started = ensemble.start_or_attach(options.name, given, {}, left_s, desired, needs_state=not has_all_nodes)
     print(f"Ensemble {started.name!r} runs: {_settings_as_text(started.config)}.")
     until_s = min(until_s, time.monotonic() + _SETTLING_S)
     while not (status := started.status()).is_ready and time.monotonic() < until_s:
@@ -110,9 +119,13 @@ def _settings_as_text(config: Config) -> str:
     return ", ".join(f"{name} {getattr(config, name)}" for name in names if getattr(config, name))
 
 
-def _wait_for_nodes(name: str, wanted: int, config: Config, until_s: float) -> None:
-    """Wait until so many nodes fit the label selector, and print their number. Errors for the ensemble show it too."""
+def _wait_for_nodes(name: str, wanted: int, config: Config, until_s: float) -> bool:
+    """Wait until so many nodes fit the label selector, and print their number. Errors for the ensemble show it too.
+
+    Return whether all have joined. Fewer suffice if the saved ensemble can continue from their disks.
+    """
     n_printed = -1
+    scan_at_s = time.monotonic()
     try:
         while True:
             nodes = [node.id for node in find_nodes().values() if not config.label_selector or node.fits(config)]
@@ -120,7 +133,12 @@ def _wait_for_nodes(name: str, wanted: int, config: Config, until_s: float) -> N
             if n_joined >= wanted > 1:  # A restarted Ray may list nodes that are gone, so count those that answer.
                 n_joined = count_nodes(nodes)
             if n_joined >= wanted:
-                return
+                return True
+            if config.storage and time.monotonic() >= scan_at_s:
+                if has_enough_data(config.storage, name):
+                    print(f"{n_joined} of {wanted} nodes have joined, and their data suffice.", file=sys.stderr)
+                    return False
+                scan_at_s = time.monotonic() + _SCAN_INTERVAL_S
             if time.monotonic() > until_s:
                 raise ConfigurationError(f"{n_joined} of {wanted} nodes have joined the cluster before the timeout.")
             gcs_notes.note_waiting_start(name, n_joined, wanted)

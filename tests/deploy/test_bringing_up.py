@@ -89,8 +89,10 @@ def copy(source: Path, target: Path) -> None:
         shutil.copy(source, target)
 
 
-def test_the_manual_brings_up_a_cluster_that_keeps_its_data(network: Network) -> None:
-    with explained(network.homes[HEAD] / "concoord_init.log"):
+@pytest.mark.parametrize("returning", ["all", pytest.param("two", marks=pytest.mark.weekly)])
+def test_the_manual_brings_up_a_cluster_that_keeps_its_data(network: Network, returning: str) -> None:
+    log = network.homes[HEAD] / "concoord_init.log"
+    with explained(log):
         head, *_ = [network.on(address) for address in (HEAD, *WORKERS)]
 
         def follow(commands: str) -> str:
@@ -117,10 +119,17 @@ def test_the_manual_brings_up_a_cluster_that_keeps_its_data(network: Network) ->
         wait_until_healthy(head, without=lost)
         assert "visits: 2" in follow(use)
 
-        network.on(lost)
-        follow(stop)
-        follow(start)
-        wait_until_healthy(head)
+        if returning == "all":
+            network.on(lost)
+            follow(stop)
+            follow(start)
+            wait_until_healthy(head)
+        else:
+            follow(stop)
+            network.off(next(address for address in WORKERS if address != lost))
+            follow(start)
+            until(lambda: "Ensemble 'default' runs" in log.read_text(), PATIENCE_S)
+            assert "2 of 3 nodes have joined, and their data suffice" in log.read_text()
         assert "visits: 3" in follow(use)
 
 

@@ -155,7 +155,7 @@ def init(
 
     ```py
     concoord.init()  # The default ensemble. Its state ends with the Ray cluster.
-    concoord.init("shop", storage="/data/concoord", archive="s3://my-bucket/concoord")
+    concoord.init("shop", storage="~/concoord_data", archive="s3://my-bucket/concoord")
     ```
 
     Here and in all other functions, ``ensemble`` is the ensemble's name. It defaults to ``$CONCOORD_ENSEMBLE``, or else
@@ -241,8 +241,13 @@ def start_or_attach(
     defaults: Mapping[str, Any],
     timeout_s: float,
     desired: DesiredState | None = None,
+    *,
+    needs_state: bool = False,
 ) -> Ensemble:
-    """Implement ``init``. An existing ensemble must agree with ``settings``; ``defaults`` apply only to a new one."""
+    """Implement ``init``. An existing ensemble must agree with ``settings``; ``defaults`` apply only to a new one.
+
+    ``needs_state`` forbids an empty ensemble. It is for a process on the cluster that has just seen data on the disks.
+    """
     given = with_environment(settings)
     config = config_of(**{**defaults, **given})
     check_name(name)
@@ -257,7 +262,8 @@ def start_or_attach(
         started = relay.run(start_or_attach, name, given, defaults, timeout_s, desired)
         connection_to(name, started.id).client.wait_until_open(timeout_s)
         return started
-    return Ensemble(start_and_await_leader(name, config, given, desired, time.monotonic() + timeout_s))
+    until_s = time.monotonic() + timeout_s
+    return Ensemble(start_and_await_leader(name, config, given, desired, until_s, needs_state=needs_state))
 
 
 def _start_ray() -> None:

@@ -48,17 +48,24 @@ _LEADERLESS_S = 10.0
 
 
 def start_and_await_leader(
-    name: str, config: Config, given: Mapping[str, Any], desired: DesiredState | None, until_s: float
+    name: str,
+    config: Config,
+    given: Mapping[str, Any],
+    desired: DesiredState | None,
+    until_s: float,
+    *,
+    needs_state: bool,
 ) -> Plan:
     """Start the ensemble unless it is running, and return its ``Plan`` once its leader answers.
 
     ``config`` is for a new ensemble; an existing one must agree with the ``given`` settings. ``desired`` is this
-    cluster's part if several share an archive, or None if the user has not chosen one.
+    cluster's part if several share an archive, or None if the user has not chosen one. With ``needs_state``, a
+    start that finds no saved state raises ConfigurationError, and begins no empty ensemble.
     """
     found = gcs.find_plan(name)
     is_start = found is None
     was_running = found is not None and gcs.is_running(found)  # The process that began a start may be slow, or dead.
-    plan = _await_serving_run(name, config, given, desired, until_s)
+    plan = _await_serving_run(name, config, given, desired, until_s, needs_state=needs_state)
     if not was_running and plan.config.storage and not plan.config.archive:
         report_former_clusters(plan)
     if desired is DesiredState.OWN and (run := gcs.find_run(plan)) is not None and run.way_back:
@@ -76,11 +83,17 @@ def start_and_await_leader(
 
 
 def _await_serving_run(
-    name: str, config: Config, given: Mapping[str, Any], desired: DesiredState | None, until_s: float
+    name: str,
+    config: Config,
+    given: Mapping[str, Any],
+    desired: DesiredState | None,
+    until_s: float,
+    *,
+    needs_state: bool,
 ) -> Plan:
     """Start or find a run, and wait for its leader. Begin again if the run ends before it has answered."""
     while True:
-        plan = _start(name, config, given, desired, until_s)
+        plan = _start(name, config, given, desired, until_s, needs_state=needs_state)
         if plan is None:
             continue
         try:
@@ -105,7 +118,13 @@ class _Claim(NamedTuple):
 
 
 def _start(
-    name: str, config: Config, given: Mapping[str, Any], desired: DesiredState | None, until_s: float
+    name: str,
+    config: Config,
+    given: Mapping[str, Any],
+    desired: DesiredState | None,
+    until_s: float,
+    *,
+    needs_state: bool,
 ) -> Plan | None:
     """Start the ensemble unless it is running, and return its ``Plan`` once all of its actors run.
 
@@ -114,7 +133,7 @@ def _start(
     by_default = DesiredState.CALL if read_switch("takeover") is False else None
     claim = None
     while claim is None:
-        claim = _claim_name(name, config, given, desired, by_default, until_s)
+        claim = _claim_name(name, config, given, desired, by_default, until_s, needs_state=needs_state)
     run = claim.run
     if run.release != RELEASE:
         return _attach_to_other_release(run, desired, until_s)
@@ -135,6 +154,8 @@ def _claim_name(
     desired: DesiredState | None,
     by_default: DesiredState | None,
     until_s: float,
+    *,
+    needs_state: bool,
 ) -> _Claim | None:
     """Find the run that has the name, or else record a new one. Return None if another process was faster."""
     record = _await_end(name, until_s)
@@ -145,6 +166,14 @@ def _claim_name(
     run = _first_run(name, config, given, desired or by_default or DesiredState.STAND_BY, until_s)
     if run is None:
         return None
+    is_empty = run.plan.is_first and run.view is None
+    if needs_state and is_empty:
+        if gcs.find_plan(name) is not None:  # Another process's start has ended the search for data.
+            return None
+        raise ConfigurationError(
+            f"The nodes with the data of {name!r} have left the cluster during its start, so nothing was started. "
+            f"Start Ray on them again, and then repeat the command."
+        )
     update = None
     if run.release != RELEASE:  # It was found on the disks.
         update = UpdateFromDisks(run.plan, until_s)

@@ -98,6 +98,12 @@ def find_data(storage: str, name: str, until_s: float, archived: Manifest | None
     return None
 
 
+def has_enough_data(storage: str, name: str) -> bool:
+    """Return whether the live nodes have enough data to restart the ensemble. Raises as ``choose_run`` does."""
+    run, lack = choose_run(storage, name, disk_scan.scan_nodes(storage, name).finds)
+    return run is not None and not lack
+
+
 def await_release(storage: str, name: str, until_s: float) -> None:
     """Wait for processes that are ending. Raises ConfigurationError if the data of ``name`` stay in use."""
     release = _ReleaseWait(name, until_s)
