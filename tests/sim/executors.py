@@ -50,6 +50,9 @@ class SimulatedExecutor:
         self._process.call_later(0.001, self._deliver, [Forked(1)])
         return copy
 
+    def note_forked(self, pid: int) -> None:
+        self.pid = pid
+
     def send(self, request: ExecutorRequest) -> None:
         if type(request) is not Save:
             self.stream([request])

@@ -92,12 +92,21 @@ class ExecutorProcess:
     def fork(self) -> ExecutorProcess:
         """Ask the executor process, which must be idle, to fork. Return the new process.
 
-        The original process responds with ``Forked``.
+        The original process responds with ``Forked``. Then call ``note_forked`` on the new one, or else ``kill``.
         """
         child = ExecutorProcess(self._receiver)
-        with child._other_end, contextlib.suppress(ConnectionError):  # ``_read`` reports the death.
+        try:
             socket.send_fds(self._socket, [frames(encode_message(Fork()))], [child._other_end.fileno(), child._file])
+        except OSError as error:
+            child.kill()
+            if not isinstance(error, ConnectionError):  # ``_read`` reports a death.
+                raise
         return child
+
+    def note_forked(self, pid: int) -> None:
+        """Record that this process has been forked, and so has received its end of the connection."""
+        self.pid = pid
+        self._other_end.close()  # Only now: on macOS, a socket that is closed on its way can arrive dead.
 
     def send(self, request: ExecutorRequest) -> None:
         """Send a request to the executor process, which must be idle."""
@@ -163,6 +172,7 @@ class ExecutorProcess:
             self._loop.remove_reader(self._socket.fileno())
             self._loop.remove_writer(self._socket.fileno())
             self._socket.close()
+            self._other_end.close()
             os.close(self._file)
 
     def kill_all(self) -> None:

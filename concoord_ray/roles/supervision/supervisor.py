@@ -427,11 +427,11 @@ class Supervisor:
         self.status.usage = response.usage
         if response.is_trimmed:  # Otherwise freed memory would count, and its return would look like a deletion.
             self.status.used_bytes = 0 if memory is None else memory.used_bytes
-        if not response.pid or not child.is_open:
+        if not response.pid:
             child.kill()
             self._fork_failed("its node is short of memory or of processes")
             return
-        child.pid = response.pid
+        child.note_forked(response.pid)
         lacks_threads = response.has_threads  # They stay behind in the executor.
         self._snapshots.fork_lacks_threads = lacks_threads
         if is_for_snapshot:
