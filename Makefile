@@ -24,11 +24,11 @@ LOOPBACK := RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo client server test test-all lint coverage mutants bench sim docs dist examples libraries versions constraints clean
+.PHONY: help setup demo client server test test-all lint coverage mutants bench sim docs dist examples libraries kubernetes versions constraints clean
 
 help:
 	@sed -n 's/^# \(make .*\)/\1/p' Makefile
-	@echo "make setup | test-all | lint | coverage | mutants | bench | sim | docs | dist | examples | libraries | versions | constraints | clean"
+	@echo "make setup | test-all | lint | coverage | mutants | bench | sim | docs | dist | examples | libraries | kubernetes | versions | constraints | clean"
 
 setup: $(DEV)
 
@@ -59,6 +59,13 @@ libraries:
 	$(PINNED) $(VENV)/libraries/bin/python -m pip install --quiet --disable-pip-version-check --editable '.[test]' $(LIBRARIES)
 	tests/isolated.sh $(VENV)/libraries/bin/python -m pytest --no-skips $(ARGS) \
 	  $$(grep -rlE --include='test_*.py' '"(torch|pyarrow|polars|scipy|sklearn|grpc)"|cls\.needs' tests)
+
+# Only the command line may name the cluster: a variable in the environment could be meant for something else.
+KUBERNETES := CONTEXT NAMESPACE IMAGE NEW_IMAGE KEEP
+kubernetes: $(DEV)
+	@echo "These tests drain nodes, so they need a disposable cluster. See deploy/kuberay/README.md."
+	$(foreach name,$(KUBERNETES),TRIAL_$(name)='$(if $(filter command,$(origin $(name))),$($(name)))') \
+	  $(BIN)/python -m pytest --noconftest --exitfirst --verbose tests/deploy/on_kubernetes.py $(ARGS)
 
 docs: $(DEV)
 	$(BIN)/mkdocs build --strict

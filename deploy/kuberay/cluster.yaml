@@ -7,6 +7,8 @@ spec:
   rayVersion: "2.61.0"
   authOptions: {mode: token, secretName: concoord-token}
   enableInTreeAutoscaling: true
+  # KubeRay then replaces a pod whose Ray has died. Otherwise the kubelet restarts it, only for the autoscaler to delete it.
+  autoscalerOptions: {version: v2}
   headGroupSpec:
     rayStartParams:
       num-cpus: "0"
@@ -31,10 +33,11 @@ spec:
               - {name: CONCOORD_REGISTRIES, value: "3"}
               - {name: CONCOORD_IMPLICIT_START, value: "0"}
             resources:
-              limits: {cpu: "2", memory: 8Gi}
+              requests: {cpu: "1"}
+              limits: {cpu: "2", memory: 6Gi}
             lifecycle:
-              # Starts the ensemble once all three volumes are there. It runs in the background, since workers join
-              # only after this hook, and writes to the container's log.
+              # Starts the ensemble once all three volumes are there, or two from which it can continue. It runs in the
+              # background, since workers join only after this hook, and writes to the container's log.
               postStart:
                 exec:
                   command:
@@ -68,6 +71,7 @@ spec:
               image: *image
               env: *settings
               resources:
+                requests: {cpu: "1"}
                 limits: {cpu: "2", memory: 4Gi}
               volumeMounts:
                 - {name: data, mountPath: /srv/concoord}
@@ -79,10 +83,19 @@ spec:
                 periodSeconds: 5
                 failureThreshold: 10000
               lifecycle:
-                # Hands the leadership over, and waits until the other two pods can do without this one.
+                # Hands the leadership over, and waits until the other two pods can do without this one. It gives up
+                # when the head is gone, as when the cluster is deleted: the ensemble then ends anyway.
                 preStop:
                   exec:
-                    command: [concoord, drain, --timeout, "240"]
+                    command:
+                      - bash
+                      - -c
+                      - |
+                        concoord drain --timeout 240 &
+                        while sleep 1; timeout 20 bash -c ": < /dev/tcp/${RAY_ADDRESS/://}"; do
+                          kill -0 $! 2> /dev/null || { wait $!; exit; }
+                        done
+                        kill -9 $! || true
     - groupName: member-1
       replicas: 1
       minReplicas: 1
@@ -129,7 +142,8 @@ spec:
               image: *image
               env: *settings
               resources:
-                limits: {cpu: "4", memory: 8Gi}
+                requests: {cpu: "1"}
+                limits: {cpu: "2", memory: 4Gi}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -11,6 +11,8 @@ spec:
     rayVersion: "2.61.0"
     authOptions: {mode: token, secretName: concoord-token}
     enableInTreeAutoscaling: true
+    # KubeRay then replaces a pod whose Ray has died. Otherwise the kubelet restarts it, only for the autoscaler to delete it.
+    autoscalerOptions: {version: v2}
     headGroupSpec:
       # The members run on the head, since the cluster ends with that anyway.
       labels: {concoord: member}
@@ -40,6 +42,7 @@ spec:
               envFrom: &bucket
                 - secretRef: {name: concoord-bucket, optional: true}
               resources:
+                requests: {cpu: "1"}
                 limits: {cpu: "2", memory: 8Gi}
               lifecycle:
                 # Ends the ensemble in order, so that the next job starts at once, with nothing to replay.
@@ -61,4 +64,5 @@ spec:
                 env: *settings
                 envFrom: *bucket
                 resources:
-                  limits: {cpu: "4", memory: 8Gi}
+                  requests: {cpu: "1"}
+                  limits: {cpu: "2", memory: 4Gi}

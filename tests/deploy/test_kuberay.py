@@ -12,8 +12,10 @@ import os
 import re
 import shlex
 import shutil
+import socket
 import subprocess
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +24,7 @@ import pytest
 import yaml
 
 from tests.deploy.hosts import OWN, PATIENCE_S, ROOT, Host, run_behind_filters
+from tests.deploy.kubectl import printed
 from tests.integration.waiting import until
 
 FILES = ROOT / "deploy" / "kuberay"
@@ -31,7 +34,7 @@ HEAD = CLUSTER["spec"]["headGroupSpec"]
 SERVICE, JOB = (yaml.safe_load((FILES / name).read_text()) for name in ("service.yaml", "job.yaml"))
 POLICY = yaml.safe_load((FILES / "network-policy.yaml").read_text())["spec"]
 MANUAL = (FILES / "README.md").read_text()
-AWAIT_START, VISIT, AWAIT_UPDATE = re.findall(
+AWAIT_START, VISIT, AWAIT_UPDATE, *_ = re.findall(
     r"kubectl exec \S+ -c ray -- (.*?)(?: \|\| break)?$", MANUAL, re.MULTILINE
 )
 
@@ -48,6 +51,13 @@ while running.exists():
         assert counter.increment() == count
     time.sleep(0.02)
 assert count > 0
+"""
+AWAIT_DRAINS = """
+import time, ray
+from concoord_ray.on_ray.cluster.records.gcs_notes import drained_nodes
+ray.init()
+while len(drained_nodes()) < 3:
+    time.sleep(0.2)
 """
 
 
@@ -104,6 +114,36 @@ def test_each_member_has_its_own_volume_and_node_and_is_in_the_budget() -> None:
         assert group["minReplicas"] == group["maxReplicas"] == 1
 
 
+@pytest.mark.parametrize("manifest", [CLUSTER, SERVICE, JOB], ids=lambda manifest: manifest["kind"])
+def test_a_node_of_four_cores_has_room_for_the_head_and_any_other_pod(manifest: dict[str, Any]) -> None:
+    def requests(group: dict[str, Any]) -> tuple[float, float]:
+        resources = group["template"]["spec"]["containers"][0]["resources"]
+        requested = resources["limits"] | resources.get("requests", {})
+        return float(requested["cpu"]), float(requested["memory"].removesuffix("Gi"))
+
+    autoscaler = (0.5, 0.5)
+    for group in cluster_of(manifest)["workerGroupSpecs"]:
+        pods = autoscaler, requests(cluster_of(manifest)["headGroupSpec"]), requests(group)
+        assert sum(cores for cores, _ in pods) <= 3  # Kubernetes itself takes a part of the four cores and 16 GiB.
+        assert sum(memory_gib for _, memory_gib in pods) <= 13
+
+
+@pytest.mark.parametrize(
+    ("drain", "has_head", "code"),
+    [("sleep 1.5", True, 0), ("exit 1", True, 1), ("exit 2", False, 0), ("exec sleep 600", False, 0)],
+)
+def test_a_members_last_hook_fails_only_if_the_cluster_goes_on(drain: str, has_head: bool, code: int) -> None:
+    *shell, script = MEMBERS[0]["template"]["spec"]["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
+    with socket.socket() as head:
+        head.bind(("127.0.0.1", 0))
+        if has_head:
+            head.listen()
+        setup = f"RAY_ADDRESS=127.0.0.1:{head.getsockname()[1]}; concoord() {{ {drain}; echo drained; }}"
+        done = subprocess.run([*shell, f"{setup}\n{script}"], capture_output=True, timeout=60, check=False)
+    assert done.returncode == code
+    assert (b"drained" in done.stdout) == (has_head and code == 0)
+
+
 def test_the_image_has_the_tested_ray_and_is_made_of_existing_files() -> None:
     version, dockerfile = CLUSTER["spec"]["rayVersion"], (FILES / "Dockerfile").read_text()
     assert cluster_of(SERVICE)["rayVersion"] == cluster_of(JOB)["rayVersion"] == version
@@ -157,7 +197,7 @@ class Pod(Host):
         options = [f"--{name}={value}" for name, value in group["rayStartParams"].items()]
         options += [f"--labels={name}={value}" for name, value in group.get("labels", {}).items()]
         options.append(f"--address={address}" if head else "--head --include-dashboard=false")
-        self._hook("postStart")  # It may run before the container's command.
+        self.run_hook("postStart")  # It may run before the container's command.
         self._ray = self.start_ray(" ".join(options))
 
     def start_load(self) -> subprocess.Popen[bytes]:
@@ -169,18 +209,23 @@ class Pod(Host):
         self.run(f"rm {OWN}/running")
         assert load.wait(PATIENCE_S) == 0, self.log.read_text()
 
+    def follow(self, title: str) -> None:
+        """Run the commands that a section of the manual gives to the head."""
+        commands = re.sub(r"kubectl exec .*? -- ", "", printed(title)[0])
+        self.run(f"cd {OWN}; {commands}")
+
     def await_ready(self) -> None:
         command = shlex.join(self._container["startupProbe"]["exec"]["command"])
         until(lambda: self.attempt(command)[0] == 0, 2 * PATIENCE_S, 1.0)
 
     def delete(self, before_kill: Callable[[], None] = lambda: None) -> None:
-        self._hook("preStop")
+        self.run_hook("preStop")
         before_kill()
         self.run(f"kill $(cat {OWN}/pid)")
         self._ray.wait(PATIENCE_S)
         self.off()
 
-    def _hook(self, name: str) -> None:
+    def run_hook(self, name: str) -> None:
         if hook := self._container.get("lifecycle", {}).get(name):
             self.run(shlex.join(hook["exec"]["command"]))
 
@@ -211,9 +256,23 @@ def start_update_and_restart() -> None:
     workers = [Pod(WORK, head), Pod(WORK, head)]  # Three nodes, and none of them has the data.
     until(lambda: "0 of 3 nodes have joined" in head.log.read_text(), PATIENCE_S)
     assert "CONCOORD_IMPLICIT_START=0 forbids" in workers[0].attempt(VISIT)[1]
-    members = [Pod(group, head) for group in MEMBERS]
-    members[0].await_ready()
+    members = [Pod(group, head) for group in MEMBERS[1:]]  # The first was on the head's node, which is still away.
+    until(lambda: "Ensemble 'default' runs" in head.log.read_text(), PATIENCE_S)
     assert "visits: 3" in workers[0].run(VISIT)
+    members.append(Pod(MEMBERS[0], head))
+    members[0].await_ready()
+
+    head.follow("Back up")
+    assert "visits: 4" in head.run(VISIT)
+    head.follow("Recover from a backup")
+    assert "visits: 4" in head.run(VISIT)
+
+    with ThreadPoolExecutor() as pool:  # The cluster is deleted. Its head ends while the members wait for each other.
+        hooks = [pool.submit(member.run_hook, "preStop") for member in members]
+        head.run(shlex.join(["python", "-c", AWAIT_DRAINS]))
+        head.off()
+        for hook in hooks:
+            hook.result()
 
 
 def run_job_and_update_service() -> None:
