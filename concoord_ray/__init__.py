@@ -6,6 +6,7 @@ Each public name is imported when it is first used (PEP 562), so a process that 
 which need not be installed there.
 """
 
+import os
 import sys
 from importlib import import_module
 from types import FunctionType
@@ -140,6 +141,11 @@ def __getattr__(name: str) -> Any:
 def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
 
+
+if sys.platform == "win32":
+    _is_command = os.path.basename(sys.argv[0]) in ("concoord", "concoord.exe", "-m")
+    _refusal = SystemExit if _is_command else ImportError  # A command prints the sentence without a traceback.
+    raise _refusal("On Windows, concoord_ray needs WSL: run 'wsl --install', and install and use the package there.")
 
 sys.meta_path.insert(0, AliasFinder())
 exit_hook.install()

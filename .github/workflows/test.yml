@@ -1,4 +1,4 @@
-# What .ci/run checks of each change, with a machine for each part.
+# What .ci/run checks of each change, with a machine for each part. And the README's two commands on macOS.
 name: test
 
 on:
@@ -35,6 +35,23 @@ jobs:
           python-version: "3.11"
           cache: pip
           cache-dependency-path: constraints.txt
+      - run: make ${{ matrix.target }}
+  macos:
+    name: make ${{ matrix.target }} on macOS
+    runs-on: macos-latest
+    timeout-minutes: 40
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [demo, test]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # The tests run the last release, from the history.
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
       - run: make ${{ matrix.target }}
   deep:
     name: .ci/run ${{ matrix.section }}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import os
 import shutil
 import signal
@@ -67,7 +68,8 @@ def paused(members: tuple[MemberStatus, ...]) -> Iterator[None]:
 
 def data_directory(member: MemberStatus) -> Path:
     """Return the directory that the process of an acceptor or replica has locked."""
-    paths = (Path(os.path.realpath(link)) for link in Path(f"/proc/{member.pid}/fd").iterdir())
+    process = importlib.import_module("psutil").Process(member.pid)  # Ray brings it along, for every system.
+    paths = (Path(file.path) for file in process.open_files())
     return next(path.parent for path in paths if path.match(f"{member.role}-*/lock"))
 
 

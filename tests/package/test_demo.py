@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -10,6 +11,8 @@ from pathlib import Path
 import pytest
 
 from concoord_ray.demo import WorkerLog, check_holders, check_increments
+
+ROOT = Path(__file__).resolve().parents[2]
 
 
 def counted(*values: int) -> WorkerLog:
@@ -40,9 +43,24 @@ def test_check_holders_finds_one_too_many() -> None:
 @pytest.mark.ray
 @pytest.mark.timeout(600)
 def test_the_demo_loses_nothing_when_it_kills_the_leader() -> None:
-    root = Path(__file__).resolve().parents[2]
+    check_demo()
+
+
+@pytest.mark.ray
+@pytest.mark.weekly
+@pytest.mark.timeout(600)
+def test_the_demo_needs_none_of_the_facilities_of_linux(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests" / "support" / "without_linux"), prepend=os.pathsep)
+    monkeypatch.setenv("REFUSED_MODULES", str(tmp_path))
+    check_demo()
+    # The imitation has reached a caller, a member and an executor.
+    refused = {path.name.removeprefix("concoord_ray.") for path in tmp_path.iterdir()}
+    assert refused >= {"client.process_watching", "storage.disk.temp_storage", "executor.process"}
+
+
+def check_demo() -> None:
     command = [sys.executable, "-m", "concoord_ray.demo"]
-    done = subprocess.run(command, cwd=root, capture_output=True, text=True, timeout=280, check=False)
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=280, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     events = re.findall(r"^ *[\d.]+ s  (KILLED|ANSWERED|LEADS|BACK|right|WRONG)\b", done.stdout, re.MULTILINE)
     assert events == ["KILLED", "ANSWERED", "LEADS", "BACK", "right", "right", "right"], done.stdout

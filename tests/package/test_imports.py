@@ -196,3 +196,14 @@ def test_the_import_hook_of_a_tracing_agent_runs_beside_ours(position: int, tmp_
         f"import ray\n"
         f"assert sorted(calls) == ['agent', 'ours'], calls"
     )
+
+
+@pytest.mark.parametrize(("program", "has_traceback"), [("concoord.exe", False), ("script.py", True)])
+def test_windows_is_refused_in_one_sentence(program: str, has_traceback: bool) -> None:
+    # Some modules of the standard library would look for Windows's own, so they come first.
+    windows = f"import shutil, sys; sys.platform = 'win32'; sys.modules['fcntl'] = None; sys.argv[0] = {program!r}"
+    command = [sys.executable, "-c", f"{windows}; from concoord_ray.cli.main import main; main(['--help'])"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
+    *traceback, sentence = done.stderr.splitlines()
+    assert "needs WSL" in sentence
+    assert (done.returncode, bool(traceback)) == (1, has_traceback)

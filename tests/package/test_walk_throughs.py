@@ -100,7 +100,7 @@ def test_concoords_tools_in_three_terminals_and_then_three_more(reader: Reader) 
 def test_running_it_and_changing_code_from_a_terminal(reader: Reader) -> None:
     create_token(reader.home / ".ray" / "auth_token")
     reader.type("ray start --head --port=0 --include-dashboard=false >ray.log 2>&1").finish()
-    reader.type(printed("running.md", "Start", "sh")[0].replace("/data", str(reader.home))).finish()
+    reader.type(printed("running.md", "Start", "sh")[0]).finish()
     old, new, *_ = blocks("python", page := TEXTS[ROOT / "docs" / "changing-code.md"])
     holding = "with concoord.Lock.options(name='books').remote():\n    print('holds')\n    time.sleep(900)"
     (reader.home / "old.py").write_text(f"import time\n{old}{holding}")

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import importlib
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
@@ -16,15 +16,14 @@ from tests.integration.waiting import PATIENCE_S, until
 pytestmark = [pytest.mark.ray, pytest.mark.timeout(600)]
 
 
-def children_of(pid: int | None) -> list[str]:
-    return [child for path in Path(f"/proc/{pid}/task").glob("*/children") for child in path.read_text().split()]
+def live_processes() -> dict[int, int]:
+    """Return the parent of each process that has not ended. Ray's own copy of psutil knows every system."""
+    processes = [each.info for each in importlib.import_module("psutil").process_iter(["pid", "ppid", "status"])]
+    return {each["pid"]: each["ppid"] for each in processes if each["status"] != "zombie"}
 
 
-def has_ended(pid: str) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except (FileNotFoundError, ProcessLookupError):
-        return True
+def has_ended(pid: int | str) -> bool:
+    return int(pid) not in live_processes()
 
 
 def test_counts_locks_and_waiting_calls_survive_the_death_of_all_members(own_ensemble: MakeEnsemble) -> None:
@@ -39,7 +38,8 @@ def test_counts_locks_and_waiting_calls_survive_the_death_of_all_members(own_ens
         until(lambda: jobs.inspect().waiting)
         before = await_all_alive(name)
         everybody = (*before.acceptors, *before.replicas, *before.registries, *before.gateways)
-        executors = [child for replica in before.replicas for child in children_of(replica.pid)]
+        replicas = {replica.pid for replica in before.replicas}
+        executors = {pid for pid, parent in live_processes().items() if parent in replicas}
 
         def kill_all() -> None:
             for member in everybody:

@@ -15,8 +15,10 @@ from tests.protocol.net.ends import Pair
 
 def is_tuned(sock: socket.socket) -> bool:
     """Tell whether a socket has the package's options, as far as the system supports them."""
-    wanted = {"TCP_NODELAY": 1, "TCP_USER_TIMEOUT": 10_000, "TCP_KEEPIDLE": 2, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 3}
-    return bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)) and all(
+    wanted = {"TCP_USER_TIMEOUT": 10_000, "TCP_KEEPIDLE": 2, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 3}
+    # On macOS, a switch that is on has another value than 1.
+    switches = [(socket.SOL_SOCKET, socket.SO_KEEPALIVE), (socket.IPPROTO_TCP, socket.TCP_NODELAY)]
+    return all(sock.getsockopt(*switch) for switch in switches) and all(
         sock.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) == value
         for name, value in wanted.items()
         if hasattr(socket, name)
@@ -49,6 +51,7 @@ def free_ports() -> list[int]:
         return [one.getsockname()[1], other.getsockname()[1]]
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems have other rules for SO_REUSEADDR")
 def test_members_reserve_different_ports_and_listen_there() -> None:
     ports = free_ports()
     (one, first), (other, second) = reserve("127.0.0.1", ports), reserve("127.0.0.1", ports)

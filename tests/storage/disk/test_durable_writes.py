@@ -16,27 +16,28 @@ from concoord_ray.storage.disk.snapshot_format import write_file
 
 
 @contextmanager
-def synced() -> Iterator[list[Path]]:
-    """Record the synced paths, in order."""
+def synced(root: Path) -> Iterator[list[Path]]:
+    """Record the synced paths, in order. They must be above or below ``root``."""
     fsync, seen = os.fsync, []
 
     def sync(descriptor: int) -> None:
         fsync(descriptor)
-        seen.append(Path(os.readlink(f"/proc/self/fd/{descriptor}")))
+        paths = (*root.parents, root, *root.rglob("*"))
+        seen.append(next(path for path in paths if os.path.samestat(path.stat(), os.fstat(descriptor))))
 
     with patch.object(os, "fsync", sync):
         yield seen
 
 
 def test_the_parents_of_new_directories_are_synced(tmp_path: Path) -> None:
-    with synced() as seen:
+    with synced(tmp_path) as seen:
         make_directory(tmp_path / "a" / "b" / "c")
     assert [path for path in seen if path.is_relative_to(tmp_path)] == [tmp_path, tmp_path / "a", tmp_path / "a" / "b"]
 
 
 def test_a_directory_may_have_a_relative_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    with synced() as seen:
+    with synced(tmp_path) as seen:
         make_directory(Path("a", "b"))
     assert seen[-2:] == [tmp_path, tmp_path / "a"]
     assert (tmp_path / "a" / "b").is_dir()
@@ -58,7 +59,7 @@ def test_a_backup_is_accessible_only_to_its_owner(tmp_path: Path) -> None:
 def test_the_parents_of_directories_made_by_another_process_are_synced(tmp_path: Path) -> None:
     """That may be the acceptor's previous process, killed before it synced them."""
     (tmp_path / "a" / "b").mkdir(parents=True)
-    with synced() as seen:
+    with synced(tmp_path) as seen:
         make_directory(tmp_path / "a" / "b")
     assert [path for path in seen if path.is_relative_to(tmp_path)] == [tmp_path, tmp_path / "a"]
 
@@ -67,7 +68,7 @@ def test_parents_without_write_access_are_not_synced(tmp_path: Path, monkeypatch
     """This process may not be allowed to sync them."""
     (tmp_path / "ours").mkdir()
     monkeypatch.setattr(os, "access", lambda path, mode: path != tmp_path.parent)
-    with synced() as seen:
+    with synced(tmp_path) as seen:
         make_directory(tmp_path / "ours")
     assert seen == [tmp_path]
 
@@ -75,7 +76,7 @@ def test_parents_without_write_access_are_not_synced(tmp_path: Path, monkeypatch
 def test_snapshots_of_an_earlier_process_are_synced_before_they_count(tmp_path: Path) -> None:
     """The log is truncated once they count."""
     write_file(tmp_path / f"snapshot-{7:020}", b"state", ensemble="e", slot=7)
-    with synced() as seen:
+    with synced(tmp_path) as seen:
         snapshots = SnapshotFiles(tmp_path, ensemble="e")
     assert tmp_path in seen
     assert snapshots.reach == 7
