@@ -73,14 +73,14 @@ def start_tasks(gate: Any) -> None:
         gate.wait()
         concoord.get("counted").increment(sum(counter.increment() for counter in counters))
 
-    task = ray.remote(num_cpus=0)(lambda counter: count(counter, of_task))
+    task: Any = ray.remote(num_cpus=0)(lambda counter: count(counter, of_task))
 
     class Counting:
         def __init__(self, counter: Any) -> None:
             task.remote(counter)
 
     concoord.replicated(Counting).options(name="counting").remote(argument)
-    arguments = ray.remote(num_cpus=0)(lambda _: count(of_map)), [0]
+    arguments: Any = ray.remote(num_cpus=0)(lambda _: count(of_map)), [0]
     threading.Thread(target=concoord.durable_map, args=arguments, kwargs={"name": "map"}, daemon=True).start()
     assert begun.wait(timeout=120)
 
