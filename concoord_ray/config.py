@@ -98,7 +98,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     slow_method_s: float = 0.1
 
     # Calls in flight. Beyond these limits calls wait, or fail with Overloaded.
-    #: The largest message. An argument or result must be a little smaller; else its call fails with FrameTooLarge.
+    #: The largest message. An argument or result must be a little smaller; see FrameTooLarge and ResultTooLarge.
     max_frame_bytes: int = 64 << 20
     #: The most unfinished calls of one process. The limit applies separately to calls that may be parked, such as
     #: ``acquire``, and to all other calls.

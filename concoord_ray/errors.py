@@ -23,7 +23,11 @@ class ConcoordError(Exception):
 
 
 class ConfigurationError(ConcoordError):
-    """The ensemble, the decorated class or the process is set up in a way that cannot work. Retrying does not help."""
+    """The ensemble, the decorated class or the process is set up in a way that cannot work now.
+
+    As a rule, a retry helps only after you have changed something. If the cause may pass by itself, the message says
+    to try again.
+    """
 
 
 class NoEnsemble(ConfigurationError):
@@ -208,11 +212,11 @@ class Unauthorized(ConcoordError):
 class FrameTooLarge(ConcoordError):
     """An argument or message is larger than ``max_frame_bytes``, and the call was not executed.
 
-    The subclass ``ResultTooLarge`` differs: there the call was executed.
+    This does not catch ``ResultTooLarge``, whose call was executed.
     """
 
 
-class ResultTooLarge(FrameTooLarge):
+class ResultTooLarge(ConcoordError):
     """The call **was executed**, and its changes stay, but its result is larger than ``max_frame_bytes``, and is lost.
 
     A retry executes the method again, unless the call has an idempotency key. A retry with a key also raises this error

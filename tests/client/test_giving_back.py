@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from concoord_ray.client.context_managers import ContextManager
-from concoord_ray.errors import FrameTooLarge, OutcomeUnknown, SessionExpired
+from concoord_ray.errors import OutcomeUnknown, ResultTooLarge, SessionExpired
 from concoord_ray.objects import Condition, Lock, Queue, RLock, Semaphore
 from concoord_ray.on_ray.caller.handle import Handle
 from tests.integration.waiting import until
@@ -332,7 +332,7 @@ def test_get_many_returns_items_to_the_queue_if_they_are_too_large(monkeypatch: 
         jobs = ensemble.make(Queue)
         for item in items:
             jobs.put(item)
-        with pytest.raises(FrameTooLarge, match="its result is lost"):
+        with pytest.raises(ResultTooLarge, match="its result is lost"):
             jobs.get_many(3)
         until(lambda: jobs.qsize() == 3)
         assert [jobs.get_many(2), jobs.get_many(2)] == [items[:2], items[2:]]

@@ -25,7 +25,7 @@ def denies_effect(error: BaseException) -> bool:
     """Return whether an error tells its caller that the call has had no effect."""
     if isinstance(error, _NEVER_RAN_UNLESS_WAITING):
         return not any(words in str(error) for words in _HAS_WAITED)
-    return isinstance(error, _NEVER_RAN) and not isinstance(error, errors.ResultTooLarge)
+    return isinstance(error, _NEVER_RAN)
 
 
 class Errand(NamedTuple):

@@ -22,6 +22,7 @@ _DENIALS = (
     errors.Overloaded,
     errors.Quarantined,
     errors.QuorumLost,
+    errors.ResultTooLarge,  # It would say that the outer method has run to its end.
     errors.SessionExpired,
 )
 

@@ -23,7 +23,7 @@ import ray
 
 from concoord_ray.client.calls import EncodedError, for_reader, handles_in, has_handles, portable
 from concoord_ray.client.pending_call import GIVES_BACK, PARKS, PendingCall
-from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
+from concoord_ray.errors import FrameTooLarge, OutcomeUnknown, ResultTooLarge
 from concoord_ray.on_ray.caller.awaited_refs import AwaitedRef, AwaitedResult, NoticesCancellation
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
 from concoord_ray.on_ray.caller.gateway_refs import Resolved, new_ref
@@ -54,7 +54,7 @@ _WAIT_FOR_SESSION_S = 0.04
 _LARGE_BYTES = 100 << 10
 
 #: If a ref resolves to one of these errors, its readers do not learn what the call was granted.
-_UNSEEN = (ray.exceptions.TaskCancelledError, OutcomeUnknown, FrameTooLarge)
+_UNSEEN = (ray.exceptions.TaskCancelledError, OutcomeUnknown, FrameTooLarge, ResultTooLarge)
 #: These errors of Ray are the call's own result, or come from unpickling the result here. An error that is also in
 #: ``_UNSEEN`` counts as unseen.
 _SEEN = (ray.exceptions.RayTaskError, ray.exceptions.RaySystemError)
