@@ -116,6 +116,12 @@ def any_has(methods: dict[str, int], flag: MethodFlag) -> bool:
     return any(flags & flag for flags in methods.values())
 
 
+def queues_in_order(methods: dict[str, int]) -> bool:
+    """Return whether an object's calls may wait, under a limit and in order, as those of a ported plain actor do."""
+    wanted = MethodFlag.PARKS | MethodFlag.LIMITED | MethodFlag.IN_ORDER
+    return any(flags & wanted == wanted for flags in methods.values())
+
+
 def with_queueing(methods: dict[str, int], max_concurrency: int) -> dict[str, int]:
     """Return a class's flags for an object with this limit. Its handles must expect a plain method's call to wait."""
     if not max_concurrency:
@@ -129,6 +135,10 @@ def with_queueing(methods: dict[str, int], max_concurrency: int) -> dict[str, in
 
 #: A method's flags contain this once for each ref beyond the first that its ``.remote()`` returns (``num_returns``).
 FURTHER_REF = 1 << 32
+#: If a ``Create`` finds an object with another limit, its result has that limit in ``ObjectInfo.given``, by this name.
+OTHER_LIMIT = "option max_concurrency"
+#: A method that every object has. It returns True.
+READY = "__ray_ready__"
 
 
 class _Command(msgspec.Struct, frozen=True, array_like=True, tag_field="type", gc=False):

@@ -55,15 +55,18 @@ def cannot_create(cls: type) -> str:
     )
 
 
-def instead_of_blocking(awaits: str, *, is_constructor: bool, has_async_methods: bool) -> str:
-    """Return the advice for code that blocks in ``ray.get`` or ``ray.wait``. An async method would write ``awaits``."""
+def instead_of_blocking(awaits: str, *, is_constructor: bool, is_plain: bool) -> str:
+    """Return the advice for code that blocks in ``ray.get`` or ``ray.wait``. An async method would write ``awaits``.
+
+    A class ``is_plain`` if it has neither async methods nor a ``max_concurrency``.
+    """
     if is_constructor:
         return (
             "Get the value in the caller and pass it in, since a constructor cannot await. Or keep the ref in an "
             "attribute, and write 'await self.ref' in the async methods that need its value"
         )
     advice = f"Make the method async, and write {awaits}"
-    if has_async_methods:
+    if not is_plain:
         return advice
     return (
         f"{advice}. Other calls can run at an await, so to keep an actor's rule of one call at a time, also write "

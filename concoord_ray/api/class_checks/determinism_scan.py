@@ -100,7 +100,7 @@ def called_names(code: CodeType) -> Iterator[str]:
 
 
 def _scan(cls: type, methods: Mapping[str, int]) -> _ClassScan:
-    scan = _ClassScan(cls)
+    scan = _ClassScan(cls, methods)
     for name, flags in {"__new__": 0, "__init__": 0, **methods}.items():
         if not flags & (MethodFlag.IN_CALLER | MethodFlag.READONLY):
             scan.read_method(name)
@@ -147,7 +147,8 @@ def _is_public_class_method(cls: type, name: str) -> bool:
 class _ClassScan:
     """Collects the ``Finding``s of one class, from its methods and all the functions that they use."""
 
-    def __init__(self, cls: type) -> None:
+    def __init__(self, cls: type, methods: Mapping[str, int]) -> None:
+        self._methods = methods
         self.bans = find_bans()
         #: By file, line and code. A line that several methods reach is reported for the first of them.
         self.findings: dict[tuple[str, int, str], Finding] = {}
@@ -173,7 +174,9 @@ class _ClassScan:
             advice = instead_of_blocking(
                 rule.instead,
                 is_constructor=self._method.endswith((".__init__", ".__new__")),
-                has_async_methods=any_has(method_flags(self.cls), MethodFlag.ON_LOOP),
+                is_plain=not any_has(
+                    {**method_flags(self.cls), **self._methods}, MethodFlag.ON_LOOP | MethodFlag.LIMITED
+                ),
             )
             rule = rule._replace(instead=advice)
         finding = Finding(self._method, file, line, code_text, rule, is_in_helper=self._is_in_helper)

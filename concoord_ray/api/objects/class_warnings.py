@@ -12,10 +12,9 @@ from concoord_ray.api.ensembles.ensemble import has_ray
 from concoord_ray.api.names import or_default
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
 from concoord_ray.on_ray.cluster.environment import differing_libraries
-from concoord_ray.protocol.commands import Create, MethodFlag, ObjectInfo, Upgrade, any_has
+from concoord_ray.protocol.commands import OTHER_LIMIT, Create, MethodFlag, ObjectInfo, any_has
 from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.protocol.version_compatibility import RELEASE, is_older
 from concoord_ray.runtime.class_members import is_shipped
 from concoord_ray.runtime.pickling.class_versions.class_names import found_at
 from concoord_ray.runtime.pickling.class_versions.code_versions import required_packages
@@ -86,21 +85,16 @@ def warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:
         warn_caller(text, ArgumentsIgnored)
 
 
-def warn_if_limit_is_lost(connection: EnsembleConnection, command: Create | Upgrade, info: ObjectInfo) -> None:
-    """Warn if a command has asked for ``max_concurrency``, and its object has none."""
-    if not command.max_concurrency or any_has(info.methods, MethodFlag.LIMITED):
-        return
-    leading = connection.client.tracker.requests.leading
-    ignored = f"max_concurrency={command.max_concurrency} is ignored"
-    upgrade = f"concoord.upgrade(handle, {command.class_name}), with the option on the class"
-    if leading is not None and is_older(leading.release, RELEASE):
+def warn_of_other_limit(creation: Create, info: ObjectInfo) -> None:
+    """Warn if an existing object has another ``max_concurrency``. That matters only if one of its methods awaits."""
+    limit = info.given.get(OTHER_LIMIT)
+    if limit is not None and any_has(info.methods, MethodFlag.SUSPENDS):
+        present = "no limit" if limit == "0" else f"max_concurrency={limit}"
+        wanted = f"max_concurrency={creation.max_concurrency}"
         text = (
-            f"{ignored}: the ensemble has concoord_ray {leading.release}, which sets no limit. Update it with "
-            f"concoord.restart({connection.plan.name!r}), and then call {upgrade}."
+            f"The {info.class_name} called {info.name!r} exists and has {present}; {wanted} is ignored. To change the "
+            f"limit, call concoord.upgrade(handle, {creation.class_name}.options({wanted}))."
         )
-        warn_caller(text, UserWarning)
-    elif any_has(info.methods, MethodFlag.SUSPENDS):
-        text = f"The {info.class_name} called {info.name!r} exists and has no limit; {ignored}. Call {upgrade}."
         warn_caller(text, ArgumentsIgnored)
 
 

@@ -16,10 +16,10 @@ from concoord_ray.api.objects.class_encoding import encode_for_ensemble, may_cal
 from concoord_ray.api.objects.class_warnings import (
     has_compared_libraries,
     warn_caller,
-    warn_if_limit_is_lost,
     warn_of_edit,
     warn_of_libraries,
     warn_of_other_arguments,
+    warn_of_other_limit,
 )
 from concoord_ray.api.objects.spread_families import check_ensemble_list, create_spread_family
 from concoord_ray.api.outgoing_calls import enlist, own_environment
@@ -194,7 +194,7 @@ class ReplicatedClass(Generic[P, H_co]):
         """Return a handle for the ensemble's answer ``info``. Warn if that is an existing object, and differs."""
         warn_of_edit(self._cls, creation, info, connection.plan.name)
         warn_of_other_arguments(info, texts)
-        warn_if_limit_is_lost(connection, creation, info)
+        warn_of_other_limit(creation, info)
         counted_ref = None
         if info.name is None:  # An object without a name is deleted when nothing keeps it.
             if self.chosen.get("lifetime") == "detached":

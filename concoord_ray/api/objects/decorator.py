@@ -33,7 +33,7 @@ from concoord_ray.errors import (
 )
 from concoord_ray.on_ray.caller.actor_compatibility import check_methods, concurrency_limit
 from concoord_ray.on_ray.caller.handle import Handle
-from concoord_ray.protocol.commands import MethodFlag
+from concoord_ray.protocol.commands import MethodFlag, with_queueing
 from concoord_ray.runtime.class_members import OnClass, find_definition, functions_in
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.coroutines.checks import async_functions, refusals, shared_primitives
@@ -209,11 +209,11 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
         ReplicatedClass(decorated, **options)  # Checks the options.
         if executing() is None:  # Otherwise an executor is importing the module as a library of some object.
             pin(decorated.__module__)
-        check_class(decorated, determinism)
+        chosen = _Attribute.inherited_options(decorated) | options
+        check_class(decorated, determinism, concurrency_limit(decorated, chosen) or 0)
         for attribute, member in list(vars(decorated).items()):
             if make_replicable(member) is not member:
                 setattr(decorated, attribute, make_replicable(member))
-        chosen = _Attribute.inherited_options(decorated) | options
         for attribute in ("remote", "options", "aio", "keyed", "__wrapped__"):
             setattr(decorated, attribute, _Attribute(decorated, attribute, chosen))
         decorated.__init__ = _Constructor(decorated)  # type: ignore[misc]
@@ -222,13 +222,13 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
     return decorate if cls is None else decorate(cls)
 
 
-def check_class(cls: type, determinism: Determinism) -> None:
+def check_class(cls: type, determinism: Determinism, max_concurrency: int = 0) -> None:
     """Raise an error for a class that cannot be replicated, and warn of doubtful code.
 
     A class method such as ``find()`` may be meant for callers. If no other method uses it, its faults do not count
     against the class, and only its calls through a handle are refused.
     """
-    methods = method_flags(cls)
+    methods = with_queueing(method_flags(cls), max_concurrency)
     unused = unused_class_methods(cls, methods)
     refused = {name: reason for name in unused if (reason := _why_refused(cls, name, methods[name], determinism))}
     methods = {name: flags for name, flags in methods.items() if name not in refused}

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from concoord_ray.api.ensembles.ensemble import advising_take_over
 from concoord_ray.api.objects.class_encoding import encode_for_ensemble
-from concoord_ray.api.objects.class_warnings import EditedClassWarning, warn_caller, warn_if_limit_is_lost
+from concoord_ray.api.objects.class_warnings import EditedClassWarning, warn_caller
 from concoord_ray.api.objects.creation import ClassWithOptions, find_options
 from concoord_ray.api.objects.decorator import check_class
 from concoord_ray.api.objects.lookup import handle_of
@@ -239,7 +239,6 @@ def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
     info, cancelled, report = _send_upgrade(handle, command)
     confirm_upgrade(handle.concoord_connection().client, info)
     handle.concoord_update(info)
-    warn_if_limit_is_lost(handle.concoord_connection(), command, info)
     if report.keeps_later:
         has_class = info.about.class_id == command.about.class_id
         earlier = " or ".join(command.class_names) if has_class else command.class_name

@@ -88,7 +88,7 @@ def _refuse_to_block(name: str, /, *_: Any, **__: Any) -> NoReturn:
     advice = instead_of_blocking(
         _AWAITS[name],
         is_constructor=bool(call.session) and not call.method,
-        has_async_methods=info is None or any_has(info.methods, MethodFlag.ON_LOOP),
+        is_plain=info is not None and not any_has(info.methods, MethodFlag.ON_LOOP | MethodFlag.LIMITED),
     )
     _refuse(f"cannot block in ray.{name}. {advice}")
 

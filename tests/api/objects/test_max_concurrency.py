@@ -10,12 +10,8 @@ from typing import Any
 
 import pytest
 import ray
-from msgspec.structs import replace
 
 import concoord_ray as concoord
-from concoord_ray.executor.state_machine.methods import constructors
-from concoord_ray.executor.state_machine.upgrades import upgrade
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE
 from concoord_ray.testing import LocalEnsemble, local
 
 replicated: Any = concoord.replicated
@@ -191,15 +187,19 @@ def test_with_concurrency_groups_there_is_no_limit_and_one_warning(prices: Any) 
     assert buy_thrice(wallets[0], prices) == [40, -20, -80]
 
 
-def test_an_ensemble_that_drops_the_option_causes_a_warning(prices: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    requests = prices.concoord_connection().client.tracker.requests
-    monkeypatch.setattr(requests, "leading", replace(requests.leading, release=OLDEST_RELEASE))
-    for module in (constructors, upgrade):
-        monkeypatch.setattr(module, "with_queueing", lambda methods, _: methods)
-    with pytest.warns(UserWarning, match=f"max_concurrency=1 is ignored: the ensemble has .* {OLDEST_RELEASE}"):
-        wallet = OneAtATime.remote(prices)
-    with pytest.warns(UserWarning, match="max_concurrency=1 is ignored"):
-        concoord.upgrade(wallet, OneAtATime)
+@pytest.mark.parametrize("is_family", [False, True])
+def test_a_higher_limit_is_ignored_with_a_warning_whose_advice_ends_a_stall(prices: Any, is_family: bool) -> None:
+    def find(limit: int | None) -> Any:
+        finding = AnyWallet.options(name="wallet", get_if_exists=True, max_concurrency=limit)
+        return finding.keyed(prices) if is_family else finding.remote(prices)
+
+    wallet = find(1)["ann"] if is_family else find(1)
+    refs = [wallet.buy.remote(), wallet.add.remote(1)]
+    with pytest.warns(concoord.ArgumentsIgnored, match="has max_concurrency=1; max_concurrency=2 is ignored"):
+        handle = find(2)
+    concoord.upgrade(handle, AnyWallet.options(max_concurrency=2))
+    assert ray.get(refs[1], timeout=PATIENCE_S) == 101
+    assert find(2) == find(None)  # Neither warns.
 
 
 def test_a_shipped_class_has_no_limit() -> None:
@@ -246,6 +246,13 @@ def test_the_refusal_of_blocking_fits_the_method_and_its_class(cls: type, advise
     assert {
         text for text in ("Make the method async", "max_concurrency=1", "pass it in") if text in str(caught.value)
     } == advised
+
+
+@pytest.mark.parametrize("determinism", ["refuse", "ignore"])
+def test_the_refusal_of_blocking_advises_no_limit_to_a_class_that_has_one(determinism: str) -> None:
+    with pytest.raises((concoord.NotDeterministic, TypeError), match="Make the method async") as caught:
+        replicated(determinism=determinism, max_concurrency=2)(type("Shop", (Blocks,), {})).remote().buy()
+    assert "max_concurrency=" not in str(caught.value)
 
 
 @replicated(max_concurrency=1)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, NoSuchObject, ObjectExists, Overloaded
 from concoord_ray.executor.state_machine.cancellation import Cancellation
@@ -17,7 +19,7 @@ from concoord_ray.executor.state_machine.tables.keyed_objects import not_one_obj
 from concoord_ray.executor.state_machine.tables.object_table import refuse_unusable
 from concoord_ray.executor.state_machine.tables.sessions import Session
 from concoord_ray.protocol.callers import Creator, cluster_of, is_of_other_cluster
-from concoord_ray.protocol.commands import Construct, Create, Delete, LinkShards, ObjectInfo, Outcome
+from concoord_ray.protocol.commands import OTHER_LIMIT, Construct, Create, Delete, LinkShards, ObjectInfo, Outcome
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.family_keys import LONGEST_NAME, other_ensembles_error, split_name
 from concoord_ray.protocol.user_code_faults import FaultKind
@@ -220,6 +222,8 @@ class Creation:
                 f"empty object."
             )
             return refuse(ObjectExists(text))
+        if command.max_concurrency not in (0, record.max_concurrency):
+            existing = replace(existing, given={**existing.given, OTHER_LIMIT: str(record.max_concurrency)})
         return value(existing)
 
 
