@@ -103,6 +103,10 @@ _LET_GO_AT_ONCE = 1000
 #: The result of ``lost()``, for when this process knows of the loss by itself.
 _IS_LOST = own_reply(result=True)
 
+_NOT_TERMINATED = (
+    "%r is not deleted: this process ends while its __ray_terminate__ still waits for its earlier calls. Write "
+    "ray.get(handle.__ray_terminate__.remote())."
+)
 _NOT_SENT = "The call was cancelled before it was sent."
 _MAY_HAVE_RUN = "The call was cancelled. If its method had run by then, what it did remains in effect."
 
@@ -167,6 +171,8 @@ class CallTracker(LeaderConnection):
         if call.deadline_s is not None:
             self.timeouts.watch_deadline(call)
         held = self._held_calls
+        if call.is_last:
+            held.follow_earlier(call, self._unfinished_calls())
         # A call that the fast path has sent is ahead of those that were held since.
         if call.lacks_arguments or (held.queues and not call.may_be_sent and held.holds_back(call)):
             call.state = QUEUED
@@ -234,6 +240,11 @@ class CallTracker(LeaderConnection):
 
         Without a session or a leader, ``done`` is called at once.
         """
+        # The session's end fails the calls that these wait for, but their methods go on, and must not be cut short.
+        for last in [call for call in self._held_calls if call.is_last]:
+            self.cancel(last, self.closed_error(may_have_run=False))
+            if last.about is not None and last.about.name is not None:
+                logger.warning(_NOT_TERMINATED, last.about.name)
         if self._has_queued or (self.session_id and self.requests.leader is not None):
             # The leader holds back loose output until it has had a ``KeepAlive``.
             if self.sessions.current is not None:
@@ -263,13 +274,13 @@ class CallTracker(LeaderConnection):
 
     def is_held_back(self, call: PendingCall) -> bool:
         """Return whether a new call has to wait for ``ObjectRef``s: its own, or those of an earlier call."""
-        return call.lacks_arguments or self._held_calls.will_hold_back(call)
+        return call.lacks_arguments or call.is_last or self._held_calls.will_hold_back(call)
 
     def may_pass(self, call: PendingCall) -> bool:
         """Return whether a new call may skip the loop, because it would overtake none that the loop has begun."""
         if self._held_calls.queues and self._held_calls.holds_back(call):  # First: calls move from there to the order.
             return False
-        return self._order.is_clear
+        return self._order.is_clear and not call.is_last
 
     def is_handing_over(self) -> bool:
         """Return whether calls wait for a hand-over to another cluster that is making progress."""
@@ -592,9 +603,10 @@ class CallTracker(LeaderConnection):
 
     def unfinished_commands(self) -> list[Command]:
         """Return the commands of the calls that have not ended."""
-        return [
-            call.command for call in (*self._held_calls, *self._order.unsent(), *self._overloaded, *self._sent.values())
-        ]
+        return [call.command for call in self._unfinished_calls()]
+
+    def _unfinished_calls(self) -> list[PendingCall]:
+        return [*self._held_calls, *self._order.unsent(), *self._overloaded, *self._sent.values()]
 
     def abandon(self, error: ConcoordError | None = None) -> None:
         """Fail all unfinished calls because this client is closed. ``error`` replaces the default error."""

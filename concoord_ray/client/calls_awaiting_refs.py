@@ -4,17 +4,20 @@ As with an actor, such a call holds back its process's later calls to the same o
 back no others, since one of them may be what the ref waits for: ``h.add.remote(q.get.remote()); q.put.remote(1)``. A
 call joins the order of the process (``call_order``) only when it leaves here.
 
+A ``__ray_terminate__`` is held in the same way, as if its caller's unfinished calls to the object were its arguments.
+The ensemble could not do that, since it has not heard of the calls that are held here.
+
 This module does no I/O. It runs on the client's loop, except for the methods that any thread may call.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterable, Iterator
 
-from concoord_ray.client.pending_call import GIVES_BACK, PendingCall
+from concoord_ray.client.pending_call import GIVES_BACK, PARKS, PendingCall
 from concoord_ray.protocol.callers import IN_TASK
-from concoord_ray.protocol.commands import MethodFlag, ObjectInfo, WatchLoop
+from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo, WatchLoop
 
 
 def allows_out_of_order(info: ObjectInfo) -> bool:
@@ -44,6 +47,8 @@ class HeldCalls:
         self.changed: list[Hashable] = []
         #: The calls that will hold back others, and are still on their way to the loop. With the keys of their queues.
         self._expected: dict[PendingCall, Hashable] = {}
+        #: The keys of the queues that have a call which ``is_last``.
+        self._ending: set[Hashable] = set()
 
     def __iter__(self) -> Iterator[PendingCall]:
         return iter(self._key_of)
@@ -53,7 +58,24 @@ class HeldCalls:
 
     def holds_back(self, call: PendingCall) -> bool:
         """Return whether a new call has to wait behind a held one. Any thread may ask."""
-        return _queue_key(call) in self.queues
+        key = _queue_key(call)
+        return key in self.queues and not (key in self._ending and _passes_last_call(call))
+
+    def follow_earlier(self, last: PendingCall, unfinished: Iterable[PendingCall]) -> None:
+        """Let a call lack its arguments until those of its caller's calls to the object that may wait have ended."""
+        key = _queue_key(last)
+        # A call that is waited for is another thread's, or another task's.
+        waiting = (call for call in unfinished if call.is_pipelined and (call.flags & PARKS or call in self))
+        earlier = {call for call in waiting if call.ending is None and _queue_key(call) == key}
+        last.lacks_arguments = bool(earlier)
+
+        def ended(call: PendingCall) -> None:
+            earlier.remove(call)
+            last.lacks_arguments = bool(earlier)
+            self.completed(last)
+
+        for call in earlier:
+            call.followers += (ended,)
 
     def expect(self, call: PendingCall) -> None:
         """Note that the loop is going to ``add`` a call that lacks arguments. Any thread may call this."""
@@ -72,6 +94,8 @@ class HeldCalls:
         key = _queue_key(call)
         if key is None or (key not in self.queues and _may_be_passed(call)):
             key = call  # A queue of its own, which no later call joins.
+        if call.is_last:
+            self._ending.add(key)
         self._key_of[call] = key
         self.queues.setdefault(key, OrderedDict())[call] = None
         self._expected.pop(call, None)
@@ -87,6 +111,8 @@ class HeldCalls:
         key = self._key_of.pop(call, None)
         if key is None:
             return
+        if call.is_last:
+            self._ending.discard(key)
         del self.queues[key][call]
         if self.queues[key]:
             self.changed.append(key)
@@ -110,6 +136,11 @@ class HeldCalls:
 def _may_be_passed(call: PendingCall) -> bool:
     """Return whether later calls may pass one that lacks arguments. If it is waited for, they are other callers'."""
     return not call.is_pipelined or call.about is None or allows_out_of_order(call.about)
+
+
+def _passes_last_call(call: PendingCall) -> bool:
+    """Return whether a call is a read, or a command such as ``delete``. Those must not wait for an endless method."""
+    return call.readonly if type(call.command) is Call else not call.is_pipelined
 
 
 def _queue_key(call: PendingCall) -> Hashable:

@@ -130,6 +130,10 @@ class PendingCall:
     was_early = False
     #: Whether ``ObjectRef``s among its arguments are not ready yet (``calls_awaiting_refs``).
     lacks_arguments = False
+    #: Whether it is a ``__ray_terminate__`` that has to wait until its caller's earlier calls have ended.
+    is_last = False
+    #: The functions by which such calls learn that this one has ended.
+    followers: tuple[Callable[[PendingCall], None], ...] = ()
     #: The caller of a command that is for an object, and is no ``Call``.
     _caller = ""
 
@@ -215,6 +219,8 @@ class PendingCall:
             self.on_end = None
             if on_end is not None:
                 on_end(self)
+            for notify in self.followers:
+                notify(self)
 
     def fail(self, error: ConcoordError) -> None:
         """End the call without a reply."""

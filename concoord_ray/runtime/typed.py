@@ -56,8 +56,8 @@ class Options(TypedDict, total=False):
     #: The most calls of the object that are under way at once. The others wait in order. Reads, releases, timers,
     #: background tasks and waits in a primitive do not count. By default there is no limit.
     max_concurrency: int | None
-    #: Whether a caller's later calls may pass one whose ``ObjectRef`` arguments are not ready. As in Ray, the default
-    #: is False, unless the class has a method that is async or can wait, or ``max_concurrency`` is above 1.
+    #: Whether a caller's later calls may pass one whose ``ObjectRef`` arguments are not ready. The default is False
+    #: with ``max_concurrency=1``, and True with a higher limit. With none, it is True if a method is async or can wait.
     allow_out_of_order_execution: bool | None
 
 

@@ -409,3 +409,16 @@ def test_calls_pass_by_default_only_in_objects_that_make_callers_wait(cls: type,
     methods = method_flags(cls)
     info = ObjectInfo(1, None, cls.__name__, methods, about=with_declarations(About(), cls, methods))
     assert allows_out_of_order(info) == is_allowed
+
+
+def test_a_process_that_ends_gives_up_its_waiting_terminate_and_says_so(
+    caller: Caller, caplog: pytest.LogCaptureFixture
+) -> None:
+    named = replace(FIRST, name="writer")
+    caller.make("w1", flags=PARKS, about=named)
+    caller.make("terminate", is_last=True, about=named)
+    caller.step(caller.tracker.close_session, lambda: None)
+    assert caller.out() == ["w1", "CloseSession"]
+    caller.refuse("w1", "OutcomeUnknown")
+    assert "terminate" not in caller.out()
+    assert "'writer' is not deleted" in caplog.text

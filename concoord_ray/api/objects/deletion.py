@@ -14,7 +14,7 @@ from concoord_ray.client.sharded_families import in_each
 from concoord_ray.errors import ConfigurationError, NoSuchObject, ObjectHeld
 from concoord_ray.on_ray.caller.ensemble_connection import ask
 from concoord_ray.on_ray.caller.handle import Handle
-from concoord_ray.protocol.commands import Delete, Lookup, ObjectInfo
+from concoord_ray.protocol.commands import Delete, Lookup, ObjectInfo, queues_in_order
 from concoord_ray.runtime.typed import Family, Typed
 
 
@@ -77,7 +77,9 @@ def _delete(handle: Handle[Any], *, force: bool, may_be_gone: bool) -> None:
         return
     try:
         deletion = Delete(object_id, force, site=own_site())
-        handle.concoord_connection().client.call(deletion, about=info)
+        # It waits for no queued call, and so neither for one that has yet to get its arguments and join the queue.
+        about = None if queues_in_order(info.methods) else info
+        handle.concoord_connection().client.call(deletion, about=about)
     except NoSuchObject:
         if not (info.key_text or may_be_gone):  # A key's object may have gone meanwhile.
             raise

@@ -31,7 +31,7 @@ from concoord_ray.errors import (
 )
 from concoord_ray.on_ray.caller.actor_compatibility import concurrency_limit, with_call_order
 from concoord_ray.on_ray.caller.handle import Handle, SpreadHandle
-from concoord_ray.protocol.commands import EndWait, Lookup, ObjectInfo, Upgrade
+from concoord_ray.protocol.commands import EndWait, Lookup, MethodFlag, ObjectInfo, Upgrade, any_has
 from concoord_ray.protocol.lineage import lineage_of
 from concoord_ray.protocol.reports import UpgradeReport, decode_upgrade_report
 from concoord_ray.runtime.constructor_attributes import constructed_attributes
@@ -148,7 +148,7 @@ def upgrade(
     classes = tuple(classes)
     _check_arguments(decorated.cls, classes, migrate)
     handle = _find_handle(name_or_handle, decorated, ensemble)
-    command, may_call_ray = _make_command(decorated, migrate, classes)
+    command, may_call_ray = _make_command(_with_kept_order(decorated, handle), migrate, classes)
     command = replace(command, force=force, skips_checks=not check, is_trial=dry_run)
     if dry_run:
         return _try_shards(handle, command)
@@ -174,6 +174,15 @@ def _with_options(cls: Any) -> ClassWithOptions:
     if decorated is None and isinstance(cls, type):
         check_class(cls, "refuse")
     return decorated or ClassWithOptions(cls, {})
+
+
+def _with_kept_order(decorated: ClassWithOptions, handle: Handle[Any]) -> ClassWithOptions:
+    """Let an object that keeps its limit keep its order too, unless the class asks for another."""
+    if concurrency_limit(*decorated) is None:
+        methods = handle.concoord_info().methods
+        if any_has(methods, MethodFlag.LIMITED) and any_has(methods, MethodFlag.IN_ORDER):
+            return decorated._replace(options={"allow_out_of_order_execution": False, **decorated.options})
+    return decorated
 
 
 def _find_handle(name_or_handle: _Target, decorated: ClassWithOptions, ensemble: str | None) -> Handle[Any]:

@@ -154,8 +154,10 @@ def concurrency_limit(cls: type, options: Mapping[str, Any]) -> int | None:
 
 
 def with_call_order(cls: type, methods: dict[str, int], options: Mapping[str, Any]) -> dict[str, int]:
-    """Return the flags of a class's methods with ``allow_out_of_order_execution``, if it is given or Ray implies it."""
+    """Return the flags of a class's methods with ``allow_out_of_order_execution``, if it is given or implied."""
     is_allowed = options.get("allow_out_of_order_execution")
+    if is_allowed is None and concurrency_limit(cls, options) == 1:  # That is how a plain actor is ported.
+        is_allowed = False
     if is_allowed is None:
         if not _has_async_methods(cls) and (options.get("max_concurrency") or 1) <= 1:
             return methods

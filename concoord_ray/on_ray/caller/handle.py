@@ -75,6 +75,7 @@ from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     FURTHER_REF,
+    READY,
     Call,
     CallKey,
     Delete,
@@ -84,9 +85,12 @@ from concoord_ray.protocol.commands import (
     ObjectInfo,
     Outcome,
     WaitLoop,
+    any_has,
+    queues_in_order,
 )
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, home_of, key_of, keyed_name, text_of_key
 from concoord_ray.protocol.lineage import are_related, lineage_of
+from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.protocol.version_compatibility import addition_in
 from concoord_ray.runtime.accepted_calls import OPERATORS, check_constructor_arguments, no_method, shipped_class_of
 from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
@@ -543,12 +547,18 @@ def _make_method(handle: Handle[Any], name: str, flags: int) -> Method[..., Any]
 
 
 class _ReadyCall(PendingCall):
-    """A ``Lookup`` whose result is True."""
+    """A ``Lookup``, or a call of ``READY``, whose result is True."""
 
     @override
     def end(self, ending: Ending) -> None:
-        is_found = isinstance(ending, Reply) and ending.outcome is Outcome.VALUE
+        # An ensemble of 0.9.0 queues the call too, and then raises AttributeError.
+        is_found = isinstance(ending, Reply) and ending.outcome is not Outcome.REFUSED
         super().end(own_reply(result=True) if is_found else ending)
+
+
+def _queued_ready_call(handle: Handle[Any], **options: Any) -> PendingCall:
+    _, make = handle.concoord_caller()
+    return _ReadyCall(make(READY, (), {}), flags=PARKS, **options)
 
 
 class _TerminateCall(PendingCall):
@@ -557,6 +567,12 @@ class _TerminateCall(PendingCall):
     @override
     def end(self, ending: Ending) -> None:
         super().end(NO_RESULT if calls.is_refused_as(ending, NoSuchObject) else ending)
+
+
+class _LastCall(_TerminateCall):
+    """One that is sent only when its caller's earlier calls have ended."""
+
+    is_last = True
 
 
 class _RaysMethod(NamedTuple):
@@ -615,16 +631,29 @@ class Handle(HandleBase, Reference, Generic[T]):
 
     @property
     def __ray_ready__(self) -> _RaysMethod:
-        """As with an actor, ``.remote()`` returns a ref that is True if the object exists."""
+        """As with an actor, ``.remote()`` returns a ref that is True if the object exists.
+
+        With ``max_concurrency=1`` it is queued like a plain method, and so waits for the calls before it.
+        """
+        if queues_in_order(self._info.methods) and not self._info.is_family:
+            return _RaysMethod(self, functools.partial(_queued_ready_call, self))
         lookup = Lookup("", self._info.family or self._info.object_id)
         return _RaysMethod(self, functools.partial(_ReadyCall, lookup, readonly=True))
 
     @property
     def __ray_terminate__(self) -> _RaysMethod:
-        """As with an actor, ``.remote()`` deletes the object. For families and keys, use ``concoord.delete``."""
+        """As with an actor, ``.remote()`` deletes the object. For families and keys, use ``concoord.delete``.
+
+        If the class is your own, this first waits until its caller's earlier calls have ended.
+        """
         if self._info.family:
             raise AttributeError  # ``__getattr__`` words it.
-        return _RaysMethod(self, functools.partial(_TerminateCall, Delete(self._info.object_id, site=own_site())))
+        info = self._info
+        deletion = Delete(info.object_id, site=own_site())
+        may_overtake = any_has(info.methods, MethodFlag.PARKS | MethodFlag.OUT_OF_ORDER)
+        if may_overtake and not info.about.module.startswith(f"{PACKAGE}."):
+            return _RaysMethod(self, functools.partial(_LastCall, deletion, flags=PARKS))
+        return _RaysMethod(self, functools.partial(_TerminateCall, deletion))
 
     def __repr__(self) -> str:
         name = f"{self._info.name!r}" if self._info.name is not None else f"#{self._info.object_id}"

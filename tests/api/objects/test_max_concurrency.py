@@ -6,6 +6,7 @@ import asyncio
 import time
 import warnings
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -274,3 +275,87 @@ def test_the_advice_for_a_constructor_and_for_rays_lookups_can_be_followed() -> 
     any_advised: Any = Advised
     shop = any_advised.options(name="shop").remote()
     assert (shop.price(), shop.me(), shop.find("shop")) == (60, shop, shop)
+
+
+def is_pending(ref: Any) -> bool:
+    return not ray.wait([ref], timeout=0)[0]
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"), [({}, 161), ({"allow_out_of_order_execution": True}, 101), ({"max_concurrency": 2}, 101)]
+)
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_with_a_limit_of_one_no_call_passes_one_that_lacks_an_argument(
+    prices: Any, options: Any, expected: int, is_upgraded: bool
+) -> None:
+    wallet = OneAtATime.options(**options).remote(prices)
+    if is_upgraded:
+        concoord.upgrade(wallet, Wallet, force=True)
+    refs = [wallet.add.remote(prices.of.remote("tea")), wallet.add.remote(1)]
+    prices.open()
+    assert ray.get(refs, timeout=PATIENCE_S)[1] == expected
+
+
+@pytest.mark.parametrize("is_key", [False, True])
+def test_ready_is_queued_like_a_plain_method(prices: Any, is_key: bool) -> None:
+    wallet = OneAtATime.options(name="wallets").keyed(prices)["ann"] if is_key else OneAtATime.remote(prices)
+    wallet.buy.remote()
+    ready = wallet.__ray_ready__.remote()
+    assert is_pending(ready)
+    prices.open()
+    assert ray.get(ready, timeout=PATIENCE_S) is True
+
+
+@pytest.mark.parametrize("limit", [1, 2, None])
+def test_terminate_waits_for_earlier_calls_even_if_they_lack_arguments(prices: Any, limit: int | None) -> None:
+    wallet = AnyWallet.options(max_concurrency=limit).remote(prices)
+    gifts: Any = concoord.Queue.remote()
+    refs = [wallet.buy.remote(), wallet.add.remote(gifts.get.remote())]
+    refs += [wallet.__ray_terminate__.remote() for _ in range(2)]
+    prices.open()
+    assert ray.get(refs[0], timeout=PATIENCE_S) == 40
+    assert is_pending(refs[2])
+    gifts.put(1)
+    assert ray.get(refs, timeout=PATIENCE_S) == [40, 41, None, None]
+    with pytest.raises(concoord.NoSuchObject):
+        wallet.balance()
+
+
+@pytest.mark.parametrize("options", [{}, {"max_concurrency": 1}, {"allow_out_of_order_execution": False}])
+def test_a_read_and_a_deletion_pass_a_terminate_that_waits(prices: Any, options: Any) -> None:
+    wallet = AnyWallet.options(**options).remote(prices)
+    bought = wallet.buy.remote()
+    end = wallet.__ray_terminate__.remote()
+    assert ray.get(wallet.balance.remote(), timeout=PATIENCE_S) == 100
+    concoord.delete(wallet)
+    assert ray.get(end, timeout=PATIENCE_S) is None
+    with pytest.raises(concoord.NoSuchObject):
+        ray.get(bought, timeout=PATIENCE_S)
+
+
+def test_a_deletion_passes_a_call_that_lacks_an_argument(prices: Any) -> None:
+    wallet = OneAtATime.remote(prices)
+    added = wallet.add.remote(prices.of.remote("tea"))
+    concoord.delete(wallet)
+    prices.open()
+    with pytest.raises(concoord.NoSuchObject):
+        ray.get(added, timeout=PATIENCE_S)
+
+
+def test_a_cancelled_terminate_lets_later_calls_go(prices: Any) -> None:
+    wallet = OneAtATime.remote(prices)
+    refs = [wallet.buy.remote(), wallet.__ray_terminate__.remote(), wallet.add.remote(1)]
+    ray.cancel(refs.pop(1))
+    prices.open()
+    assert ray.get(refs, timeout=PATIENCE_S) == [40, 41]
+
+
+def test_terminate_waits_neither_for_another_thread_nor_in_a_shipped_class(ensemble: LocalEnsemble, prices: Any) -> None:
+    event: Any = concoord.Event.remote()
+    waiting = event.wait.remote()
+    with ThreadPoolExecutor() as pool:
+        asking = pool.submit(prices.of.options(timeout=2 * PATIENCE_S), "tea")
+        ensemble.wait_for_waiters(prices, 1)
+        ray.get([prices.__ray_terminate__.remote(), event.__ray_terminate__.remote()], timeout=PATIENCE_S)
+    assert isinstance(asking.exception(), concoord.NoSuchObject)
+    assert not is_pending(waiting)

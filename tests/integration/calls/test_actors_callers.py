@@ -92,10 +92,9 @@ def test_an_unknown_and_a_taken_name_are_value_errors() -> None:
 
 
 def test_an_object_terminates_after_earlier_calls_and_then_fails_like_a_dead_actor(shop: Any) -> None:
-    waiting, _ = shop.pair.remote(1)
     earlier = [shop.__ray_ready__.remote(), *map(shop.echo.remote, range(20))]
     ends = [shop.__ray_terminate__.remote(), shop.__ray_terminate__.options(name="again").remote()]
-    later = [waiting, shop.echo.remote(1), shop.__ray_ready__.remote()]
+    later = [shop.echo.remote(1), shop.__ray_ready__.remote()]
     assert get(earlier + ends) == [True, *range(20), None, None]
     for ref in (*later, None):
         with pytest.raises(ray.exceptions.ActorDiedError, match="deleted") as gone:

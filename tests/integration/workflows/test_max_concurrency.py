@@ -11,12 +11,14 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.testing import Faults, local
 from tests.integration.waiting import PATIENCE_S, until
+from tests.integration.workflows import ported_programs as ported
 from tests.integration.workflows.limited_programs import Counter, Gate, Program, execute, generate
 from tests.support.seeds import SEED
 
 pytestmark = [pytest.mark.ray, pytest.mark.timeout(600)]
 
 N_PROGRAMS = 10
+N_PORTS = 5
 replicated: Any = concoord.replicated
 
 
@@ -39,6 +41,18 @@ def test_a_generated_program_gives_the_same_results_as_with_actors(number: int) 
     for has_snapshots in (False, True):
         with local(restart_every_call=has_snapshots):
             assert run(program, replicated) == expected
+
+
+@pytest.mark.usefixtures("ensemble")
+@pytest.mark.parametrize("number", [pytest.param(n, marks=[pytest.mark.weekly] * (n > 0)) for n in range(N_PORTS)])
+def test_a_port_gives_the_same_results_as_the_plain_actor_that_it_came_from(number: int) -> None:
+    steps = ported.generate(SEED + number) if number else ported.SIMPLEST
+    expected = ported.execute(steps, as_actor(ported.PlainWriter).remote(), as_actor(ported.Sink).remote())
+    writer = replicated(max_concurrency=1)(type("Writer", (ported.PortedWriter,), {}))
+    sink = replicated(type("Sink", (ported.Sink,), {}))
+    assert ported.execute(steps, writer.remote(), sink.remote()) == expected
+    in_task = ray.remote(num_cpus=0)(ported.execute).remote(steps, writer.remote(), sink.remote())
+    assert ray.get(in_task, timeout=PATIENCE_S) == expected
 
 
 @replicated(max_concurrency=1)

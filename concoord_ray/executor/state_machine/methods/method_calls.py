@@ -14,7 +14,7 @@ from concoord_ray.executor.state_machine.tables.answers import Answer, run, valu
 from concoord_ray.executor.state_machine.tables.groups import RUNNING, Record
 from concoord_ray.executor.state_machine.tables.keyed_objects import KeyedObjects
 from concoord_ray.executor.state_machine.tables.object_table import ObjectTable, refuse_unusable
-from concoord_ray.protocol.commands import PLAIN_TYPES, Call, MethodFlag
+from concoord_ray.protocol.commands import PLAIN_TYPES, READY, Call, MethodFlag
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, text_of_key
 from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS
@@ -145,6 +145,8 @@ class MethodCaller:
                 return repr(record.instance)
             if method == "__str__":
                 return str(record.instance)
+            if method == READY:
+                return True
             if method == CONTAINS and record.info.is_family:
                 return self._has_key(record, command)
             if method == CONFIGURE and record.info.is_family:
