@@ -23,6 +23,7 @@ from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import current, executing
 from concoord_ray.runtime.pickling.ray_types.ray_refs import ReplicatedRef
 from concoord_ray.runtime.pickling.ray_types.task_errors import task_error
+from concoord_ray.runtime.pickling.values.exceptions import unwrapped
 from concoord_ray.runtime.pickling.values.values import encode
 from concoord_ray.runtime.safe_repr import ADDRESS, identity, summary_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
@@ -31,6 +32,10 @@ from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 _ID_BYTES = 28
 
 _AWAIT_IT = "Another object cannot get the value of this ref. Await it, and pass the value on: value = await ref"
+_SHIELD_IT = (
+    "A caller's timeout or cancellation also cancels the calls that its method has made and awaits. If you keep a ref "
+    "for later callers, write 'await asyncio.shield(ref)'."
+)
 #: The refs of this process on whose end something depends: those that keep values in the object store, or have failed.
 watched: WeakValueDictionary[int, Ref] = WeakValueDictionary()
 
@@ -250,12 +255,25 @@ class Ref(ReplicatedRef):
         if self.has_failed:
             if self.source is not None:
                 self.source.note_read(self)
-            future.set_exception(mark_denials(self.error()))
+            future.set_exception(mark_denials(self._with_advice(self.error())))
             return
         try:
             future.set_result(self._load())
         except UnreadableValue as error:
             future.set_exception(error)
+
+    def _with_advice(self, error: Any) -> Any:
+        """Return the ref's error. If a caller's cancellation may have caused it, add how to prevent that."""
+        raised: Any = unwrapped(error)
+        if (
+            self.starter
+            and type(raised).__name__ == "TaskCancelledError"
+            and type(raised).__module__ == "ray.exceptions"
+        ):
+            raised.error_message = f"{raised.error_message or ''} {_SHIELD_IT}".lstrip()
+            if raised is not error:
+                error.traceback_str += f"\n{_SHIELD_IT}"
+        return error
 
     def error(self) -> BaseException:
         """Return the exception of a ref that has failed."""

@@ -14,6 +14,7 @@ driver. The driver holds the handles itself while the ref exists, and takes late
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
 from functools import partial
@@ -100,17 +101,29 @@ def _start(
     connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None], arguments: RefArguments | None
 ) -> ray.ObjectRef[Any]:
     """Start a call that has room, and return its ref."""
-    # A local ensemble makes its own refs, before the call starts.
-    local_ref = None if connection.make_ref is None else connection.make_ref(call, finished)
+    ref = None
+    if connection.make_ref is not None:  # A local ensemble makes its own refs, before the call starts.
+        ref = connection.make_ref(call, finished)
+    elif needs_ref_first(call):
+        ref = by_gateway(connection, call, finished)
     if arguments is not None and not arguments.fill(call):
         # The call waits for its arguments. Only a ref of the gateway lets ``ray.cancel`` stop it meanwhile.
         arguments.begin_when_ready(call)
-        return by_gateway(connection, call, finished) if local_ref is None else local_ref
-    if local_ref is not None:
+        return by_gateway(connection, call, finished) if ref is None else ref
+    if ref is not None:
         connection.client.begin(call)
-        return local_ref
+        return ref
     connection.client.pacer.pace(call)
     return _start_with_cheapest_ref(connection, call, finished)
+
+
+def needs_ref_first(call: PendingCall) -> bool:
+    """Return whether a call must not be sent before the gateway's task for its ref exists.
+
+    Ray passes the cancellation of an async actor's method on only to the tasks that it has made so far. So a call that
+    was already waiting would stay. Code that blocks is interrupted instead, and may get a cheaper ref.
+    """
+    return bool(call.flags & _CANCELLABLE) and asyncio._get_running_loop() is not None
 
 
 def _start_with_cheapest_ref(
@@ -207,7 +220,7 @@ def _by_driver(
 
 
 def by_gateway(connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None]) -> ray.ObjectRef[Any]:
-    """Return a ref of the gateway for a call that has started. If the call acquires, dropping the ref cancels it."""
+    """Return a ref of the gateway for a call. If the call acquires, dropping the ref cancels it."""
     client = connection.client
     drop = partial(client.on_loop, client.tracker.drop, call) if call.flags & _TAKES else None
     # Ray Client has refs of another class, and does not know their ids at once.

@@ -15,7 +15,7 @@ import ray
 from concoord_ray.client.calls import handles_in, has_handles
 from concoord_ray.client.pending_call import PARKS, PendingCall
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
-from concoord_ray.on_ray.caller.object_refs import by_gateway
+from concoord_ray.on_ray.caller.object_refs import by_gateway, needs_ref_first
 from concoord_ray.on_ray.caller.ref_arguments import RefArguments
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import PLAIN, ObjectInfo, Outcome, decode_plain
@@ -40,13 +40,14 @@ def start_for_refs(
     parts = _SplitCall(connection, call, handles, count)
     try:
         window.enter(call)
+        refs = parts.refs() if needs_ref_first(call) else []
         if arguments is None or arguments.fill(call):
             if connection.make_ref is None:
                 client.pacer.pace(call)
             client.begin(call)
         else:
             arguments.begin_when_ready(call)
-        return parts.refs()
+        return refs or parts.refs()
     except BaseException:
         client.cancel(call)
         window.leave(call)

@@ -199,6 +199,20 @@ def test_a_call_with_a_key_and_the_ref_of_another_call_are_left_alone(ensemble: 
     assert runner.run(lambda self: self.ref) == "seat"
 
 
+def test_the_error_of_a_kept_ref_that_a_timeout_has_cancelled_shows_shield() -> None:
+    async def cached(self: Any, desk: Any) -> Any:
+        self.kept = getattr(self, "kept", None) or desk.book.remote()
+        try:
+            return await self.kept
+        except ray.exceptions.TaskCancelledError as error:
+            return str(error)
+
+    cache, desk = Runner.remote(), Desk.remote()
+    with pytest.raises(concoord.CallTimeout):
+        cache.run.options(timeout=0.05)(cached, desk)
+    assert [cache.run(cached, desk).count("asyncio.shield(ref)") for _ in range(2)] == [1, 1]
+
+
 def test_a_repeat_that_times_out_too_does_not_cancel_the_cleanup(ensemble: LocalEnsemble) -> None:
     async def clean_up(self: Any, desk: Any) -> None:
         try:

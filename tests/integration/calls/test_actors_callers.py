@@ -15,6 +15,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.api.objects.lookup import list_details
+from concoord_ray.on_ray.caller import gateway_refs, object_refs
 from concoord_ray.testing import Faults
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.waiting import PATIENCE_S, until
@@ -211,3 +212,31 @@ def test_rays_queue_goes_on_over_a_restart_and_a_killed_leader(own_ensemble: Mak
     rays.shutdown(grace_period_s=int(PATIENCE_S))
     with pytest.raises(ray.exceptions.RayActorError):
         handle.qsize()
+
+
+@ray.remote(num_cpus=0)
+class Poller:
+    async def poll(self, shop: Any, num_returns: int) -> None:
+        def new_ref_slowly(*args: Any) -> Any:
+            time.sleep(1)  # As in a process's first call, on a busy machine.
+            return gateway_refs.new_ref(*args)
+
+        vars(object_refs)["new_ref"] = new_ref_slowly
+        refs = shop.pair.options(num_returns=num_returns).remote(1)
+        await (refs if num_returns == 1 else refs[0])
+
+
+@pytest.mark.ray
+@pytest.mark.weekly
+@pytest.mark.usefixtures("ensemble")
+@pytest.mark.parametrize("num_returns", [1, 2])
+def test_cancelling_an_async_actor_reaches_its_call_as_soon_as_that_waits(num_returns: int) -> None:
+    def is_waiting() -> bool:
+        return any(use.n_waiting for use in concoord.ps().used if use.object_id == shop.concoord_info().object_id)
+
+    shop = cast("Any", Shop).remote()
+    poller = cast("Any", Poller).remote()
+    ref = poller.poll.remote(shop, num_returns)
+    until(is_waiting)
+    ray.cancel(ref)
+    until(lambda: not is_waiting())

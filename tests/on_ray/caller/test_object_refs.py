@@ -15,7 +15,7 @@ import ray
 
 from concoord_ray.api.objects.deletion import delete
 from concoord_ray.client.pending_call import PendingCall
-from concoord_ray.errors import NoSuchObject, OutcomeUnknown, QuorumLost
+from concoord_ray.errors import NoSuchObject, OutcomeUnknown, QuorumLost, ResultTooLarge
 from concoord_ray.objects import Condition, Counter, Lock, Queue
 from concoord_ray.on_ray.caller import reference_counting
 from concoord_ray.on_ray.caller.object_refs import _is_unseen
@@ -36,6 +36,7 @@ def test_is_unseen_knows_each_error_of_a_cancelled_or_lost_call() -> None:
         cancelled,
         raised(cancelled),
         raised(OutcomeUnknown("late")),
+        raised(ResultTooLarge("lost")),
         ray.exceptions.ActorDiedError(),
         ray.exceptions.ActorUnschedulableError("its node is gone"),
     ):
