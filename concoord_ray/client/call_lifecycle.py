@@ -172,7 +172,7 @@ class CallTracker(LeaderConnection):
             self.timeouts.watch_deadline(call)
         held = self._held_calls
         if call.is_last:
-            held.follow_earlier(call, self._unfinished_calls())
+            held.follow_earlier(call, self._unfinished_calls(), self.cancel)
         # A call that the fast path has sent is ahead of those that were held since.
         if call.lacks_arguments or (held.queues and not call.may_be_sent and held.holds_back(call)):
             call.state = QUEUED

@@ -13,11 +13,19 @@ This module does no I/O. It runs on the client's loop, except for the methods th
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 
+from concoord_ray.client.calls import is_refused_as
 from concoord_ray.client.pending_call import GIVES_BACK, PARKS, PendingCall
+from concoord_ray.client.request_retries import Ending, Failed
+from concoord_ray.errors import CallCancelled, OutcomeUnknown, SessionExpired
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo, WatchLoop
+
+_NOT_DELETED = (
+    "The object is not deleted: this process has lost track of an earlier call, which may still be under way. Check "
+    "the object, and then repeat __ray_terminate__."
+)
 
 
 def allows_out_of_order(info: ObjectInfo) -> bool:
@@ -61,7 +69,7 @@ class HeldCalls:
         key = _queue_key(call)
         return key in self.queues and not (key in self._ending and _passes_last_call(call))
 
-    def follow_earlier(self, last: PendingCall, unfinished: Iterable[PendingCall]) -> None:
+    def follow_earlier(self, last: PendingCall, unfinished: Iterable[PendingCall], cancel: Callable[..., None]) -> None:
         """Let a call lack its arguments until those of its caller's calls to the object that may wait have ended."""
         key = _queue_key(last)
         # A call that is waited for is another thread's, or another task's.
@@ -73,6 +81,8 @@ class HeldCalls:
             earlier.remove(call)
             last.lacks_arguments = bool(earlier)
             self.completed(last)
+            if _may_go_on(call.ending):
+                cancel(last, CallCancelled(_NOT_DELETED))
 
         for call in earlier:
             call.followers += (ended,)
@@ -136,6 +146,13 @@ class HeldCalls:
 def _may_be_passed(call: PendingCall) -> bool:
     """Return whether later calls may pass one that lacks arguments. If it is waited for, they are other callers'."""
     return not call.is_pipelined or call.about is None or allows_out_of_order(call.about)
+
+
+def _may_go_on(ending: Ending | None) -> bool:
+    """Return whether a call's method may outlast this ending, as after an outage or the end of the session."""
+    if isinstance(ending, Failed):
+        return isinstance(ending.error, (OutcomeUnknown, SessionExpired))
+    return ending is not None and is_refused_as(ending, OutcomeUnknown)
 
 
 def _passes_last_call(call: PendingCall) -> bool:

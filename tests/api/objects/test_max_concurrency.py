@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 import warnings
 from collections.abc import Iterator
@@ -342,6 +343,18 @@ def test_a_deletion_passes_a_call_that_lacks_an_argument(prices: Any) -> None:
         ray.get(added, timeout=PATIENCE_S)
 
 
+def test_terminate_fails_if_its_earlier_calls_go_on_without_their_caller(ensemble: LocalEnsemble, prices: Any) -> None:
+    wallet = OneAtATime.remote(prices)
+    refs = [wallet.buy.remote(), wallet.add.remote(1), wallet.__ray_terminate__.remote()]
+    ensemble.expire_session()
+    with pytest.raises(concoord.CallCancelled, match="not deleted"):
+        ray.get(refs[-1], timeout=PATIENCE_S)
+    with contextlib.suppress(concoord.SessionExpired):
+        prices.open()
+    prices.open()
+    assert wallet.add(0) == 41
+
+
 def test_a_cancelled_terminate_lets_later_calls_go(prices: Any) -> None:
     wallet = OneAtATime.remote(prices)
     refs = [wallet.buy.remote(), wallet.__ray_terminate__.remote(), wallet.add.remote(1)]
@@ -350,12 +363,14 @@ def test_a_cancelled_terminate_lets_later_calls_go(prices: Any) -> None:
     assert ray.get(refs, timeout=PATIENCE_S) == [40, 41]
 
 
-def test_terminate_waits_neither_for_another_thread_nor_in_a_shipped_class(ensemble: LocalEnsemble, prices: Any) -> None:
+def test_terminate_waits_neither_for_another_thread_nor_in_a_shipped_class(
+    ensemble: LocalEnsemble, prices: Any
+) -> None:
     event: Any = concoord.Event.remote()
     waiting = event.wait.remote()
     with ThreadPoolExecutor() as pool:
         asking = pool.submit(prices.of.options(timeout=2 * PATIENCE_S), "tea")
-        ensemble.wait_for_waiters(prices, 1)
+        ensemble.wait_for_waiters(2)
         ray.get([prices.__ray_terminate__.remote(), event.__ray_terminate__.remote()], timeout=PATIENCE_S)
     assert isinstance(asking.exception(), concoord.NoSuchObject)
     assert not is_pending(waiting)
