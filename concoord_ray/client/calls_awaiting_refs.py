@@ -18,7 +18,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator
 from concoord_ray.client.calls import is_refused_as
 from concoord_ray.client.pending_call import GIVES_BACK, PARKS, PendingCall
 from concoord_ray.client.request_retries import Ending, Failed
-from concoord_ray.errors import CallCancelled, OutcomeUnknown, SessionExpired
+from concoord_ray.errors import OutcomeUnknown, SessionExpired
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo, WatchLoop
 
@@ -82,7 +82,7 @@ class HeldCalls:
             last.lacks_arguments = bool(earlier)
             self.completed(last)
             if _may_go_on(call.ending):
-                cancel(last, CallCancelled(_NOT_DELETED))
+                cancel(last, OutcomeUnknown(_NOT_DELETED))
 
         for call in earlier:
             call.followers += (ended,)

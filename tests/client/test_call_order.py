@@ -415,7 +415,7 @@ def test_a_process_that_ends_gives_up_its_waiting_terminate_and_says_so(
     caller: Caller, caplog: pytest.LogCaptureFixture
 ) -> None:
     named = replace(FIRST, name="writer")
-    caller.make("w1", flags=PARKS, about=named)
+    caller.make("w1", flags=MethodFlag.PARKS, about=named)
     caller.make("terminate", is_last=True, about=named)
     caller.step(caller.tracker.close_session, lambda: None)
     assert caller.out() == ["w1", "CloseSession"]

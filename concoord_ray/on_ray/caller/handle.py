@@ -90,7 +90,6 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, home_of, key_of, keyed_name, text_of_key
 from concoord_ray.protocol.lineage import are_related, lineage_of
-from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.protocol.version_compatibility import addition_in
 from concoord_ray.runtime.accepted_calls import OPERATORS, check_constructor_arguments, no_method, shipped_class_of
 from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
@@ -551,7 +550,7 @@ class _ReadyCall(PendingCall):
 
     @override
     def end(self, ending: Ending) -> None:
-        # An ensemble of 0.9.0 queues the call too, and then raises AttributeError.
+        # An ensemble of 0.9.0 lacks the method, and raises AttributeError.
         is_found = isinstance(ending, Reply) and ending.outcome is not Outcome.REFUSED
         super().end(own_reply(result=True) if is_found else ending)
 
@@ -651,7 +650,7 @@ class Handle(HandleBase, Reference, Generic[T]):
         info = self._info
         deletion = Delete(info.object_id, site=own_site())
         may_overtake = any_has(info.methods, MethodFlag.PARKS | MethodFlag.OUT_OF_ORDER)
-        if may_overtake and not info.about.module.startswith(f"{PACKAGE}."):
+        if may_overtake and info.about.module:  # A shipped class names no module.
             return _RaysMethod(self, functools.partial(_LastCall, deletion, flags=PARKS))
         return _RaysMethod(self, functools.partial(_TerminateCall, deletion))
 

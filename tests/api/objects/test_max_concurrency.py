@@ -347,7 +347,7 @@ def test_terminate_fails_if_its_earlier_calls_go_on_without_their_caller(ensembl
     wallet = OneAtATime.remote(prices)
     refs = [wallet.buy.remote(), wallet.add.remote(1), wallet.__ray_terminate__.remote()]
     ensemble.expire_session()
-    with pytest.raises(concoord.CallCancelled, match="not deleted"):
+    with pytest.raises(concoord.OutcomeUnknown, match="not deleted"):
         ray.get(refs[-1], timeout=PATIENCE_S)
     with contextlib.suppress(concoord.SessionExpired):
         prices.open()

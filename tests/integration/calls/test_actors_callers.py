@@ -231,10 +231,11 @@ class Poller:
 @pytest.mark.usefixtures("ensemble")
 @pytest.mark.parametrize("num_returns", [1, 2])
 def test_cancelling_an_async_actor_reaches_its_call_as_soon_as_that_waits(num_returns: int) -> None:
+    shop = cast("Any", Shop).remote()
+
     def is_waiting() -> bool:
         return any(use.n_waiting for use in concoord.ps().used if use.object_id == shop.concoord_info().object_id)
 
-    shop = cast("Any", Shop).remote()
     poller = cast("Any", Poller).remote()
     ref = poller.poll.remote(shop, num_returns)
     until(is_waiting)

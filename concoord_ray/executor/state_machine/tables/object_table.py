@@ -23,7 +23,7 @@ from concoord_ray.executor.state_machine.tables.answers import Answer, no_such_i
 from concoord_ray.executor.state_machine.tables.groups import Group, Record
 from concoord_ray.executor.state_machine.tables.inbound_references import InboundReferences
 from concoord_ray.executor.state_machine.user_code.user_code import Library
-from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
+from concoord_ray.protocol.commands import READY, Call, MethodFlag, ObjectInfo
 from concoord_ray.protocol.family_keys import CONFIGURE, FamilyKey, keyed_name
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS, object_of
@@ -167,7 +167,9 @@ class ObjectTable:
     def is_readonly(self, object_id: int, method: str) -> bool:
         """Return whether a method may run as a read. True for a missing method, whose call only reports an error."""
         record = self.by_id.get(object_id)
-        return record is None or (method != CONFIGURE and bool(record.info.methods.get(method, _READONLY) & _READONLY))
+        if record is None:
+            return True
+        return method not in (CONFIGURE, READY) and bool(record.info.methods.get(method, _READONLY) & _READONLY)
 
     def gives_back(self, command: Call | CallContext | Waiter) -> bool:
         """Return whether the called method gives back a grant, as ``release`` does."""
