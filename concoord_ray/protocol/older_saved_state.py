@@ -14,7 +14,7 @@ from __future__ import annotations
 from concoord_ray.errors import OtherVersion
 from concoord_ray.protocol.commands import ExpireSession
 from concoord_ray.protocol.decoding import command_of, decode_batch
-from concoord_ray.protocol.version_compatibility import RELEASE, RELEASE_OF_FORMAT
+from concoord_ray.protocol.version_compatibility import RELEASE
 
 #: A shutdown waits at most so long for the last snapshots. Timers that have gone on for longer show a crash.
 _LONGEST_STOP_NS = 60 * 10**9
@@ -46,9 +46,8 @@ class OlderLog:
         return max(self._commands_below, max(before_the_stop, default=0))
 
 
-def older_log_error(origin: str, log_format: int) -> OtherVersion:
-    """Return the error for saved state that has calls in an earlier release's log, and in no snapshot."""
-    writer = RELEASE_OF_FORMAT[log_format]
+def older_log_error(origin: str, writer: str) -> OtherVersion:
+    """Return the error for saved state that has calls in the log of the release ``writer``, and in no snapshot."""
     return OtherVersion(
         f"{origin} has calls in the log of an earlier release, which {RELEASE} does not replay. Nothing was changed. "
         f"First start an ensemble from this state with concoord_ray {writer}, and shut that ensemble down or "

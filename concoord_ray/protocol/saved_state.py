@@ -20,7 +20,7 @@ from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.older_saved_state import OlderLog, older_log_error
 from concoord_ray.protocol.snapshots import OLDEST_FORMAT, format_of, header
 from concoord_ray.protocol.user_code_faults import FaultRecord
-from concoord_ray.protocol.version_compatibility import too_old_error
+from concoord_ray.protocol.version_compatibility import RELEASE_OF_FORMAT, too_old_error
 
 #: These bytes occur in every pickle of a function, or of a class that is sent by value.
 _COMPILED_CODE = b"CodeType"
@@ -89,7 +89,7 @@ class SavedState(msgspec.Struct, frozen=True):
         for slot, value in enumerate(self.values, self.first_slot):
             log.add(slot, value)
         if not self.snapshot or log.needed_below > self.first_slot:
-            raise older_log_error(origin, log_format)
+            raise older_log_error(origin, RELEASE_OF_FORMAT[log_format])
         return replace(self, values=())
 
     def check_python(self) -> None:

@@ -138,7 +138,7 @@ def find_last_snapshot(plan: Plan) -> FoundState:
     snapshots = [(slot, node) for node, data in scan.finds for slot in data.replicas.values()]
     slot, node = max(snapshots, default=(NO_SNAPSHOT, ""))
     if any(slot < acceptor.needed_below for acceptor in votes):
-        raise older_log_error(f"The state in {root}", max(acceptor.format for acceptor in votes))
+        raise older_log_error(f"The state in {root}", run.release)
     path, snapshot = disk_scan.read_on(node, read_snapshot_at, root, slot)
     origin = f"{path} on node {node:.8}"
     return FoundState(SavedState.of(snapshot).without_older_log(origin), origin, can_restart=False)
