@@ -5,26 +5,29 @@ with each release, and no old rule has to be kept for a replay. A restart, a han
 in a snapshot. Only a crash leaves a log that is needed.
 
 After the last snapshot of a shutdown, the leader still logs a few slots before it is killed: they have digests, move
-the clock for timers, or end a session. Nobody is answered from them any more. These slots are left out, and their
-timers fire in the next run.
+the clock for timers, end a session, or carry calls between objects. No process is answered from them any more. These
+slots are left out. The next run fires their timers and makes their calls, since both follow from the snapshot.
 """
 
 from __future__ import annotations
 
 from concoord_ray.errors import OtherVersion
-from concoord_ray.protocol.commands import ExpireSession
+from concoord_ray.protocol.commands import Deliver, ExpireSession, ReportError, WithdrawWaits
 from concoord_ray.protocol.decoding import command_of, decode_batch
+from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.protocol.version_compatibility import RELEASE
 
 #: A shutdown waits at most so long for the last snapshots. Timers that have gone on for longer show a crash.
 _LONGEST_STOP_NS = 60 * 10**9
+#: The commands that the leader logs without being asked, besides those in the sessions of objects.
+_LEADERS_OWN = (ExpireSession, Deliver, ReportError, WithdrawWaits)
 
 
 class OlderLog:
     """Finds out which slots of an earlier release's log a snapshot must have, so that the rest can be left out."""
 
     def __init__(self) -> None:
-        #: All slots with fault records, or with commands other than ``ExpireSession``, are below this one.
+        #: All slots with fault records, or with the commands of processes, are below this one.
         self._commands_below = 0
         #: Each slot that has an ensemble time, with that time.
         self._stamps: list[tuple[int, int]] = []
@@ -32,7 +35,8 @@ class OlderLog:
     def add(self, slot: int, value: bytes) -> None:
         """Take note of the value of a slot. Slots may come in any order, and more than once."""
         batch = decode_batch(value)
-        has_commands = any(type(command_of(entry)) is not ExpireSession for entry in batch.entries)
+        commands = (command_of(entry) for entry in batch.entries if not object_of(entry.session))
+        has_commands = any(type(command) not in _LEADERS_OWN for command in commands)
         if has_commands or batch.fault_records:
             self._commands_below = max(self._commands_below, slot + 1)
         if batch.wall_ns:  # A batch that only fills a gap, or carries digests, has no time.

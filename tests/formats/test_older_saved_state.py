@@ -29,12 +29,15 @@ from concoord_ray.protocol.batches import RULES_VERSION, Batch
 from concoord_ray.protocol.commands import (
     Acknowledge,
     Command,
+    Deliver,
     Entry,
     ExpireSession,
     OpenSession,
+    Outcome,
     Resume,
     encode_message,
 )
+from concoord_ray.protocol.object_sessions import session_of
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.snapshots import OLDEST_FORMAT, format_of
 from concoord_ray.protocol.user_code_faults import FaultRecord
@@ -56,9 +59,9 @@ NEEDS_LOG = f"has calls in the log of an earlier release.*Nothing was changed.*w
 TOO_OLD = f"by a release before {OLDEST_RELEASE}.*Nothing was changed.*First take the state over"
 
 
-def slot_at(second: float, *commands: Command, **fields: Any) -> bytes:
+def slot_at(second: float, *commands: Command, session: int = 1, **fields: Any) -> bytes:
     """Return the value of a slot as the last release's leader has logged it."""
-    entries = tuple(Entry(1, 1, (), encode_message(command)) for command in commands)
+    entries = tuple(Entry(session, 1, (), encode_message(command)) for command in commands)
     time_ns = round(second * SECOND_NS)
     return encode_message(Batch(time_ns, time_ns, entries, rules_version=OLDEST_FORMAT, **fields))
 
@@ -69,6 +72,10 @@ OF_A_SHUTDOWN = {
     "digests": [slot_at(0)],
     "timers": [slot_at(1000), slot_at(1001), slot_at(0), slot_at(1060)],
     "the end of a lease": [slot_at(1000, ExpireSession(1, 0))],
+    "a call between objects": [
+        slot_at(1000, calling(1, "add"), session=session_of(2)),
+        slot_at(1001, Deliver(2, 1, 1, Outcome.PLAIN, b""), session=0),
+    ],
     "a change of members": [slot_at(0), stop_sign(FIRST)],
 }
 OF_A_CRASH = {
