@@ -82,7 +82,7 @@ def full_name(name: Any, namespace: Any) -> str:
 
 def checked_object_name(name: Any) -> str:
     """Return ``name``. Raises ConfigurationError unless it is a valid name for an object."""
-    if not name or not isinstance(name, str):
+    if not isinstance(name, str) or not name:
         raise ConfigurationError(f"name={name!r}: an object's name is a string with at least one character.")
     try:
         name.encode()

@@ -37,6 +37,12 @@ def test_a_map_or_a_set_is_neither_true_nor_false(cls: Any) -> None:
     assert Evaluator.remote().apply(lambda: bool(pending))
 
 
+def test_a_map_in_place_of_a_name_is_refused_for_that_reason() -> None:
+    pending: Any = concoord.Map.remote()
+    with pytest.raises(concoord.ConfigurationError, match="name is a string"):
+        concoord.inspect(pending)
+
+
 def test_the_handle_of_a_users_class_is_true_whatever_its_name_and_base() -> None:
     @concoord.replicated
     class Map(objects.Map[str, int]):

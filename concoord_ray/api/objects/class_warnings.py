@@ -63,7 +63,7 @@ def warn_of_edit(cls: type, creation: Create, info: ObjectInfo, ensemble: str) -
     text = (
         f"The object called {info.name!r} exists, and was created from another version of {creation.origin} ({theirs}) "
         f"than the one here ({ours}). Its methods do what the other version says. To give it the code here, and keep "
-        f"its state: concoord.upgrade({info.name!r}, {cls.__name__}{keyword})."
+        f"its state: handle = concoord.upgrade({info.name!r}, {cls.__name__}{keyword})."
     )
     warn_caller(text, EditedClassWarning)
 

@@ -355,6 +355,22 @@ def test_terminate_fails_if_its_earlier_calls_go_on_without_their_caller(ensembl
     assert wallet.add(0) == 41
 
 
+def test_the_advice_for_an_edited_class_leaves_a_handle_whose_terminate_waits(prices: Any) -> None:
+    def construct(self: Any, prices: Any) -> None:
+        self.prices = prices
+        self.coins = 100
+
+    plain = type("Wallet", (), {"__init__": construct, "buy": lambda self: self.coins})
+    replicated(plain).options(name="wallet").remote(prices)
+    with pytest.warns(concoord.EditedClassWarning) as caught:
+        handle = AnyWallet.options(name="wallet", get_if_exists=True).remote(prices)
+    script = {"concoord": concoord, "Wallet": Wallet, "handle": handle}
+    exec(str(caught[0].message).rpartition(": ")[2].rstrip("."), script)
+    refs = [script["handle"].buy.remote(), script["handle"].__ray_terminate__.remote()]
+    prices.open()
+    assert ray.get(refs, timeout=PATIENCE_S) == [40, None]
+
+
 def test_a_cancelled_terminate_lets_later_calls_go(prices: Any) -> None:
     wallet = OneAtATime.remote(prices)
     refs = [wallet.buy.remote(), wallet.__ray_terminate__.remote(), wallet.add.remote(1)]
