@@ -9,12 +9,13 @@ from __future__ import annotations
 import fcntl
 import os
 import sys
-from types import FrameType, ModuleType
+from types import FrameType
 from typing import Any
 
 _OURS = ("concoord_ray.", "tests.")
 _REFUSED = os.environ.get("REFUSED_MODULES")
 _real_access = os.access
+_real_platform = sys.platform
 
 
 def _calling_module() -> str:
@@ -45,17 +46,15 @@ def _access(path: Any, *arguments: Any, **options: Any) -> bool:
     return not _is_hidden(path) and _real_access(path, *arguments, **options)
 
 
-class _Sys(ModuleType):
-    @property
-    def platform(self) -> str:
-        return "darwin" if _calling_module().startswith(_OURS) else str(vars(self)["platform"])
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return __import__, ("sys",)  # cloudpickle knows only plain modules.
+def _missing_in_sys(name: str) -> str:
+    if name != "platform":
+        raise AttributeError(f"module 'sys' has no attribute {name!r}")
+    return "darwin" if _calling_module().startswith(_OURS) else _real_platform
 
 
 sys.addaudithook(_audit)
-sys.modules["sys"].__class__ = _Sys
+vars(sys)["__getattr__"] = _missing_in_sys
+del sys.platform
 vars(os)["access"] = _access
 vars(fcntl).setdefault("F_FULLFSYNC", fcntl.F_GETFD)  # It syncs nothing, which only a power failure would show.
 for _name in ("pidfd_open", "memfd_create", "fdatasync", "posix_fallocate"):
