@@ -81,7 +81,7 @@ lint: $(DEV)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
-	$(BIN)/lint-imports import-contracts.toml
+	$(BIN)/lint-imports --config import-contracts.toml
 
 coverage: $(DEV)
 	$(PINNED) $(PIP) --editable '.[mutants]'

@@ -79,7 +79,9 @@ def first_run(name: str, config: Config, given: Mapping[str, Any], desired: Desi
 
 def _run_from_disks(on_disks: Run, step: Begin, record: OwnershipRecord, given: Mapping[str, Any]) -> Run:
     if on_disks.release != RELEASE:  # Its orderly stop would have released the archive.
-        raise older_log_error(f"The state of {on_disks.plan.name!r} in {on_disks.plan.config.storage}", on_disks.release)
+        raise older_log_error(
+            f"The state of {on_disks.plan.name!r} in {on_disks.plan.config.storage}", on_disks.release
+        )
     run = for_restart(on_disks, given)
     generation = _generation(step, run.plan.generation)
     return replace(run, plan=replace(run.plan, generation=generation, first_run_id=record.cluster, is_first=False))
