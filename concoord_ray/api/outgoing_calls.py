@@ -202,8 +202,8 @@ def dispatcher_warnings(plan: Plan) -> tuple[str, ...]:
     text = (
         f"{len(ended)} ended jobs, such as {job_id_of(min(ended))}, have each left a dispatcher of 50 MB on the head "
         f"node, since their objects may call Ray, or their refs are stored. Delete those that you no longer need: "
-        f"'concoord ls --all --ensemble {plan.name}' shows the job that has created each object. Or move the objects to "
-        f"one job, by concoord.upgrade with force=True there."
+        f"'concoord ls --all --ensemble {plan.name}' shows the job that has created each object. Or move the objects "
+        f"to one job, by concoord.upgrade with force=True there."
     )
     return (text,)
 
