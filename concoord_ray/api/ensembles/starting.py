@@ -25,6 +25,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, NoSuchObject, QuorumLost, SessionExpired
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from concoord_ray.on_ray.cluster import environment, member_requests, named_actors
+from concoord_ray.on_ray.cluster.dispatchers import has_starter
 from concoord_ray.on_ray.cluster.ended_jobs import report_former_clusters
 from concoord_ray.on_ray.cluster.initial_snapshot import retry_missing_code
 from concoord_ray.on_ray.cluster.members import build, check_disks, destroy
@@ -62,11 +63,10 @@ def start_and_await_leader(
     cluster's part if several share an archive, or None if the user has not chosen one. With ``needs_state``, a
     start that finds no saved state raises ConfigurationError, and begins no empty ensemble.
     """
-    found = gcs.find_plan(name)
-    is_start = found is None
-    was_running = found is not None and gcs.is_running(found)  # The process that began a start may be slow, or dead.
+    is_start = gcs.find_plan(name) is None
     plan = _await_serving_run(name, config, given, desired, until_s, needs_state=needs_state)
-    if not was_running and plan.config.storage and not plan.config.archive:
+    # The process that began the start may be slow or dead, or may have given up while the log was replayed.
+    if plan.config.storage and not plan.config.archive and not has_starter(name):
         report_former_clusters(plan)
     if desired is DesiredState.OWN and (run := gcs.find_run(plan)) is not None and run.way_back:
         _warn_once(run.way_back)

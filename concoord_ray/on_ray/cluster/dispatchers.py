@@ -187,6 +187,11 @@ def note_starter(name: str) -> None:
     records().put(f"starter:{name}", msgspec.msgpack.encode(_own_runtime_env()), overwrite=True)
 
 
+def has_starter(name: str) -> bool:
+    """Return whether a job has seen the start of an ensemble through, and has called ``note_starter``."""
+    return records().get(f"starter:{name}") is not None
+
+
 @dataclass
 class _Revival:
     """The reconciler's steps so far for one job that has no dispatcher with a session."""

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -11,7 +13,7 @@ from msgspec.structs import replace
 from concoord_ray.api.ensembles import closed_ports, ensemble, starting
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, QuorumLost
-from concoord_ray.on_ray.cluster import member_requests, named_actors
+from concoord_ray.on_ray.cluster import dispatchers, member_requests, named_actors
 from concoord_ray.on_ray.cluster.node_disks import disk_scan, start_from_disks
 from concoord_ray.on_ray.cluster.node_disks.disk_scan import DiskScan
 from concoord_ray.on_ray.cluster.placement import ray_nodes
@@ -76,6 +78,21 @@ def test_an_interrupted_start_keeps_an_ensemble_that_another_finished(cluster: C
         first.finish()
     assert cluster.running
     assert ensemble.init("here").id == second.id
+
+
+@pytest.mark.usefixtures("durable")
+@pytest.mark.parametrize("first_outcome", [None, QuorumLost, KeyboardInterrupt])
+def test_the_first_init_that_returns_ends_the_jobs_of_former_clusters(
+    monkeypatch: pytest.MonkeyPatch, first_outcome: type[BaseException] | None
+) -> None:
+    monkeypatch.setattr(starting, "report_former_clusters", report := Mock())
+    monkeypatch.setattr(starting, "_await_leader", Mock(side_effect=[first_outcome, None]))
+    monkeypatch.setattr(starting, "adopt_calls", dispatchers.note_starter)
+    monkeypatch.setattr(dispatchers, "_own_runtime_env", dict)
+    with pytest.raises(first_outcome) if first_outcome else nullcontext():
+        ensemble.init("here", storage="/x")
+    ensemble.init("here", storage="/x")
+    report.assert_called_once()
 
 
 def test_init_fails_at_once_if_the_ensemble_is_shut_down(cluster: Cluster) -> None:
