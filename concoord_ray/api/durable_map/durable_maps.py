@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import hashlib
 import importlib.util
 import inspect
 import logging
@@ -18,6 +19,7 @@ from numbers import Integral, Real
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, TypeVar, overload
 
+import cloudpickle
 import ray
 
 from concoord_ray.api.durable_map import map_workers
@@ -31,6 +33,7 @@ from concoord_ray.api.objects.upgrading import upgrade_routinely
 from concoord_ray.errors import ConcoordError, ItemsFailed, NoSuchObject, ObjectExists, UnreadableValue
 from concoord_ray.on_ray.caller.ensemble_connection import stand_in
 from concoord_ray.protocol.outgoing import MAP_MODULE
+from concoord_ray.protocol.version_compatibility import RELEASE
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import is_task_of_ray, task_parts
 
 logger = logging.getLogger(__name__)
@@ -208,8 +211,8 @@ def _settings_for(function: Any, item_classes: dict[str, type], timeout: float |
     plain = functools.partial(inner, *function.args, **function.keywords) if is_partial else inner
     timeout_s = None if timeout is None else float(timeout)
     runner = map_workers.ChunkRunner(plain, item_classes, timeout_s, options)
-    if stand_in() is None:  # A local ensemble runs the test's own function, with its mocks.
-        runner.pack()
+    # A local ensemble runs the test's own function, with its mocks.
+    code = runner.pack() if stand_in() is None else uuid.uuid4().bytes
     chosen = {key: value for key, value in options.items() if key not in _NOT_FOR_CHUNKS and value is not None}
     crash_retries = chosen.get("max_task_retries" if is_pool else "max_retries", _CRASH_RETRIES)
     if is_pool:
@@ -220,7 +223,11 @@ def _settings_for(function: Any, item_classes: dict[str, type], timeout: float |
     held = {"num_cpus": 0 if is_pool else 1} | chosen
     wrap = map_workers.class_for if is_pool else map_workers.task_for
     wrapped = wrap(runner, getattr(inner, "__name__", type(inner).__name__))
+    inputs = code, chosen, list(map_workers.classes_of_script()), RELEASE, ray.__version__
     return {
+        # The id makes it another version, even if the function differs only in data that a version does not cover.
+        # Maps with equal ids share their class, which takes 90 kB of each snapshot.
+        "settings_id": hashlib.sha256(cloudpickle.dumps(inputs)).hexdigest(),
         "task": ray.remote(**chosen)(wrapped) if chosen else ray.remote(wrapped),
         "is_pool": is_pool,
         "signature": signature_of(plain),
@@ -260,8 +267,7 @@ def _object_module() -> Any:
 
 def _begin_run(name: str, settings: dict[str, Any], *, redo: bytes | bool, has_items: bool) -> Any:
     """Begin a run with these settings and this job's environment, and return the handle of its object."""
-    # The id makes it another version, even if the function differs only in data that a version does not cover.
-    attributes = {**settings, "__module__": MAP_MODULE, "settings_id": uuid.uuid4().hex}
+    attributes = {**settings, "__module__": MAP_MODULE}
     cls: Any = replicated(type(_CLASS_NAME, (_object_module().MapOfChunks,), attributes))
     while True:
         try:

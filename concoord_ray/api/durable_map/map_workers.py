@@ -124,9 +124,11 @@ class ChunkRunner:
         self._code += (Exception if retried is True else tuple(retried),)
         self._max_retries = options.get("max_retries")
 
-    def pack(self) -> None:
-        """Pickle the code now. A worker that cannot load it then fails its items, with the reason."""
-        self._code = _cloudpickle.dumps(self._code)
+    def pack(self) -> bytes:
+        """Pickle the code now, and return that. A worker that cannot load it then fails its items, with the reason."""
+        packed: bytes = _cloudpickle.dumps(self._code)
+        self._code = packed
+        return packed
 
     def unpack(self) -> Any:
         """Return the user's function or class, the classes of the items, and the exceptions to retry."""

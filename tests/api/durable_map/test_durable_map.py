@@ -692,3 +692,15 @@ def test_a_map_keeps_no_history_of_its_runs(ensemble: LocalEnsemble) -> None:
     (replica,) = ensemble._clock.replicas
     (record,) = replica.machine.objects.by_id.values()
     assert (record.info.version, record.past_classes, record.migrations) == (2, (), None)
+
+
+def test_maps_on_ray_share_a_class_only_if_their_functions_and_options_are_equal(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def settings_id(table: list[int], num_cpus: int = 1) -> Any:
+        task: Any = ray.remote(num_cpus=num_cpus)(lambda item: table[item])
+        return durable_maps._settings_for(task, {}, None)["settings_id"]
+
+    monkeypatch.setattr(durable_maps, "stand_in", lambda: None)
+    assert settings_id([1]) == settings_id([1])
+    assert len({settings_id([1]), settings_id([2]), settings_id([1], num_cpus=2)}) == 3

@@ -353,7 +353,7 @@ def _describe_anew(record: Record, command: Upgrade, code: Code) -> None:
     )
     sent_ids = filter(None, (*command.classes, command.upgrade_id))
     record.note_upgrade(info, _migrations_after(record, command), sent_ids)
-    if command.is_routine:  # There may be one every minute for years, and none brings a version for a second time.
+    if command.is_routine:  # There may be one every minute for years, and each is forced, so it needs no history.
         record.forget_upgrades()
 
 
