@@ -465,6 +465,7 @@ def test_a_finished_map_gets_a_dispatcher_again_only_for_new_work() -> None:
 
     log = Log()
     caller = log.open()
+    map_id = 0
     for job in "ab":
         command = replace(creation(LikeMap, name=job), creator=Creator(job))
         map_id = result(caller.ask(replace(command, about=replace(command.about, module=MAP_MODULE)))).object_id

@@ -17,6 +17,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 import concoord_ray as concoord
 from concoord_ray.api import outgoing_calls
+from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from concoord_ray.on_ray.cluster.dispatchers import jobs_with_dispatchers
 from tests.executor.outgoing.programs import echo, remote, zeros
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
@@ -135,11 +136,11 @@ def test_an_ended_job_leaves_a_dispatcher_only_for_objects_other_than_finished_m
     monkeypatch.setattr(outgoing_calls, "_MANY_DISPATCHERS", 1)
     monkeypatch.setenv("CONCOORD_ENSEMBLE", "nights")
     settings: dict[str, Any] = {"storage": str(tmp_path / "state"), "acceptors": 1, "replicas": 1}
-    plan = own_ensemble("nights", **settings).plan
+    plan = connection_to(own_ensemble("nights", **settings).name).plan
     assert drivers.run(NIGHT) == ["{0: 0, 1: -1, 2: -2}"]
     until(lambda: not jobs_with_dispatchers(plan))
     concoord.shutdown("nights")
-    plan = concoord.init("nights", timeout_s=INIT_TIMEOUT_S, **settings).plan
+    concoord.init("nights", timeout_s=INIT_TIMEOUT_S, **settings)
     assert not jobs_with_dispatchers(plan)
     assert drivers.run(NIGHT) == ["{0: 0, 1: -1, 2: -2}"]
 
