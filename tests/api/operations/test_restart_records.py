@@ -87,7 +87,7 @@ def test_the_status_tells_of_a_restart_only_while_it_lacks_its_process(monkeypat
         patched.setattr(named_actors, "find_actor", {"restart of here": object()}.get)
         assert restart_notes("here") == []
     (note,) = restart_notes("here")
-    assert "concoord restart --name here" in note
+    assert "concoord restart --ensemble here" in note
     restart_members._finish_last_restart("here", math.inf)
     assert restart_notes("here") == []
 

@@ -180,7 +180,7 @@ def test_a_restart_survives_the_deaths_of_those_who_do_it(own_ensemble: MakeEnse
         assert current_plan() == old
 
         kill_command_when(lambda: (run := gcs.find_beside(NAME)) and named_actors.running_members(run.plan))
-        until(lambda: any(f"concoord restart --name {NAME}" in note for note in concoord.status(NAME).notes))
+        until(lambda: any(f"concoord restart --ensemble {NAME}" in note for note in concoord.status(NAME).notes))
         kill_command_when(lambda: current_plan() != old)
         until(
             lambda: gcs.find_beside(NAME) is None and all(map(current_plan().has_actor, named_actors.all_names(NAME)))
