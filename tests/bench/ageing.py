@@ -1,4 +1,4 @@
-"""``python -m tests.bench.ageing [JOBS]``: what each further job leaves behind. Linux only; about a quarter of an hour.
+"""``python -m tests.bench.ageing [JOBS]``: what each further job leaves behind. Linux only; about twenty minutes.
 
 An ensemble with storage and an archive serves 200 short jobs (``ageing_job``), some of which are killed. It is measured
 at rest three times. The jobs before the first time create the objects and fill caches. A figure that grows as fast
