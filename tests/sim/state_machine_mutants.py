@@ -432,7 +432,7 @@ def _ignores_reports(*_: Any) -> bool:
     return False
 
 
-@mutant(DivergenceChecks, "check", Kind.FICKLE, "AnswersStayTrue ComparedInTime", seeds=20, weekly=False)
+@mutant(DivergenceChecks, "check", Kind.FICKLE, "AnswersStayTrue ComparedInTime", seeds=200, weekly=False)
 def _overlooks_differences(self: DivergenceChecks, logged: Any, _applied: Any) -> None:
     """No replica looks at the leader's digests."""
     self.drop_below(logged.slot + 1)
