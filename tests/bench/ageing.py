@@ -1,4 +1,4 @@
-"""``python -m tests.bench.ageing [JOBS]``: what each further job leaves behind. Linux only; about twenty minutes.
+"""``python -m tests.bench.ageing [JOBS]``: what each further job leaves behind. Linux only; ten to twenty minutes.
 
 An ensemble with storage and an archive serves 200 short jobs (``ageing_job``), some of which are killed. It is measured
 at rest three times. The jobs before the first time create the objects and fill caches. A figure that grows as fast
@@ -61,7 +61,7 @@ def _measure_processes(names: dict[int | None, str]) -> Counter[str]:
                 names[pid] = f"{parent}, {'standby' if 'executor' in parent else 'executor'}"
             figures["processes"] += 1
             figures["threads"] += int(status["Threads"])
-            figures["descriptors"] += len(list((process / "fd").iterdir()))
+            figures[f"descriptors: {names.get(pid, name)}"] += len(list((process / "fd").iterdir()))
             figures[f"kB of memory: {names.get(pid, name)}"] += int(status.get("RssAnon", 0))
     return figures
 
