@@ -1,4 +1,4 @@
-"""What people write out of habit from similar classes either works, or is refused with what to write instead."""
+"""Spellings that people know from similar classes either work, or are refused with advice."""
 
 from __future__ import annotations
 
