@@ -140,7 +140,7 @@ class Namespace:
 
 
 class Answers:
-    """What one client has printed."""
+    """The output of one client."""
 
     def __init__(self, log: Path) -> None:
         self.log = log
