@@ -21,6 +21,10 @@ from concoord_ray.roles.messaging.wire import WITH_RECEIPT
 #: Ray does not print the error of a dropped ref if the actor was killed, or the call was cancelled.
 _NOT_PRINTED = (NoSuchObject, CallCancelled)
 
+#: The refs of the calls that go on after this process has closed its session. Ray would print the error of each that
+#: is freed. They are kept instead of read, since Ray may be shutting down.
+_left_behind: list[ray.ObjectRef[Any]] = []
+
 #: Takes the error to which a ref has resolved, or None if it has a value.
 Ended = Callable[[BaseException | None], None]
 
@@ -32,11 +36,13 @@ class Resolved(Protocol):
         """``is_unseen`` says that the ref has an error in place of the call's result, so nobody learns of a grant."""
 
 
-def new_ref(gateway: Any, dropped: Callable[[], None] | None) -> tuple[ray.ObjectRef[Any], Callable[[Ended], None]]:
+def new_ref(
+    gateway: Any, dropped: Callable[[], None] | None, is_left_behind: Callable[[], bool] = lambda: False
+) -> tuple[ray.ObjectRef[Any], Callable[[Ended], None]]:
     """Start a task on a gateway. Return its ref, and a function that registers a callback for when that has resolved.
 
     ``dropped`` is called when the last reference in any process is gone, whether or not the ref has resolved by then.
-    Ray runs both callbacks on threads of its own.
+    Ray runs both callbacks on threads of its own. If the call ``is_left_behind`` at its end, its error is not printed.
     """
     ref, receipt = gateway.collect.options(name=WITH_RECEIPT, num_returns=2).remote()
     held = []
@@ -50,6 +56,8 @@ def new_ref(gateway: Any, dropped: Callable[[], None] | None) -> tuple[ray.Objec
             error = future.exception()
             if held and isinstance(error, _NOT_PRINTED):
                 held[0].future()  # This counts as reading it.
+            elif is_left_behind():
+                _left_behind.extend(held)
             held.clear()
             ended(error)
 

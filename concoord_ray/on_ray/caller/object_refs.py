@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 
-from concoord_ray.client.calls import EncodedError, for_reader, handles_in, has_handles, portable
+from concoord_ray.client.calls import EncodedError, for_reader, handles_in, has_handles, is_refused_as, portable
 from concoord_ray.client.pending_call import GIVES_BACK, PARKS, PendingCall
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown, ResultTooLarge
 from concoord_ray.on_ray.caller.awaited_refs import AwaitedRef, AwaitedResult, NoticesCancellation
@@ -249,7 +249,7 @@ def _gateways_ref(
         ref: ray.ObjectRef[Any] = relay.collect(gateway, _is_unseen)
         relay.follow(ref.hex(), deliver(ref), drop, client.off_loop)
         return ref
-    ref, on_end = new_ref(gateway, drop)
+    ref, on_end = new_ref(gateway, drop, partial(_is_left_behind, connection, call))
 
     def follow() -> None:
         resolved = deliver(ref)
@@ -260,6 +260,15 @@ def _gateways_ref(
     else:  # Ray Client knows the ref's id only after a round trip.
         client.off_loop(follow)
     return ref
+
+
+def _is_left_behind(connection: EnsembleConnection, call: PendingCall) -> bool:
+    """Return whether this process has closed its session, and the call goes on, as that of a detached actor would."""
+    if not connection.client.is_closed or call.ending is None or call.about is None:
+        return False
+    # An object without a name ends with its job. And only the ensemble's own answer shows that the call has arrived.
+    is_lasting = call.about.name is not None and bool(call.flags & MethodFlag.ON_LOOP)
+    return is_lasting and is_refused_as(call.ending, OutcomeUnknown)
 
 
 def _deliver(

@@ -274,7 +274,8 @@ class ReplicaMonitor:
         self._meter.counts[metrics.EXPIRIES, "died" if expiry.has_died else "silent"] += 1
         cause = "has died" if expiry.has_died else f"was silent for {self._boot.config.session_ttl_s:g} s"
         text = f"session {expiry.session} ({expiry.process}) {cause}; holds: {expiry.holds}, waiters: {expiry.waiters}"
-        is_routine = expiry.has_died and not expiry.holds and not expiry.waiters  # Ray kills its idle workers.
+        # Ray kills its idle workers, and each start from saved state finds the sessions of the last run silent.
+        is_routine = not expiry.holds and not expiry.waiters
         log_event(EventKind.SESSION_EXPIRED, self._boot.name, text, is_routine=is_routine)
 
 

@@ -127,6 +127,38 @@ def test_logs_and_unread_errors_go_where_the_job_wants_an_actors(drivers: Driver
     assert driver.stderr().count("said by") == (2 if shows else 0)
 
 
+LEAVING = """
+import asyncio, time, ray
+import concoord_ray as concoord
+ray.init(log_to_driver=False)
+
+@concoord.replicated(ensemble="leaving")
+class Shop:
+    async def order(self):
+        await asyncio.sleep(3600)
+    def ping(self):
+        pass
+
+concoord.init("leaving", acceptors=1, replicas=1)
+named, unnamed = Shop.options(name="shop").remote(), Shop.remote()
+for _ in range(50):
+    named.order.remote()
+unnamed.order.remote()
+ray.get(named.ping.remote())
+concoord.shutdown("leaving")
+print("left", flush=True)
+time.sleep(600)
+"""
+
+
+def test_the_calls_that_a_driver_leaves_to_a_named_object_print_no_errors(drivers: Drivers, tmp_path: Path) -> None:
+    (tmp_path / "job.py").write_text(LEAVING)
+    driver = drivers.process("job.py", cwd=tmp_path)
+    driver.line()
+    until(lambda: "Unhandled error" in driver.stderr())
+    assert driver.stderr().count("Unhandled error") == 1  # That of the object without a name.
+
+
 NO_DISK = """
 for storage in storages:
     try:

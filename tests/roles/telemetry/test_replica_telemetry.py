@@ -114,6 +114,15 @@ def test_an_expired_session_is_one_warning(caplog: pytest.LogCaptureFixture) -> 
     assert cluster.meter().gauges[metric_definitions.SESSIONS, ""] == 0
 
 
+def test_a_silent_session_that_has_lost_nothing_is_counted_without_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    cluster = Monitored()
+    client = cluster.client()
+    client.create(Lock)
+    cluster.cut.add(client.me)
+    cluster.run(11.0)
+    assert (warnings(caplog), cluster.meter().counts[metric_definitions.EXPIRIES, "silent"]) == ([], 1)
+
+
 def test_a_quarantine_is_one_line_that_the_next_leader_does_not_repeat(caplog: pytest.LogCaptureFixture) -> None:
     cluster = Monitored()
     cluster.quarantined = (Quarantine(1, "bank", "Bank", "pay", "has crashed\nits process"),)
