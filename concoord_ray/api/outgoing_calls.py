@@ -210,6 +210,6 @@ def dispatcher_warnings(plan: Plan) -> tuple[str, ...]:
 
 def _held_text(summary: OutgoingSummary) -> str:
     return (
-        f"these objects are copies of an earlier state, so their outgoing calls are held until concoord.resume: "
+        f"these objects are copies of an earlier state, so their calls of Ray are held until concoord.resume: "
         f"{summary.held}."
     )

@@ -54,6 +54,7 @@ def older_log_error(origin: str, writer: str) -> OtherVersion:
     """Return the error for saved state that has calls in the log of the release ``writer``, and in no snapshot."""
     return OtherVersion(
         f"{origin} has calls in the log of an earlier release, which {RELEASE} does not replay. Nothing was changed. "
-        f"First start an ensemble from this state with concoord_ray {writer}, and shut that ensemble down or "
-        f"take a backup of it. {RELEASE} reads what either leaves."
+        f"First start the ensemble once more with concoord_ray {writer}, and shut it down: call concoord.init with the "
+        f"name and the storage= or archive= that it had, and then concoord.shutdown (or: concoord init, concoord "
+        f"shutdown). Or recover this state with {writer}, and take a backup, from which {RELEASE} can recover."
     )
