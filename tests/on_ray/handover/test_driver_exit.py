@@ -1,6 +1,6 @@
 """However a real interpreter ends, its archive gets every call, and the other clusters notice only a pause.
 
-``.ci/run pythons`` repeats most of them with the oldest and the newest Python, and with 3.12, which refuses the most.
+``.ci/run pythons`` repeats some of them with the oldest and the newest Python, and with 3.12, which refuses the most.
 """
 
 from __future__ import annotations
