@@ -30,10 +30,20 @@ from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations
 from concoord_ray.storage.disk.snapshot_format import read_file
 from tests.executor.state_machine.families.test_families import of_key
-from tests.executor.state_machine.log import Client, calling, error, result
+from tests.executor.state_machine.log import Client, calling, error, refused, result
 from tests.executor.state_machine.restored import RestoredLog
 from tests.formats import app
-from tests.formats.write import ATTRIBUTES, FOLDER, TAGS, attributes_by_tag, first_half, keyed, orders_after, result_of
+from tests.formats.write import (
+    ATTRIBUTES,
+    FOLDER,
+    JOB,
+    TAGS,
+    attributes_by_tag,
+    first_half,
+    keyed,
+    orders_after,
+    result_of,
+)
 from tests.storage.disk.pieces import opened
 from tests.support.local import local_ensemble
 
@@ -43,6 +53,7 @@ BACKUPS = sorted({*FOLDER.glob("*.backup"), PRESENT})
 OURS = [path for path in BACKUPS if path.stem.endswith(f"python3{sys.version_info.minor}")]
 #: The other file has the state of 0.8.0, as 0.9.0 has saved it again without unpickling its objects.
 SINCE_FORMAT_9 = [path for path in OURS if "from8" not in path.name]
+SINCE_FORMAT_10 = [path for path in OURS if not path.name.startswith("format9-")]
 FROZEN = refuse(concoord.StorageError("frozen"))
 
 
@@ -246,6 +257,22 @@ def test_the_objects_of_a_pack_keep_their_own_values(path: Path) -> None:
     holder, ids = resumed(path)
     for key in range(20):
         assert result(holder.ask(of_key(ids["tickets"], key, "sell", "Ann"))) == [f"guest {key}", "Ann"]
+
+
+@each_of(SINCE_FORMAT_10)
+def test_a_queued_ray_ready_is_answered_after_the_calls_before_it(path: Path) -> None:
+    holder, ids = resumed(path)
+    replies = holder.log.pass_time(2 * 3600) + holder.log.settle()
+    assert not [each for each in replies if each.session == 12]
+    replies = holder.send(calling(ids["parts"], "put", "wheel")) + holder.log.settle()
+    assert [result(each) for each in replies if each.session in (11, 12)] == ["bus has a new wheel", True]
+
+
+@each_of(SINCE_FORMAT_10)
+def test_an_unnamed_object_ends_with_its_job_unless_a_recovery_has_kept_it(path: Path) -> None:
+    holder, _ = resumed(path)
+    (ended,) = (each for each in holder.send(Ended((JOB,))) if each.session == 12)
+    assert refused(ended) == "NoSuchObject"
 
 
 @each_of(BACKUPS)

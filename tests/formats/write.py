@@ -31,10 +31,12 @@ from concoord_ray import objects
 from concoord_ray.cli.classic import samples
 from concoord_ray.config import Config
 from concoord_ray.executor.outgoing.call_arguments import call_key
+from concoord_ray.executor.state_machine.tables.handle_references import LOST_KEEPERS
 from concoord_ray.paxos.messages import Member, Role, Truncated
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.callers import BlockId, CallSite, Creator
 from concoord_ray.protocol.commands import (
+    READY,
     Attach,
     Call,
     Cancel,
@@ -43,6 +45,7 @@ from concoord_ray.protocol.commands import (
     Delete,
     Exchange,
     LinkShards,
+    Lookup,
     ObjectInfo,
 )
 from concoord_ray.protocol.family_keys import CONFIGURE
@@ -74,6 +77,7 @@ FOLDER = Path(os.environ.get("CONCOORD_GOLDEN_FILES") or Path(__file__).parent)
 SHIPPED = sorted(objects.__all__)
 ATTRIBUTES = FOLDER / "attributes.json"
 TAGS = FOLDER / "tags.txt"
+JOB = "a cluster/a job"
 
 
 def _creation(name: str, cls: Any, *args: Any, **kwargs: Any) -> Create:
@@ -149,6 +153,7 @@ def first_half() -> tuple[Client, dict[str, int]]:
     _use_generators_and_tasks(log.open())
     _use_old_code_and_actors(log.open())
     _use_limits_and_signals(log.open())
+    _use_jobs_and_flushes(log.open())
     return holder, ids
 
 
@@ -257,6 +262,18 @@ def _use_limits_and_signals(client: Client) -> None:
     tickets = result(client.ask(command)).object_id
     for key in range(20):
         client.ask(of_key(tickets, key, "sell", f"guest {key}"))
+
+
+def _use_jobs_and_flushes(client: Client) -> None:
+    """As session 12, queue a ``__ray_ready__``, and wait for two events without names. A recovery has kept one."""
+    client.park(result(client.log.look(Lookup("garage"))).object_id, READY)
+    for is_recovered in (False, True):
+        command = msgspec.structs.replace(_creation("event", concoord.Event), name=None, creator=Creator(JOB))
+        event = result(client.ask(command)).object_id
+        client.park(event, "wait")
+        if is_recovered:
+            for machine in client.log.machines:
+                machine.state.keepers.keep_for(LOST_KEEPERS, [event])
 
 
 def orders_after(dispatcher: Client, term: int, news: dict[int, CallNews]) -> list[Order]:

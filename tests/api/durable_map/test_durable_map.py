@@ -507,6 +507,7 @@ def test_only_plain_parts_are_compared_and_by_their_values() -> None:
         assert not has_changed(row, digest_of(other))
     # Results keep their digests through releases and versions of Python.
     assert digest_of({"id": 1, "text": "a", "scores": [0.5, None]})[:8].hex() == "0cb57e06dfaf0eb7"
+    assert digest_of((1, pd.Series({"text": "a", "parts": [object(), 2]})))[:8].hex() == "5ddcf2b363323240"
 
 
 @pytest.mark.parametrize(
