@@ -101,7 +101,7 @@ def test_invalid_settings_are_refused_before_anything_starts() -> None:
         ({"storage": 5}, "storage=5: give the path of a directory"),
         ({"acceptors": 2**70}, "at most 99"),
         ({"name": 5}, "ensemble=5: use 1 to 64 letters"),
-        ({"name": "white space"}, "name"),
+        ({"name": "white space"}, "ensemble='white space'"),
     ):
         with pytest.raises(concoord.ConfigurationError, match=complaint):
             concoord.init(**{"name": "refused", **settings})  # type: ignore[arg-type]
