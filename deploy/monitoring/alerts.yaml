@@ -120,7 +120,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Clients of ensemble {{ $labels.ensemble }} keep losing their sessions, and so their locks."
-          description: "`concoord web` names the latest. They hang or are cut off for longer than session_ttl_s."
+          description: "They hang or are cut off for longer than session_ttl_s. `concoord web` names the latest that held or awaited something."
 
       - alert: ConcoordArchiveBehind
         expr: max by (ensemble) (ray_concoord_archive_lag_seconds) > 10 or max by (ensemble) (ray_concoord_archive_failing) > 0
