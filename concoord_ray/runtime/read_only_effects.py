@@ -127,12 +127,15 @@ class ReadEffects(ReadOnlyEffects):
             if type(attributes) is dict and len(attributes) <= _MOST_ATTRIBUTES:
                 self._attributes = attributes, attributes.copy()
 
-    def undo_assignments(self) -> None:
-        """Put them back after NeedsLog. Else the second run would take a half-filled ``self.index`` for complete."""
-        if self._attributes is not None:
+    def end_read(self) -> None:
+        """Forget the noted attributes. After NeedsLog, first put them back."""
+        # The second run would take a half-filled ``self.index`` for complete.
+        if self.needs_log and self._attributes is not None:
             attributes, before = self._attributes
             attributes.clear()
             attributes.update(before)
+        # A read's context may outlive it. A snapshot would see our reference, and take the ``__dict__`` for shared.
+        self._attributes = None
 
     @override
     def may_store(self) -> bool:

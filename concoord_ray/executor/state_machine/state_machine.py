@@ -672,8 +672,8 @@ class StateMachine:
             result = self.state.methods.call(context, command)
         except MissingCode as error:  # Only this replica runs a read, so its caller may be told.
             result = raised(ModuleNotFoundError(str(error)))
+        effects.end_read()
         if effects.needs_log:  # The client then sends it through the log.
-            effects.undo_assignments()
             result = refuse(ProtocolViolation(f"{command.method} fills a cache, which a read cannot do."))
         if effects.by_address and record is not None:
             roots = [record.instance]

@@ -20,7 +20,7 @@ import sys
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from itertools import chain, compress
-from types import GetSetDescriptorType, MemberDescriptorType, ModuleType
+from types import GetSetDescriptorType, MemberDescriptorType, ModuleType, SimpleNamespace
 from typing import Any
 
 from concoord_ray.protocol.commands import PLAIN_TYPES
@@ -145,10 +145,16 @@ def shared_dict(obj: Any, dict_of: Callable[[Any], Any] | None) -> Any:
 @stored("join_attributes")
 def _join_attributes(obj: Any, shared: dict[str, Any]) -> None:
     """Make a dict the object's ``__dict__``. The object lacks attributes if it has copied the dict half-loaded."""
-    dict_of = dict_getter(type(obj))
-    if dict_of is not None:  # It may be pickled as something else, or an upgrade has given it slots.
-        dict.update(shared, dict_of(obj))
-        _set_dict(ctypes.py_object(obj), ctypes.py_object(shared), None)  # ``SimpleNamespace`` refuses an assignment.
+    dict_of: Any = dict_getter(type(obj))
+    if dict_of is None:  # It may be pickled as something else, or an upgrade has given it slots.
+        return
+    dict.update(shared, dict_of(obj))
+    descriptor = dict_of.__self__
+    if descriptor.__objclass__ is SimpleNamespace:  # It refuses an assignment.
+        _set_dict(ctypes.py_object(obj), ctypes.py_object(shared), None)
+    else:
+        # From Python 3.13 on, an instance has its attributes inside it. ``_set_dict`` would leave those in use.
+        descriptor.__set__(obj, shared)
 
 
 @stored("move_attributes")
