@@ -24,13 +24,13 @@ from concoord_ray.errors import OtherVersion
 from concoord_ray.protocol.commands import Create, ObjectInfo
 
 #: The release of this package.
-RELEASE = "1.0.0rc1"
+RELEASE = "1.0.0rc2"
 #: The release before it. This one serves its callers, calls its ensembles, and updates them while they run.
-LAST_RELEASE = "0.9.0"
+LAST_RELEASE = "1.0.0rc1"
 #: The oldest release whose backups and final snapshots this one reads. It stays the same in every 1.x.
 OLDEST_RELEASE = "0.9.0"
 #: The release that writes each format that this one reads. Only that release can replay a log of its format.
-RELEASE_OF_FORMAT = {9: "0.9.0", 10: RELEASE}
+RELEASE_OF_FORMAT = {9: "0.9.0", 10: "1.0.0rc1", 11: RELEASE}
 
 
 class Addition(NamedTuple):
@@ -44,10 +44,7 @@ class Addition(NamedTuple):
 #: A key is a command (``"Flush"``), a field of a command or of a record in it (``"Delete.is_trial"``), a method of a
 #: shipped class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``). A field counts only if it has
 #: another value than its default, and a keyword only if it is neither None nor False.
-ADDITIONS: dict[str, Addition] = {
-    "DescribeOutgoing.cluster": Addition("1.0.0rc1", ""),
-    "Ended.only_cluster": Addition("1.0.0rc1", ""),
-}
+ADDITIONS: dict[str, Addition] = {}
 
 
 @functools.cache

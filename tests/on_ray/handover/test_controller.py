@@ -20,7 +20,7 @@ from concoord_ray.on_ray.handover import claiming, guests, new_runs, observer
 from concoord_ray.on_ray.handover.controller import Controller
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR
-from concoord_ray.protocol.version_compatibility import RELEASE
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
 from concoord_ray.roles.persistence.archiver import run_info
 from concoord_ray.storage.archive.chain import Chain
 from concoord_ray.storage.archive.manifest import Manifest, ManifestKind, RunInfo
@@ -105,7 +105,7 @@ def test_a_drained_guest_does_not_take_over(config: Config, monkeypatch: pytest.
     [
         ({"protocol": PROTOCOL_VERSION + 1}, "with protocol version.*concoord.take_over"),
         ({"python": "2.7"}, "with Python 2.7.*concoord.take_over"),
-        ({"release": "0.3.0"}, "with a release of concoord_ray before 0.9.0.*First update"),
+        ({"release": "0.3.0"}, f"with a release of concoord_ray before {LAST_RELEASE}.*First update"),
     ],
 )
 def test_a_cluster_that_cannot_call_the_owner_is_told_so_and_how_to_take_over(
