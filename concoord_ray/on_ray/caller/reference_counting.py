@@ -57,8 +57,8 @@ class CountedReference:
     it, as with the code of a remote function. A receiver of another job may outlive that job, so it records its handle
     at once, and not at its first call.
 
-    Nobody can count handles that are pickled in another way, as to a file, or that a forked child inherits. The objects
-    of such handles are kept until they are deleted.
+    The job also keeps what a forked child inherits. Nobody can count handles that are pickled in another way, as to a
+    file. The objects of such handles are kept until they are deleted.
     """
 
     __slots__ = (
@@ -127,7 +127,10 @@ class CountedReference:
         Waits until the ensemble has recorded that the handle is being passed on. Raises QuorumLost if there is no
         leader: then the handle cannot be passed on.
         """
-        if self._pid != os.getpid():  # In a forked child: the parent has made the object permanent.
+        if self._pid != os.getpid():  # A forked child must not touch the lock and the tokens that it has inherited.
+            if not self._is_permanent:
+                CountedReference(self._handle_ref.object_id).passed_on(connection)
+                self._is_permanent = True
             return None
         is_counted = counts_references()
         job = own_job() if is_counted or stays_in_job() else ""
@@ -245,17 +248,14 @@ def _drop_tokens() -> None:
 
 
 def _keep_for_child() -> None:
-    """After a fork, make permanent every unnamed object that this process has a handle of.
-
-    The child has copies of the handles, and these copies are not counted. So the objects exist until they are deleted
-    explicitly.
-    """
+    """After a fork, let the job keep this process's unnamed objects, since nobody counts the child's handles."""
     handle_refs = tuple(counted_ref._handle_ref for counted_ref in tuple(_counted_refs))
     if not handle_refs:
         return
     for connection in connections():
         client = connection.client
-        if not _is_confirmed(client, _keep(client, Keeping.FOR_GOOD, handle_refs), client.boot.config.cancel_timeout_s):
+        call = _keep(client, Keeping.FOR_GOOD, handle_refs, own_job())
+        if not _is_confirmed(client, call, client.boot.config.cancel_timeout_s):
             logger.warning("a forked child may lose objects without a name: nobody leads %r", client.boot.name)
 
 

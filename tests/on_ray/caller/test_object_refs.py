@@ -19,7 +19,7 @@ from concoord_ray.errors import NoSuchObject, OutcomeUnknown, QuorumLost, Result
 from concoord_ray.objects import Condition, Counter, Lock, Queue
 from concoord_ray.on_ray.caller import reference_counting
 from concoord_ray.on_ray.caller.object_refs import _is_unseen
-from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
+from concoord_ray.protocol.commands import Call, Ended, MethodFlag, ObjectInfo
 from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from tests.integration.waiting import until
 from tests.support.local import LocalEnsemble, local_ensemble
@@ -197,7 +197,9 @@ def test_pickling_a_handle_without_a_leader_raises_quorum_lost(here: LocalEnsemb
     assert counter.increment() == 1
 
 
-def test_a_fork_keeps_existing_objects_for_good(here: LocalEnsemble, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_fork_keeps_existing_objects_until_the_job_ends(here: LocalEnsemble, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reference_counting, "own_job", lambda: "blue/01")
+    monkeypatch.setattr(reference_counting, "watch_end", lambda *_: None)
     monkeypatch.setattr("concoord_ray.on_ray.caller.reference_counting.connections", lambda: [here])
     lock = here.make(Lock)
     child = os.fork()
@@ -206,6 +208,16 @@ def test_a_fork_keeps_existing_objects_for_good(here: LocalEnsemble, monkeypatch
     os.waitpid(child, 0)
     after = here.make(Counter)
     del lock, after
+    assert objects(here) == ["Lock"]
+    here.client.call(Ended(("blue/01",)))
+    assert objects(here) == []
+
+
+def test_a_handle_that_a_forked_child_pickles_keeps_its_object_for_good(here: LocalEnsemble) -> None:
+    lock = here.make(Lock)
+    lock._counted_ref._pid = 0  # As if it were inherited.
+    pickle.dumps(lock)
+    del lock
     assert objects(here) == ["Lock"]
 
 
