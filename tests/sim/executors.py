@@ -79,6 +79,9 @@ class SimulatedExecutor:
     def memory_use(self) -> None:
         return None
 
+    def measure_starved_s(self, passed_s: float) -> float:
+        return 0.0
+
     def is_stopped(self) -> bool:
         return self._process.stalled is not None
 

@@ -14,7 +14,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import cast
+from typing import NamedTuple, cast
 
 import msgspec
 
@@ -49,6 +49,14 @@ _decode = msgspec.msgpack.Decoder(ExecutorResponse).decode
 Receiver = Callable[["ExecutorProcess", "ExecutorResponse | None"], None]
 
 
+class _Stat(NamedTuple):
+    """Fields of /proc/PID/stat."""
+
+    #: A letter; empty if there is no such file.
+    state: bytes
+    cpu_s: float
+
+
 class ExecutorProcess:
     """One executor process as its replica sees it, with the connection to it.
 
@@ -67,6 +75,8 @@ class ExecutorProcess:
         self._parser = FrameParser()
         self._unsent: list[memoryview] = []
         self._stream: Iterator[ExecutorRequest] = iter(())
+        #: The process's CPU time at the last ``measure_starved_s``.
+        self._cpu_s = 0.0
         self.is_open = True
         self._loop.add_reader(self._socket.fileno(), self._read)
 
@@ -141,18 +151,29 @@ class ExecutorProcess:
 
     def is_stopped(self) -> bool:
         """Return whether a signal or a debugger has stopped the process. Always False except on Linux."""
-        return self._state() in (b"T", b"t")
+        return self._stat().state in (b"T", b"t")
 
     def is_asleep(self) -> bool:
         """Return whether the process waits for something other than a CPU or a disk. Always True except on Linux."""
-        return self._state() in (b"S", b"")
+        return self._stat().state in (b"S", b"")
 
-    def _state(self) -> bytes:
-        """Return the letter that follows the name in /proc/PID/stat; empty if there is no such file."""
+    def measure_starved_s(self, passed_s: float) -> float:
+        """Return for how much of the time since the last call the process has neither computed nor slept.
+
+        The kernel's own count of that would not do, since it grows only when the wait is over. 0 except on Linux.
+        """
+        state, cpu_s = self._stat()
+        used_s = cpu_s - self._cpu_s
+        self._cpu_s = cpu_s
+        return max(0.0, passed_s - used_s) if state in (b"R", b"T") else 0.0
+
+    def _stat(self) -> _Stat:
         try:
-            return Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b") ")[2][:1]
+            state, *fields = Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b") ")[2].split()
         except OSError:
-            return b""
+            return _Stat(b"", 0.0)
+        user_ticks, system_ticks = map(int, fields[10:12])
+        return _Stat(state, (user_ticks + system_ticks) / os.sysconf("SC_CLK_TCK"))
 
     def cause_of_death(self) -> str:
         """Return a ``FaultRecord.cause`` that says how the process died, from its crash report if there is one."""

@@ -268,7 +268,8 @@ class Supervisor:
             is_stuck = running_s >= self._boot.config.election_timeout_s
             status.executing = position.activity if running_s >= _EXECUTING_REPORT_S else ""
             status.stuck_slot = self._slot_to_overtake(position) if is_stuck else None
-        status.slow_log.sample(None if self._needs_restore else position, running_s, passed_s)
+        starved_s = 0.0 if position is None else self._executor.measure_starved_s(passed_s)
+        status.slow_log.sample(None if self._needs_restore else position, running_s, passed_s, starved_s)
 
     def _slot_to_overtake(self, position: Position) -> int | None:
         """Return the slot that another replica must have executed to be past the executor's position.

@@ -3,6 +3,8 @@
 An ensemble executes one call at a time, so a slow method delays the calls of all objects. Calls are not timed, because
 that would slow down each of them. Instead the supervisor reads the executor's marker at every tick, as a sampling
 profiler does. So times are exact to about one tick.
+
+Only the time in which a call computes or sleeps makes it slow. A wait for a CPU is no fault of its class.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ _REPORT_FROM_S = 1.0
 #: ``SlowLog.in_the_way`` still names a slow method for this long after the method has returned.
 _IN_THE_WAY_S = 1.0
 
+_STARVED = "a call that gets no CPU on the leader's node"
 _ADVICE = (
     "An ensemble executes one call at a time, so all its other calls wait meanwhile. Do the slow work in the caller, "
     "or give that class an ensemble of its own: Class.options(ensemble='another'). Objects begin empty there: "
@@ -66,30 +69,35 @@ class SlowLog:
     def __init__(self, slow_method_s: float) -> None:
         #: The time for which the executor has been busy since it started.
         self.busy_s = 0.0
-        #: The slow method that is running, or that has just returned; else empty.
+        #: The slow method that is running, or that has just returned; or ``_STARVED``; else empty.
         self.in_the_way = ""
         self._slow_method_s = slow_method_s
         self._periods = deque([_Period()], maxlen=_PERIODS)
         self._since_slow_s = 0.0
-        #: How much of the running call is counted in ``slow_s``.
+        #: For how long the running call has computed or slept, and how much of that is counted in ``slow_s``.
+        self._own_s = 0.0
         self._counted_s = 0.0
         self._lines: deque[str] = deque(maxlen=_LISTED)
         #: The object ids and sessions of the samples since the last ``take_sampled``.
         self._sampled: dict[tuple[int, int], None] = {}
 
-    def sample(self, position: Position | None, running_s: float, passed_s: float) -> None:
+    def sample(self, position: Position | None, running_s: float, passed_s: float, starved_s: float = 0.0) -> None:
         """Record what the executor is running at one tick.
 
         ``position`` is the content of its marker, or None if it is idle. ``running_s`` is the time since a tick first
-        saw the executor at ``position``, and ``passed_s`` is the time since the previous tick.
+        saw the executor at ``position``, and ``passed_s`` is the time since the previous tick. For ``starved_s`` of
+        that time the executor has got no CPU.
         """
         if self._periods[-1].length_s >= _PERIOD_S:
             self._periods.append(_Period())
         period = self._periods[-1]
         period.length_s += passed_s
         self._since_slow_s += passed_s
-        if not running_s:
-            self._counted_s = 0.0
+        own_s = passed_s - starved_s
+        if running_s:
+            self._own_s += own_s
+        else:
+            self._own_s = self._counted_s = 0.0
         if position is not None:
             self.busy_s += passed_s
             period.busy_s += passed_s
@@ -98,8 +106,11 @@ class SlowLog:
             period.calls_s[position.object_id, position.session] += passed_s
             self._sampled[position.object_id, position.session] = None
             # A call begins and ends between ticks, so on average it takes one tick longer than it is seen to run.
-            if running_s and running_s + passed_s >= self._slow_method_s:
-                self._add_slow(position, running_s + passed_s)
+            if running_s and self._own_s + own_s >= self._slow_method_s:
+                self._add_slow(position, max(self._own_s + own_s, self._counted_s))
+            elif running_s - self._own_s >= self._slow_method_s:
+                self.in_the_way = _STARVED
+                self._since_slow_s = 0.0
         if self._since_slow_s > _IN_THE_WAY_S:
             self.in_the_way = ""
 

@@ -1,8 +1,11 @@
-"""The socket that a replica passes to a fork stays open until it has arrived, as macOS needs, and no longer."""
+"""The socket that a replica passes to a fork, and what the replica reads about a process."""
 
 from __future__ import annotations
 
+import signal
 import socket
+import subprocess
+import sys
 from unittest.mock import patch
 
 import pytest
@@ -37,3 +40,22 @@ async def test_a_socket_that_cannot_be_passed_is_closed() -> None:
         parent.fork()
     parent.kill()
     assert [end.fileno() for end in ends] == [-1, -1]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="It reads /proc.")
+async def test_a_process_is_starved_while_it_neither_computes_nor_sleeps() -> None:
+    program = "import time\nwhile time.process_time() < 0.1: pass\ntime.sleep(60)"
+    process = ExecutorProcess(lambda *_: None)
+    with subprocess.Popen([sys.executable, "-S", "-c", program]) as child:  # noqa: ASYNC220
+        process.pid = child.pid
+        try:
+            await until_async(process.is_asleep)
+            child.send_signal(signal.SIGSTOP)
+            await until_async(process.is_stopped)
+            assert process.measure_starved_s(0.05) == 0.0, "it has computed"
+            assert process.measure_starved_s(0.05) == 0.05
+            child.send_signal(signal.SIGCONT)
+            await until_async(process.is_asleep)
+            assert process.measure_starved_s(0.05) == 0.0
+        finally:
+            process.kill()

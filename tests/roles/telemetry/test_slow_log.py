@@ -86,3 +86,14 @@ def test_slow_pickling_is_shown_with_the_name_of_its_object() -> None:
     run(log, "__getstate__", 2.0, kind=FaultKind.PICKLING)
     (line,) = log.take_lines()
     assert line.startswith(f"{named} has run")
+
+
+@pytest.mark.parametrize(("cpu_share", "is_slow"), [(0.02, False), (0.5, True)])
+def test_a_wait_for_a_cpu_does_not_make_a_method_slow(cpu_share: float, is_slow: bool) -> None:
+    log = SlowLog(0.1)
+    at = Position(1, 1, 0, 7, "Model.predict", FaultKind.OTHER, False)
+    for tick in [*range(50)] * 10:
+        log.sample(at, tick * TICK_S, TICK_S, starved_s=(1 - cpu_share) * TICK_S)
+    assert len(log.take_lines()) == is_slow
+    assert log.load().methods[0].longest_s == pytest.approx(0.5 if is_slow else 0.0)
+    assert ("Model.predict" if is_slow else "gets no CPU") in log.in_the_way
