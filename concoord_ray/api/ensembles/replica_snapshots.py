@@ -8,7 +8,6 @@ from collections.abc import Sequence
 
 import ray
 
-from concoord_ray.advice import advise
 from concoord_ray.api.ensembles.health import EnsembleStatus, MemberStatus
 from concoord_ray.errors import CallTimeout, ConcoordError
 from concoord_ray.on_ray.cluster import member_requests
@@ -48,8 +47,5 @@ def snapshot_of_any(plan: Plan, replicas: Sequence[tuple[int, int]], until_s: fl
         except (ConcoordError, ray.exceptions.RayError) as error:
             refusals.append(f"replica {index}: {error}")
             logger.warning("replica %d of %r, at slot %d, gives no state: %s", index, plan.name, slot, error)
-    raise CallTimeout(
-        f"No replica of {plan.name!r} gave its state in time. Try again with a larger timeout_s (--timeout); "
-        f"{advise('recover', plan.name, source=...)} also takes a backup's file, but loses the calls after it. "
-        f"{'; '.join(refusals)}"
-    )
+    advice = "with a larger timeout_s (--timeout)" if time.monotonic() >= until_s else "when they are back"
+    raise CallTimeout(f"No replica of {plan.name!r} gave its state. Try again {advice}. {'; '.join(refusals)}")

@@ -13,11 +13,10 @@ from concoord_ray.api.ensembles.replica_snapshots import replicas_to_ask, snapsh
 from concoord_ray.api.names import ensemble_or_name
 from concoord_ray.api.outgoing_calls import read_summary
 from concoord_ray.api.saved_state.restore_sources import split_url
-from concoord_ray.errors import ConfigurationError, QuorumLost
+from concoord_ray.errors import CallTimeout, ConfigurationError, QuorumLost
 from concoord_ray.on_ray.caller.ensemble_connection import check_has_members, connection_to
 from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress, reporting_step
 from concoord_ray.on_ray.cluster.records import gcs
-from concoord_ray.protocol.commands import ListObjects
 from concoord_ray.protocol.snapshots import format_of, header
 from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.storage.archive.bucket import Bucket, checked_url, is_url
@@ -26,7 +25,7 @@ from concoord_ray.storage.disk.snapshot_format import checked_target, file_piece
 
 logger = logging.getLogger(__name__)
 
-_LOOK_AGAIN_S = 0.1
+_TRY_AGAIN_S = 0.5
 
 
 def backup(
@@ -53,27 +52,22 @@ def backup(
     An object that cannot be pickled does not prevent the backup. A warning names it, and a recovery quarantines it.
 
     Raises ConfigurationError, at once, if a file cannot be written at ``path``; ArchiveUnavailable if the store
-    refuses; QuorumLost if there is no leader; SnapshotFailed if a replica cannot take a snapshot, as for lack of
-    memory; CallTimeout if no replica returns its state in time.
+    refuses; SnapshotFailed if a replica cannot take a snapshot, as for lack of memory. While members fail, it tries
+    until ``timeout_s`` is over. Then it raises QuorumLost if there is no leader, and otherwise CallTimeout.
     """
     check_has_members("backup()")
     write = backup_writer(path)
     name = ensemble_or_name(ensemble, name)
     until_s = time.monotonic() + timeout_s
-    connection_to(name).client.call(ListObjects(), readonly=True)  # The leader has now applied all earlier calls.
-    with_refs = read_summary(connection_to(name)).with_refs
-    gcs.check_is_owner(name, "backup()")
-    while (members := status(name)).leader is None:  # A busy leader may be too late for one status.
-        if time.monotonic() > until_s:
-            raise QuorumLost(f"There is no leader in the ensemble {name!r} at the moment. Try again a little later.")
-        time.sleep(_LOOK_AGAIN_S)
-    asked = replicas_to_ask(members)
-    # A deposed leader may still report that it leads, and lack the latest slots. So the snapshot must include
-    # the highest slot that any replica has applied.
-    reached = max(replica.applied_slot or 0 for replica in asked)
-    plan = current_run(connection_to(name).plan).plan
     with reporting_step(progress, "Taking a snapshot"):
-        _, snapshot = snapshot_of_any(plan, [(replica.index, reached) for replica in asked], until_s)
+        while True:
+            try:
+                snapshot, with_refs = _take_snapshot(name, until_s)
+                break
+            except (QuorumLost, CallTimeout):
+                if time.monotonic() >= until_s:
+                    raise
+            time.sleep(_TRY_AGAIN_S)
     with reporting_step(progress, "Writing the backup"):
         write(snapshot)
     head = snapshot_header(snapshot)
@@ -82,6 +76,22 @@ def backup(
     if with_refs:
         logger.warning("the backup %s has the ObjectRefs of these objects, but not their values: %s", path, with_refs)
     return head.next_slot
+
+
+def _take_snapshot(name: str, until_s: float) -> tuple[bytes, str]:
+    """Try once to get a snapshot with all acknowledged calls. Return it, and the names of the objects with refs."""
+    with_refs = read_summary(connection_to(name)).with_refs  # After a read, the leader has applied all earlier calls.
+    gcs.check_is_owner(name, "backup()")
+    members = status(name)
+    if members.leader is None:
+        raise QuorumLost(f"There is no leader in the ensemble {name!r} at the moment. Try again a little later.")
+    asked = replicas_to_ask(members)
+    # A deposed leader may still report that it leads, and lack the latest slots. So the snapshot must include
+    # the highest slot that any replica has applied.
+    reached = max(replica.applied_slot or 0 for replica in asked)
+    plan = current_run(connection_to(name).plan).plan
+    _, snapshot = snapshot_of_any(plan, [(replica.index, reached) for replica in asked], until_s)
+    return snapshot, with_refs
 
 
 def backup_writer(target: str | Path) -> Callable[[bytes], None]:

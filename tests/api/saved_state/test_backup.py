@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import ray
@@ -31,8 +32,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
         caught.append((index, slot))
         return bytes(StateMachine("e").snapshot())
 
-    client = SimpleNamespace(call=lambda *_, **__: [])
-    connection = SimpleNamespace(client=client, plan=SimpleNamespace(name="here", ensemble="e"))
+    connection = SimpleNamespace(plan=SimpleNamespace(name="here", ensemble="e"))
     monkeypatch.setattr(backups, "connection_to", lambda _: connection)
     monkeypatch.setattr(backups, "current_run", lambda _: connection)
     monkeypatch.setattr(backups, "read_summary", lambda _: OutgoingSummary())
@@ -113,6 +113,20 @@ def test_backup_asks_the_next_replica_if_one_is_silent_and_the_leader_last(
     backups.backup(tmp_path / "backup", "here")
     assert asked == [(2, 20), (1, 20)]
     silent.update({0, 1})
-    with pytest.raises(CallTimeout, match=r"No replica of 'here'.*replica 2: .*replica 1: .*replica 0: "):
-        backups.backup(tmp_path / "backup", "here")
+    with pytest.raises(CallTimeout, match=r"No replica of 'here'.*replica 2: .*replica 1: .*replica 0: ") as raised:
+        backups.backup(tmp_path / "backup", "here", timeout_s=0.0)
+    assert "recover" not in str(raised.value)
     assert asked[2:] == [(2, 20), (1, 20), (0, 20)]
+
+
+@pytest.mark.usefixtures("asked")
+def test_backup_tries_again_while_members_die(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    leader = replica(0, 10, is_leader=True)
+    summaries = [QuorumLost("No leader was found."), OutgoingSummary(), OutgoingSummary()]
+    snapshots = [ray.exceptions.ActorDiedError(), bytes(StateMachine("e").snapshot())]
+    monkeypatch.setattr(backups, "_TRY_AGAIN_S", 0.0)
+    monkeypatch.setattr(backups, "status", lambda _: EnsembleStatus("here", "e", 0, leader, (leader,), (), (), ()))
+    monkeypatch.setattr(backups, "read_summary", Mock(side_effect=summaries))
+    monkeypatch.setattr(member_requests, "snapshot_of", Mock(side_effect=snapshots))
+    backups.backup(tmp_path / "backup", "here")
+    assert (tmp_path / "backup").exists()
