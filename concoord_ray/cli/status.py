@@ -149,14 +149,24 @@ def problem_of(status: EnsembleStatus) -> str:
     if status.is_guest and not status.is_healthy:
         return "THE OTHER CLUSTER DOES NOT SERVE, no call is executed. This one takes over if it has ended or is gone."
     if not status.has_quorum:
-        return (
-            f"NO MAJORITY of acceptors votes, no call is executed. Bring the others back: their last known state is "
-            f"shown below. Only if they are lost for good, or started without data, go on with what is left, which may "
-            f"lack the last calls: {recover}"
+        advice = (
+            "Wait for the others, or bring them back: their last known state is shown below. The manual's page on "
+            "failures says what to do if their nodes are gone."
         )
+        if _has_lost_votes(status):
+            advice = (
+                f"Too many have started without data. Go on with what is left, which may lack the last calls: {recover}"
+            )
+        return f"NO MAJORITY of acceptors votes, no call is executed. {advice}"
     if status.leader is None:
         return "NOBODY LEADS, no call is executed. The replicas elect a leader by themselves: look again in a moment."
     return ""
+
+
+def _has_lost_votes(status: EnsembleStatus) -> bool:
+    """Return whether there would be no majority even if all acceptors that do not answer came back with their data."""
+    n_possible = sum(acceptor.in_view or not acceptor.alive for acceptor in status.acceptors)
+    return status.voters is not None and 2 * n_possible <= status.voters
 
 
 def _cells(member: MemberStatus) -> Iterator[str]:

@@ -46,8 +46,8 @@ class Leadership:
     """
 
     def __init__(self, config: Config, now_s: float, unreachable: Callable[[], Absence], name: str) -> None:
-        self._name = name
         """``unreachable`` returns why no replica is connected."""
+        self._name = name
         self.leader: int | None = None
         self._config = config
         self._unreachable = unreachable
@@ -205,9 +205,8 @@ class Leadership:
             )
         return Absence(
             "a majority of its acceptors cannot be reached",
-            "concoord.status() names the missing members and their faults, such as a full disk; retry when they are "
-            f"back. If their data are lost for good, {advise('recover', self._name)} starts again from what is left, "
-            "which may lack the latest answered calls.",
+            f"They may still be starting: retry a little later. {advise('status', self._name)} names the missing "
+            "members and their faults, such as a full disk.",
         )
 
     def _choose_leader(self, now_s: float) -> None:

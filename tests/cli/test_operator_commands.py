@@ -76,14 +76,18 @@ def test_the_headline_says_who_leads_and_whether_a_majority_votes() -> None:
     )
 
 
-def test_the_headline_reports_a_lost_majority() -> None:
-    lost = dataclasses.replace(STATUS, leader=None, acceptors=(member("acceptor", 0), *STATUS.acceptors[1:2] * 2))
-    assert status_as_text(lost).splitlines()[0] == (
-        "Ensemble 'default', epoch 0: NO MAJORITY of acceptors votes, no call is executed. Bring the others back: "
-        "their last known state is shown below. Only if they are lost for good, or started without data, go on with "
-        "what is left, which may lack the last calls: "
-        "concoord recover"
-    )
+@pytest.mark.parametrize(
+    ("n_empty", "voters", "is_lost"), [(2, 3, True), (1, 3, False), (0, 3, False), (3, None, False)]
+)
+def test_the_headline_advises_a_recovery_only_if_a_majority_has_lost_its_data(
+    n_empty: int, voters: int | None, is_lost: bool
+) -> None:
+    empty = [member("acceptor", index, in_view=False) for index in range(n_empty)]
+    silent = [member("acceptor", index, **DEAD) for index in range(n_empty, 3)]
+    status = dataclasses.replace(STATUS, leader=None, acceptors=(*empty, *silent), voters=voters)
+    headline = status_as_text(status).splitlines()[0]
+    assert "NO MAJORITY of acceptors votes, no call is executed." in headline
+    assert ("concoord recover" in headline) == is_lost
 
 
 def test_a_quarantined_object_is_shown_and_the_ensemble_stays_healthy() -> None:

@@ -406,18 +406,16 @@ def test_a_pause_of_the_client_does_not_lose_the_leader() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "reason", "is_advised_to_recover"),
+    ("said", "reason"),
     [
-        ([], "connected to none", False),
-        ([NotLeader(None, has_quorum=False)], "majority of its acceptors cannot be reached", True),
-        ([NotLeader(None, has_quorum=True)], "none of them leads", False),
-        ([NotLeader(2, has_quorum=True)], "replica 2 leads, as the others say", False),
-        ([Leading()], "is silent though its connection is open", False),
+        ([], "connected to none"),
+        ([NotLeader(None, has_quorum=False)], "majority of its acceptors cannot be reached"),
+        ([NotLeader(None, has_quorum=True)], "none of them leads"),
+        ([NotLeader(2, has_quorum=True)], "replica 2 leads, as the others say"),
+        ([Leading()], "is silent though its connection is open"),
     ],
 )
-def test_the_error_explains_why_there_is_no_leader(
-    said: list[NotLeader | Leading], reason: str, is_advised_to_recover: bool
-) -> None:
+def test_the_error_explains_why_there_is_no_leader(said: list[NotLeader | Leading], reason: str) -> None:
     one = requests(leader=None)
     one.submit(read(), 0.0)
     for message in said:
@@ -428,7 +426,7 @@ def test_the_error_explains_why_there_is_no_leader(
     text = str(failed.error)
     assert reason in text
     assert "retry" in text
-    assert ("recover" in text) == is_advised_to_recover
+    assert "recover" not in text, "a caller has no evidence of a loss"
 
 
 def test_the_error_has_the_given_reason_and_advice() -> None:

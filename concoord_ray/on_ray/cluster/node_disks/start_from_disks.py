@@ -177,9 +177,9 @@ def refusal_text(storage: str, name: str, lack: str, scan: DiskScan) -> str:
         text += f" Damaged, and not used: {', '.join(scan.faults)}."
     if scan.silent:
         silent = "; ".join(f"node {node} {reason}" for node, reason in sorted(scan.silent.items()))
-        text += (
-            f" {silent}: start Ray there again, or give up its data: stop it for good and wait until `ray status` does "
-            f"not list it."
+        return (  # Those nodes may only be slow, so nothing is known to be lost.
+            f"{text} {silent}: try again, or start Ray there again. A node counts as gone once `ray status` does not "
+            f"list it."
         )
     text += " If there are nodes that have the rest, start them and try again; if there are none, start again "
     if any(data.replicas for _, data in scan.finds):

@@ -345,8 +345,9 @@ def test_find_data_names_silent_nodes_in_its_error(tmp_path: Path, monkeypatch: 
     Nodes(monkeypatch, {"first": scan_disk(str(tmp_path), NAME), "second": None})
     with pytest.raises(
         ConfigurationError, match=r"the data of 1, 2 are not there.*node second \(10.0.0.1\) does not answer"
-    ):
+    ) as refusal:
         find_data(str(tmp_path), NAME, until_s=0.0)
+    assert "recover" not in str(refusal.value)
 
 
 def test_find_data_ignores_a_node_without_the_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
