@@ -145,6 +145,12 @@ class EndedUnfinished(_SlotEvent, frozen=True):
     text: str
 
 
+class OutlivedJob(_SlotEvent, frozen=True):
+    """An object without a name goes on working after its job. ``text`` is for the log."""
+
+    text: str
+
+
 # Faults of user code.
 
 
@@ -233,6 +239,7 @@ SlotEvent = Union[
     Flushed,
     Audited,
     EndedUnfinished,
+    OutlivedJob,
     CallRaised,
     FaultRecordsExecuted,
     QuarantinesChanged,

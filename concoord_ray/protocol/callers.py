@@ -70,6 +70,11 @@ def is_of_other_cluster(name: str, cluster: str) -> bool:
     return cluster != "" and cluster_of(name) not in ("", cluster)
 
 
+def driver_of(job: str) -> str:
+    """Return the name by which ``Ended`` tells of a job that lasts only for the sake of objects' tasks and actors."""
+    return f"{job}/driver"
+
+
 def job_id_of(job: str) -> str:
     """Return Ray's id of a job that is named as in ``Creator.job``."""
     return job.rpartition("/")[2]

@@ -102,6 +102,7 @@ class StoredState(msgspec.Struct, kw_only=True):
     idle_sessions: list[int] = []
     keepers: tuple[list[int], list[tuple[Keeper, HandleRef, bool]]] = msgspec.field(default_factory=lambda: ([], []))
     keepers_jobs: dict[int, str] = {}
+    left_workers: dict[int, str] = {}
     #: Each timer with its deadline, in the order in which they come due.
     timers: list[tuple[int, TargetKey]] = []
     #: The grants of parked calls, each list with the session and seq of its call.
@@ -263,6 +264,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
         if record is None:
             return
         for handle_id in handle_ids:
+            record.group.note_handle(handle_id)
             reference = HandleRef(handle_id, place)
             is_needless = handle_id == object_id or self.keepers.is_permanent(handle_id)
             if not is_needless and not self.keepers.has(session_of(object_id), reference):
@@ -355,6 +357,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
             idle_sessions=list(self.ended_sessions.idle),
             keepers=self.keepers.stored(),
             keepers_jobs=self.keepers.jobs,
+            left_workers=self.keepers.left_workers,
             timers=[(timer.deadline_ns or 0, key_of(timer)) for timer in self.timers.live()],
             grants=[(*call, list(map(key_of, grants))) for call, grants in self.grants.items()],
             keys=list(self.keys),
@@ -372,7 +375,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
         ended_calls, has_forgotten = stored.ended_sessions
         ended.restore(ended_calls, has_forgotten=has_forgotten)
         keepers = Keepers()
-        keepers.restore(*stored.keepers, stored.keepers_jobs)
+        keepers.restore(*stored.keepers, stored.keepers_jobs, stored.left_workers)
         clock = LogClock(**_stored_fields(LogClock, stored))
         differing = DifferingObjects(objects, stored.differing)
         given_up = GivenUpChecks(objects, stored.given_up_checks)

@@ -4,8 +4,8 @@ The ensemble cannot know that by itself: a silent process may only be paused, an
 process uses it, as in the code of a task. So a process on which an object depends leaves its name, or its job's, in the
 GCS. A thread of the reconciler asks Ray about these names, and logs those that have ended.
 
-A job also lasts while a named object has calls or actors in it, since those may use the job's other objects. The calls
-of an unnamed object do not count: the object and its job would then keep each other alive.
+A job also lasts while an object that would survive it has calls or actors in it, since those may use the job's other
+objects. The calls of the other objects do not count: such an object and its job would keep each other alive.
 
 Each cluster reports only its own jobs, also as the guest of another cluster. With an archive, nobody reports those of a
 cluster that is gone, since nobody can tell it from one that is cut off. Without one, the ``init`` that starts the
@@ -27,7 +27,7 @@ from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.ray_private.cluster import ended_among
 from concoord_ray.on_ray.ray_private.worker import own_job
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.callers import cluster_of
+from concoord_ray.protocol.callers import cluster_of, driver_of
 from concoord_ray.protocol.commands import DescribeOutgoing, Ended
 from concoord_ray.protocol.outgoing import OutgoingSummary
 
@@ -51,11 +51,13 @@ def keep_reporting(plan: Plan) -> None:
         time.sleep(pause_s)
         try:
             began_s = time.monotonic()
-            due_s = {job: at_s for job, at_s in due_s.items() if at_s > began_s}
-            ended = ended_among([name for name in gcs_notes.find_keepers(plan.name) if name not in due_s])
+            keepers = gcs_notes.find_keepers(plan.name)
+            due_s = {job: due_s[job] for job in keepers if job in due_s}
+            ended = ended_among([name for name in keepers if due_s.get(name, began_s) <= began_s])
             pause_s = min(max(_LEAST_PAUSE_S, _PAUSE_FACTOR * (time.monotonic() - began_s)), _MOST_PAUSE_S)
             if ended:
-                due_s |= dict.fromkeys(_report(plan, ended).intersection(ended), began_s + _MOST_PAUSE_S)
+                working = _report(plan, ended, known=set(due_s))
+                due_s |= dict.fromkeys(working.intersection(ended), began_s + _MOST_PAUSE_S)
         except Exception as error:  # Ray raises various errors while its GCS is away, and there may be no leader.
             logger.info("%r: cannot report the jobs that have ended, and tries again: %r", plan.name, error)
 
@@ -69,28 +71,32 @@ def report_former_clusters(plan: Plan) -> None:
         client.call(Ended((), only_cluster=cluster_of(own_job())))
 
 
-def _report(plan: Plan, ended: list[str]) -> set[str]:
-    """Log the ends of these jobs and processes, unless the leader changes meanwhile. Return the jobs with work."""
+def _report(plan: Plan, ended: list[str], known: set[str]) -> set[str]:
+    """Log the ends of these jobs and processes, and return the jobs with work. Do neither if the leader changes.
+
+    Of a job with work only the driver has ended. The log has been told that of the ``known`` ones.
+    """
     boot = plan.boot(Role.CLIENT, 0)
     with contextlib.closing(Client(boot, discovery.RayDiscovery(boot), "the reconciler")) as client:
         client.start()
         working = _working_jobs(plan, client)
-        if working.issuperset(ended):
+        if (working & known).issuperset(ended):
             return working
         client.wait_until_open(plan.config.quorum_timeout_s)
         leader = client.tracker.leader
         time.sleep(max(_HANDOVER_S, plan.config.session_ttl_s))
         working |= _working_jobs(plan, client)  # The first look may have fallen between two calls.
-        if leader is not None and client.tracker.leader == leader:
-            idle = tuple(name for name in ended if name not in working)
-            client.call(Ended(idle), timeout_s=plan.config.quorum_timeout_s)
-            for name in idle:
-                gcs_notes.mark_keeper(plan.name, name, is_keeper=False)
+        if leader is None or client.tracker.leader != leader:
+            return set()
+        names = tuple(driver_of(name) if name in working else name for name in ended)
+        client.call(Ended(names), timeout_s=plan.config.quorum_timeout_s)
+        for name in set(ended) - working:
+            gcs_notes.mark_keeper(plan.name, name, is_keeper=False)
         return working
 
 
 def _working_jobs(plan: Plan, client: Client) -> set[str]:
-    """Return the Ray jobs in which named objects have calls or actors."""
+    """Return the Ray jobs in which surviving objects have calls or actors."""
     answer = client.call(DescribeOutgoing(), readonly=True, timeout_s=plan.config.quorum_timeout_s)
     jobs = msgspec.msgpack.decode(answer, type=OutgoingSummary).working_jobs
     return {dispatchers.ray_job_of_dispatcher(job, plan.ensemble) for job in jobs}

@@ -88,6 +88,7 @@ class EventKind(str, enum.Enum):
     ARCHIVE = "archive"
     SESSION_EXPIRED = "session expired"
     OBJECT_ENDED = "object ended"
+    OBJECT_STAYS = "object stays"
     QUARANTINE = "quarantine"
     TIMER_ERROR = "timer error"
     SLOW_METHOD = "slow method"

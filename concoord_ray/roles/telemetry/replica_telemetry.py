@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from concoord_ray.paxos.messages import Member, View, ordinal_of
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.applied import Applied, Audited, EndedUnfinished, Expiry, TimerRaised
+from concoord_ray.protocol.applied import Applied, Audited, EndedUnfinished, Expiry, OutlivedJob, TimerRaised
 from concoord_ray.protocol.client_messages import Busy, Reply
 from concoord_ray.protocol.clocks import SKEW_NS, jump_text
 from concoord_ray.protocol.commands import REFUSED, Call, Entry, Outcome, Quarantine, decode_refusal
@@ -133,6 +133,8 @@ class ReplicaMonitor:
                     self._log_expiry(event)
                 case EndedUnfinished():
                     self._note_end(event, applied, is_own=is_own)
+                case OutlivedJob() if is_own:
+                    log_event(EventKind.OBJECT_STAYS, self._boot.name, event.text)
                 case TimerRaised() if is_own:
                     self._log_timer_error(event)
         if not is_own:

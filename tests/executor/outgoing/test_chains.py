@@ -320,7 +320,7 @@ def test_a_worker_ends_with_its_last_handle(kind: str, loop: Any, caplog: pytest
     assert count_objects(2) == 2
     jobs.put(2)
     assert (done.all(), jobs.qsize()) == ([1], 1)
-    assert f"has ended with unfinished calls: its call of {kind}." in caplog.text
+    assert f"has ended with unfinished calls: its method {loop.__name__}, its call of {kind}." in caplog.text
 
 
 class _Buffer:

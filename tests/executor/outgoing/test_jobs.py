@@ -17,6 +17,7 @@ from concoord_ray.config import Config
 from concoord_ray.executor.state_machine.effects.effects import LogEffects
 from concoord_ray.executor.state_machine.effects.outgoing_calls import find_outbox
 from concoord_ray.executor.state_machine.state_machine import StateMachine
+from concoord_ray.objects import Map
 from concoord_ray.on_ray.dispatcher.ledger import Ledger
 from concoord_ray.protocol.applied import DispatchersMissing
 from concoord_ray.protocol.callers import Creator, JobEnvironment
@@ -46,7 +47,7 @@ from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteClass, Remot
 from concoord_ray.runtime.pickling.values.caller_classes import decode
 from tests.executor.state_machine.families.test_families import of_key
 from tests.executor.state_machine.lifecycle.test_reinstate import copy_of
-from tests.executor.state_machine.log import Log, creation, result, upgrading
+from tests.executor.state_machine.log import Handle, Log, creation, result, upgrading
 from tests.executor.state_machine.restored import AlwaysRestoredLog, RestoredLog
 
 FIRST, SECOND, THIRD = (JobEnvironment(digest, has_files=True, cluster="old") for digest in ("1", "2", "3"))
@@ -217,11 +218,13 @@ def test_the_keys_of_a_family_wait_and_move_with_it() -> None:
 
 
 @pytest.mark.parametrize("name", ["ingest", None])
-def test_only_the_work_of_a_named_object_keeps_its_job_from_ending(name: str | None) -> None:
+def test_only_the_work_of_a_surviving_object_keeps_its_job_from_ending(name: str | None) -> None:
     jobs = Jobs(name=name)
     assert jobs.summary.working_jobs == []
     jobs.call("load_model")
     assert jobs.summary.working_jobs == (["a"] if name else [])
+    jobs.log.open().create(Map, {"kept": Handle(jobs.id)}, name="table")
+    assert jobs.summary.working_jobs == ["a"]
 
 
 # Upgrades.

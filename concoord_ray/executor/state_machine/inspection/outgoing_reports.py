@@ -144,8 +144,19 @@ def find_held_callers(state: ReplicatedState) -> set[int]:
 
 
 def _has_lasting_work(state: ReplicatedState, job: JobRecord) -> bool:
-    records = filter(find_outbox, filter(None, map(state.objects.record, job.objects)))
-    return any(state.keepers.is_permanent(family_or_own_id(record.info)) for record in records)
+    """Return whether a job has calls or actors of an object that would outlive the job of its creator."""
+    creators_jobs = {}
+    for record in filter(find_outbox, filter(None, map(state.objects.record, job.objects))):
+        owner_id = family_or_own_id(record.info)
+        if state.keepers.is_permanent(owner_id):
+            return True
+        if (creator := state.objects[owner_id].creator) is not None:
+            creators_jobs[owner_id] = creator.job
+    if not creators_jobs:
+        return False
+    ending = set(creators_jobs.values())
+    orphans = state.find_orphans(ending.__contains__, is_gone=lambda keeper: state.keepers.job_of(keeper) in ending)
+    return bool(creators_jobs.keys() - orphans)
 
 
 def _name_objects(state: ReplicatedState, object_ids: Collection[int], order: Callable[[int], int] = int) -> str:

@@ -51,8 +51,8 @@ def find_dropped(
         group.note_search((), len(kept_ids))
         return []
     unreached = set(kept_ids).difference(*map(ids_of_handles, (data, *in_calls)))
-    dropped = sorted(unreached.intersection(group.unreached))
-    group.note_search(sorted(unreached), len(kept_ids) - len(unreached))
+    dropped = sorted(unreached & group.unreached)
+    group.note_search(unreached - group.unreached, len(kept_ids) - len(unreached))
     return dropped
 
 

@@ -9,40 +9,47 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import chain, islice
 
 from concoord_ray.config import Config
 from concoord_ray.errors import NoSuchObject, ObjectHeld
 from concoord_ray.executor.outgoing.actors import ActorLife
 from concoord_ray.executor.state_machine.cancellation import Cancellation
+from concoord_ray.executor.state_machine.effects.call_sender import find_mailbox
 from concoord_ray.executor.state_machine.effects.effects import LogEffects
 from concoord_ray.executor.state_machine.lifecycle.garbage_collection import find_dropped, find_garbage
 from concoord_ray.executor.state_machine.quarantine.quarantine import Quarantines
 from concoord_ray.executor.state_machine.state import ReplicatedState
 from concoord_ray.executor.state_machine.tables.answers import Answer, no_such_id, refuse, value
 from concoord_ray.executor.state_machine.tables.groups import Frozen, Record, object_id_of
-from concoord_ray.executor.state_machine.tables.handle_references import IN_DATA
-from concoord_ray.protocol.applied import EndedUnfinished
-from concoord_ray.protocol.callers import is_of_other_cluster
+from concoord_ray.executor.state_machine.tables.handle_references import IN_DATA, LOST_KEEPERS
+from concoord_ray.protocol.applied import EndedUnfinished, OutlivedJob
+from concoord_ray.protocol.callers import driver_of, is_of_other_cluster
 from concoord_ray.protocol.commands import Delete, Ended, HandleRef, Keep, Keeping, shares_locks
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.executor_results import TimedNote
-from concoord_ray.protocol.object_sessions import session_of
+from concoord_ray.protocol.object_sessions import object_of, session_of
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import Primitive, Waiter, entered
 from concoord_ray.runtime.pickling.state.state import named
+from concoord_ray.runtime.timer import Timer
 from concoord_ray.runtime.waiting import WaitQueue
 
 #: The time after which a reply is probably acknowledged, so that its call can no longer be cancelled.
 _ACKNOWLEDGED_NS = 1_000_000_000
+#: A caller has at least this long to unpickle a result with a handle that the object has dropped. Its loop may be busy.
+_BETWEEN_SEARCHES_NS = 60 * 1_000_000_000
 _WITHOUT_HANDLE = "No handle of it is left. Give it a name if it should outlive its handles."
 _WITH_JOB = "Its job has ended. Give it a name if it should outlive its job."
 _WITH_CREATOR = 'It has lifetime="non_detached", and the process that has created it has ended.'
 #: The log names so many different unfinished calls of an object.
 _NAMED_CALLS = 5
-#: The status names so many of the objects that only their own calls have kept alive for this long.
+#: The status names so many workers of each kind that nobody may want any more.
 _NOTED_OBJECTS = 10
+#: It looks every second, so only at this many of those that have outlived their jobs.
+_CHECKED_WORKERS = 1000
+#: While its job lasts, a worker is named once only its own calls have kept it alive for this long.
 _NOTED_AFTER_NS = 60 * 1_000_000_000
 
 
@@ -188,24 +195,58 @@ class Deletion:
         unkept_ids = state.keepers.end_jobs(has_ended)
         self._remove(state.find_orphans(has_ended, is_gone=lambda _: False), _WITH_JOB)
         self.collect_garbage(unkept_ids)
+        self._note_left_workers(lambda job: has_ended(job) or driver_of(job) in command.names)
         return value(None)
 
-    def describe_unkept(self) -> list[TimedNote]:
-        """Return the status's notes on the objects that only their own calls keep alive."""
+    def _note_left_workers(self, has_ended: Callable[[str], bool]) -> None:
+        """Record and log the unnamed objects of these jobs that go on working."""
+        keepers = self._state.keepers
+        new_ids = []
+        for record in filter(None, map(self._state.objects.record, keepers)):
+            object_id = record.info.object_id
+            if record.creator is None or object_id in keepers.left_workers:
+                continue
+            if has_ended(record.creator.job) and _describe_unfinished(self._state, record):
+                keepers.note_left_worker(object_id, record.creator.job)
+                new_ids.append(object_id)
+        self._effects.outbox.applied.events.extend(map(OutlivedJob, self._describe_left_workers(new_ids)))
+
+    def _describe_left_workers(self, object_ids: Iterable[int]) -> Iterator[str]:
+        return islice(filter(None, map(self._describe_left_worker, object_ids)), _NOTED_OBJECTS)
+
+    def _describe_left_worker(self, object_id: int) -> str:
+        """Say why a worker stays, and how to end it. Return "" if it is idle, or another job has its handle."""
         state = self._state
+        record = state.objects[object_id]
+        keepers = state.keepers.keepers_of(object_id)
+        other_jobs = set(map(state.keepers.job_of, keepers)) - {"", LOST_KEEPERS, state.keepers.left_workers[object_id]}
+        if other_jobs or not (work := _describe_unfinished(state, record)):
+            return ""
+        holders = (state.objects.info(object_of(keeper)) for keeper in keepers if isinstance(keeper, int))
+        cause = next((f" It was given to {named(holder)}." for holder in holders if holder), "")
+        return (
+            f"{named(record.info)}, has no name, and goes on after its driver has ended: {work}.{cause} "
+            f"{_advise_deletion(object_id)}"
+        )
+
+    def describe_unkept(self) -> list[TimedNote]:
+        """Return the status's notes on the workers that have outlived their jobs, or their handles."""
+        state = self._state
+        left_ids = state.keepers.left_workers
+        unkept_ids = (object_id for object_id in state.keepers.find_unkept() if object_id not in left_ids)
         self._unkept_since_ns = {
             object_id: self._unkept_since_ns.get(object_id, state.clock.time_ns)
-            for object_id in islice(filter(state.has_open_calls, state.keepers.find_unkept()), _NOTED_OBJECTS)
+            for object_id in islice(filter(state.has_open_calls, unkept_ids), _NOTED_OBJECTS)
         }
-        return [
-            TimedNote(
+        newest_ids = islice(reversed(left_ids), _CHECKED_WORKERS)
+        notes = [TimedNote(text) for text in self._describe_left_workers(newest_ids)]
+        for object_id, since_ns in self._unkept_since_ns.items():
+            text = (
                 f"{named(state.objects[object_id].info)}, has neither a name nor a handle, and only its own calls have "
-                f"kept it alive for over a minute. If it should not go on, call concoord.delete({object_id}, "
-                f"ensemble=ENSEMBLE) (or: concoord delete {object_id} --ensemble ENSEMBLE).",
-                since_ns + _NOTED_AFTER_NS,
+                f"kept it alive for over a minute. {_advise_deletion(object_id)}"
             )
-            for object_id, since_ns in self._unkept_since_ns.items()
-        ]
+            notes.append(TimedNote(text, since_ns + _NOTED_AFTER_NS))
+        return notes
 
     def collect_garbage(self, object_ids: Iterable[int], n_lost: int = 1) -> None:
         """Delete the objects that have become unreachable because ``object_ids`` lost their handles or were deleted.
@@ -233,14 +274,22 @@ class Deletion:
         """Search those of these objects that have received enough handles, and let go of the ones that are gone."""
         state = self._state
         for record in filter(None, map(state.objects.find_usable, object_ids)):
-            if record.group.until_search > 0 or shares_locks(record.info.methods):
+            group = record.group
+            if (
+                group.until_search > 0
+                or state.clock.time_ns < group.next_search_ns
+                or shares_locks(record.info.methods)
+            ):
                 continue
             keeper = session_of(record.info.object_id)
             kept_ids = [handle.object_id for handle in state.keepers.kept_by(keeper) if handle.number == IN_DATA]
             in_calls = [entry.command for entry in state.sent_calls.waiting.get(record.info.object_id, {}).values()]
             if keeper in state.sessions:
                 in_calls += (answer.payload for answer in state.sessions[keeper].answers.values())
-            dropped_ids = find_dropped(state.objects, self._effects.own_context(), record.group, kept_ids, in_calls)
+            dropped_ids = find_dropped(state.objects, self._effects.own_context(), group, kept_ids, in_calls)
+            if group.unreached:
+                group.put_off_search(state.clock.time_ns + _BETWEEN_SEARCHES_NS)
+                state.touch_later(record.info.object_id, _BETWEEN_SEARCHES_NS)
             self.collect_garbage(state.keepers.let_go(keeper, list(map(HandleRef, dropped_ids))))
 
     # The objects of keys.
@@ -294,7 +343,7 @@ class Deletion:
         for object_id in object_ids:
             mark(object_id, "__del__", FaultKind.FINALIZER)
             if (record := state.objects.record(object_id)) is not None:
-                if cause and (calls := _describe_unfinished(record)):
+                if cause and (calls := _describe_unfinished(state, record)):
                     text = f"{named(record.info)}, has ended with unfinished calls: {calls}. {cause}"
                     self._effects.outbox.applied.events.append(EndedUnfinished(text))
                 self._effects.call_sender.note_deletion(record)
@@ -326,16 +375,31 @@ class Deletion:
         return list(dict.fromkeys(waiters))
 
 
-def _describe_unfinished(record: Record) -> str:
-    """Name an object's suspended and queued methods, and the calls that it has made. Return "" if it has none."""
-    tasks = record.tasks
-    if tasks is None or not record.is_usable:
+def _advise_deletion(object_id: int) -> str:
+    return (
+        f"If it should not go on, call concoord.delete({object_id}, ensemble=ENSEMBLE) (or: concoord delete "
+        f"{object_id} --ensemble ENSEMBLE)."
+    )
+
+
+def _describe_unfinished(state: ReplicatedState, record: Record) -> str:
+    """Name an object's suspended and queued methods, the calls that it has made, and its timers; or return ""."""
+    if not record.is_usable:
         return ""
-    # A task that a call has started may be the shielded rest of that call.
-    names = [f"its method {task.method}" for task in tasks.pending.values() if task.starter]
-    if tasks.call_queue is not None:
-        names += (f"a queued call of {call.command.method}" for call in tasks.call_queue.calls)
-    if tasks.mailbox is not None:
-        names += (f"its call of {call.ref.name}" for call in tasks.mailbox.calls.values())
-    names += (f"its call of {call.label}" for call in tasks.outbox or () if type(call) is not ActorLife)
+    object_id = record.info.object_id
+    # Nobody misses the background work of an object that calls nothing, such as a cache that sweeps itself.
+    may_call = record.group.has_had_handles or object_id in state.dispatchers.job_of or find_mailbox(record) is not None
+    names: list[str] = []
+    if (tasks := record.tasks) is not None:
+        # A task that a call has started may be the shielded rest of that call.
+        names += (f"its method {task.method}" for task in tasks.pending.values() if task.starter or may_call)
+        if tasks.call_queue is not None:
+            names += (f"a queued call of {call.command.method}" for call in tasks.call_queue.calls)
+        if tasks.mailbox is not None:
+            names += (f"its call of {call.ref.name}" for call in tasks.mailbox.calls.values())
+        names += (f"its call of {call.label}" for call in tasks.outbox or () if type(call) is not ActorLife)
+    if may_call and (callbacks := state.timers.callbacks_of(object_id)):
+        names += sorted(callback._name for callback in callbacks if type(callback) is Timer)
+        # Beside a task, a timer of the loop is usually that task's sleep.
+        names = names or ["a timer of its event loop"]
     return ", ".join(islice(dict.fromkeys(names), _NAMED_CALLS))

@@ -30,6 +30,7 @@ from concoord_ray.executor.state_machine.snapshots.group_data import Reader, Wri
 from concoord_ray.executor.state_machine.snapshots.packs import Member, Pack, member_of, restore_pack, write_packs
 from concoord_ray.executor.state_machine.state import ReplicatedState, StoredState
 from concoord_ray.executor.state_machine.tables.groups import (
+    NO_IDS,
     RUNNING,
     Frozen,
     Group,
@@ -120,6 +121,8 @@ class _StoredGroup(msgspec.Struct, array_like=True):
     gap: str = ""
     #: If this is the first group of a pack: the objects of the others. The data are then those of the whole pack.
     pack: list[Member] | None = None
+    next_search_ns: int = 0
+    has_had_handles: bool = False
 
 
 class _Interface(NamedTuple):
@@ -420,7 +423,9 @@ class _Draft:
             size_bytes=len(self.data.get(group, b"")),
             frozen=self._frozen.get(group),
             until_search=group.until_search,
-            unreached=group.unreached,
+            unreached=tuple(sorted(group.unreached)),
+            next_search_ns=group.next_search_ns,
+            has_had_handles=group.has_had_handles,
             gap=str(self._faults[group]) if group in self._with_gaps else gap,
         )
 
@@ -533,7 +538,9 @@ def _restore_group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_I
         installed=stored.installed,
         state=state,
         until_search=stored.until_search,
-        unreached=stored.unreached,
+        unreached=frozenset(stored.unreached) or NO_IDS,
+        next_search_ns=stored.next_search_ns,
+        has_had_handles=stored.has_had_handles,
     )
     for member in stored.objects:
         record = Record(
@@ -718,6 +725,7 @@ def import_groups(data: bytes, first_id: int, former_id: int, name: str) -> list
             _rename(member, all_new_ids, former_id, name)
         stored.frozen = stored.frozen.renumbered(new_ids)
         stored.unreached = ()
+        stored.next_search_ns = 0
         groups.append(_restore_group(stored, ChunkedBytes.of(pickled), exported.interfaces, library))
     return groups
 

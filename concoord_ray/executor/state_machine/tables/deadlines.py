@@ -98,6 +98,8 @@ class Deadlines:
         self._fair_order = FairOrder()
         #: The pins, which never come due.
         self._pins = _Heap()
+        #: By object, the live alarms that lead to its code. Otherwise each deletion would have to scan all deadlines.
+        self._of_user_code: dict[int, dict[Alarm, None]] = {}
         #: The time of the last slot that has handled deadlines.
         self._now_ns = 0
         #: The last result of ``offer_turn``; None if it has to be computed again.
@@ -125,11 +127,16 @@ class Deadlines:
         """Return the primitives that have detached grants, in the order in which they were pinned."""
         return [timer.target.primitive for timer in sorted(self._pins) if timer.is_live]
 
+    def callbacks_of(self, object_id: int) -> list[Primitive]:
+        """Return the timers, and the callbacks of the event loop, by which an object's code has yet to run."""
+        return [alarm.primitive for alarm in self._of_user_code.get(object_id, ())]
+
     def reset(self, live: Iterable[Waiter | Alarm]) -> None:
         """Replace all deadlines by those of these waiters and alarms."""
         self._prompt = _Heap()
         self._repeated = _Heap()
         self._pins = _Heap()
+        self._of_user_code = {}
         self._overdue = {object_id: _Heap() for object_id in self._overdue}  # They keep their places in the order.
         self._offers = None
         for target in live:
@@ -144,7 +151,7 @@ class Deadlines:
             for heap in (self._prompt, self._repeated, self._pins, *map(self._overdue.__getitem__, object_ids)):
                 heap.keep(lambda timer: timer.order not in orders)
             self._offers = None
-        return [timer.target for timer in removed if timer.is_live]
+        return [self._unlist(timer.target) for timer in removed if timer.is_live]
 
     def set(self, target: Waiter | Alarm) -> None:
         """Add the deadline of a waiter or alarm, if it has one."""
@@ -153,6 +160,8 @@ class Deadlines:
         self.n_set += 1
         self.may_be_due = True
         deadline = _Deadline(target.deadline_ns, self.n_set, target)
+        if isinstance(target, Alarm) and target.primitive._may_poll():
+            self._of_user_code.setdefault(target.primitive.object_id, {})[target] = None
         if type(target) is RepeatedAlarm:
             self._repeated.push(deadline)
             self._offers = None
@@ -164,8 +173,17 @@ class Deadlines:
     def turn_off(self, alarm: Alarm) -> None:
         """Keep an alarm from ringing, and from being offered for a turn."""
         alarm.deadline_ns = None
+        self._unlist(alarm)
         if type(alarm) is RepeatedAlarm:
             self._offers = None
+
+    def _unlist(self, target: Waiter | Alarm) -> Waiter | Alarm:
+        """Take a target out of ``_of_user_code`` if it is there, and return it."""
+        if isinstance(target, Alarm) and (alarms := self._of_user_code.get(target.primitive.object_id)):
+            alarms.pop(target, None)
+            if not alarms:
+                del self._of_user_code[target.primitive.object_id]
+        return target
 
     def end_hold(self, object_ids: Collection[int], deadline_ns: int) -> None:
         """Give a deadline to the alarms of these objects that are on hold."""
@@ -285,9 +303,9 @@ class Deadlines:
             prompt = self._prompt.first(horizon_ns)
             repeated = admitted.first()
             if repeated is not None and (prompt is None or repeated < prompt):
-                yield heapq.heappop(admitted).target
+                yield self._unlist(heapq.heappop(admitted).target)
             elif prompt is not None:
-                yield heapq.heappop(self._prompt).target
+                yield self._unlist(heapq.heappop(self._prompt).target)
             else:
                 return
 

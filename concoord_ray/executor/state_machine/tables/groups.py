@@ -49,6 +49,8 @@ TargetKey = tuple[int, int]
 #: A group is first searched for unreachable objects after this many of its objects were deleted or lost their last
 #: handle.
 FIRST_SEARCH = 32
+#: Groups share this, since each empty set takes 200 bytes.
+NO_IDS: frozenset[int] = frozenset()
 
 _is_shipped = attrgetter("is_shipped")
 
@@ -231,7 +233,11 @@ class Group:
     #: Counts down to the next search, for handles that are gone or for locks that nothing refers to.
     until_search: int = FIRST_SEARCH
     #: The ids of the objects that the last search found unreachable.
-    unreached: tuple[int, ...] = ()
+    unreached: frozenset[int] = NO_IDS
+    #: The ensemble time before which there is no further search for handles.
+    next_search_ns: int = 0
+    #: Whether it has ever received the handle of an object, and so may call one.
+    has_had_handles: bool = False
     #: False if the group has only shipped classes, even among its stored values. Every call asks.
     has_user_code: bool = field(init=False)
 
@@ -311,8 +317,19 @@ class Group:
 
     def note_search(self, unreached: Collection[int], n_reached: int) -> None:
         """Record the result of a search. It costs as much as a snapshot, so the next waits for twice the objects."""
-        self.unreached = tuple(unreached)
+        self.unreached = frozenset(unreached)
         self.until_search = max(FIRST_SEARCH, n_reached)
+
+    def put_off_search(self, until_ns: int) -> None:
+        """Let the next search wait. The missed handles count towards it, so that many do not wait for further ones."""
+        self.next_search_ns = until_ns
+        self.until_search -= len(self.unreached)
+
+    def note_handle(self, object_id: int) -> None:
+        """Record that the group has received a handle. If the last search has missed it, that no longer counts."""
+        self.has_had_handles = True
+        if object_id in self.unreached:
+            self.unreached -= {object_id}
 
     # The code.
 

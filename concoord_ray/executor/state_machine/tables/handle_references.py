@@ -36,6 +36,8 @@ class Keepers:
     def __init__(self) -> None:
         #: The job of each session that has references, if it is known.
         self.jobs: dict[Any, str] = {}
+        #: The counted objects that were at work when their job, or its driver, ended; each with that job.
+        self.left_workers: dict[int, str] = {}
         #: For each session or job: its references, and whether it is giving each handle to other processes.
         self._of_keeper: dict[Keeper, dict[HandleRef, bool]] = {}
         #: For each counted object: (session, number) of its references.
@@ -57,12 +59,17 @@ class Keepers:
         return list(self._on_object), references
 
     def restore(
-        self, objects: list[int], references: list[tuple[Keeper, HandleRef, bool]], jobs: dict[int, str]
+        self,
+        objects: list[int],
+        references: list[tuple[Keeper, HandleRef, bool]],
+        jobs: dict[int, str],
+        left_workers: dict[int, str],
     ) -> None:
-        """Replace the contents by what ``stored`` has returned, and ``jobs``."""
+        """Replace the contents by what ``stored`` has returned, ``jobs`` and ``left_workers``."""
         self._of_keeper = {}
         self._on_object = {object_id: {} for object_id in objects}
         self.jobs = jobs
+        self.left_workers = left_workers
         for session, reference, is_giving in references:
             self.add(session, (reference,), is_giving=is_giving)
 
@@ -150,6 +157,10 @@ class Keepers:
         keepers = [keeper for keeper in self._of_keeper if has_ended(self.job_of(keeper))]
         return [object_id for keeper in keepers for object_id in self.let_go(keeper, self.kept_by(keeper))]
 
+    def note_left_worker(self, object_id: int, job: str) -> None:
+        """Record that a counted object goes on working after its job."""
+        self.left_workers[object_id] = job
+
     def keep_all(self) -> None:
         """Keep every object for good that has a reference, since others may have been lost with a part of the log."""
         self.keep_for(LOST_KEEPERS, list(filter(self.is_kept, self)))
@@ -160,6 +171,7 @@ class Keepers:
             for session, number in tuple(self._on_object.get(object_id, ())):
                 self._remove(session, HandleRef(object_id, number))
             self._on_object.pop(object_id, None)
+            self.left_workers.pop(object_id, None)
 
     def _remove(self, session: Keeper, reference: HandleRef) -> None:
         del self._on_object[reference.object_id][session, reference.number]

@@ -12,10 +12,11 @@ from msgspec.structs import replace
 from concoord_ray.executor.state_machine.inspection.outgoing_reports import describe_outgoing
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.objects import Condition, Event, Lock, Map
-from concoord_ray.protocol.applied import EndedUnfinished
-from concoord_ray.protocol.callers import Creator
+from concoord_ray.protocol.applied import EndedUnfinished, OutlivedJob
+from concoord_ray.protocol.callers import Creator, driver_of
 from concoord_ray.protocol.commands import CloseSession, Delete, DescribeOutgoing, Ended, ExpireSession, Keeping
 from concoord_ray.protocol.outgoing import OutgoingSummary
+from concoord_ray.runtime.timer import call_later
 from tests.executor.state_machine.lifecycle.test_ended_jobs import (
     JOB,
     OTHER_JOB,
@@ -72,6 +73,30 @@ class Worker:
 
     def know(self, other: Any) -> None:
         self.other = other
+
+
+class Payment:
+    def __init__(self, store: Any, how: str) -> None:
+        self.store = store
+        self.start(how)
+
+    def start(self, how: str) -> None:
+        if how == "task":
+            self.task = asyncio.create_task(self.pay())
+        elif how == "loop":
+            asyncio.get_running_loop().call_later(600, self.refund)
+        elif how == "timer":
+            call_later(600, self.refund)
+        elif how == "finished":
+            call_later(600, self.refund).cancel()
+            call_later(1, self.start, "")
+
+    async def pay(self) -> None:
+        await asyncio.sleep(600)
+        await self.store.fill.aio(1)
+
+    def refund(self) -> None:
+        self.store.fill.remote(1)
 
 
 @pytest.fixture
@@ -137,7 +162,7 @@ def test_workers_that_have_each_others_handles_end_unless_one_is_kept(log: Log, 
     for index, worker in enumerate(workers):
         driver.call(worker, "know", Handle(workers[index - 1]))
     if keeper == "a named object":
-        driver.create(Map, {"first": Handle(workers[0])}, name="workers")
+        log.open().create(Map, {"first": Handle(workers[0])}, name="workers")
     elif keeper == "a deleted object":  # It has its handles until its last call has left.
         driver.park(boss := make(driver, Worker), "loop", Handle(store), Handle(workers[0]))
         driver.ask(Delete(boss))
@@ -197,3 +222,90 @@ def test_the_status_names_what_another_cluster_has_left(log: Log, store: int, en
     assert left_for("green") == "", "the driver may be a guest"
     decide(log, ExpireSession(driver.session, WAS_SILENT))
     assert (left_for("green"), left_for("blue")) == (f"Worker, object {worker}; Counter, object {counter}", "")
+
+
+@pytest.mark.parametrize("kind", [Log, AlwaysRestoredLog])
+@pytest.mark.parametrize(
+    ("how", "named"),
+    [
+        ("task", "its method pay"),
+        ("timer", "the timer Payment.refund"),
+        ("loop", "a timer of its event loop"),
+        ("finished", ""),
+    ],
+)
+def test_the_log_names_background_work_that_is_cut_short_if_it_can_reach_others(
+    kind: type[Log], how: str, named: str
+) -> None:
+    log = kind()
+    driver = log.open()
+    store = driver.create(Store, name="store")
+    make(driver, Payment, Handle(store), how)
+    driver.call(make(driver, Payment, Handle(store), ""), "start", how)
+    make(driver, Payment, None, how)
+    log.pass_time(2)
+    assert left_after(log, JOB) == [store]
+    texts = [event.text for event in log.applied.events_of(EndedUnfinished)]
+    assert [f"calls: {named}. Its job" in text for text in texts] == ([True, True] if named else [])
+
+
+@pytest.mark.parametrize("ended", [JOB, driver_of(JOB)])
+@pytest.mark.parametrize("how", ["task", "timer"])
+def test_the_log_and_the_status_name_a_worker_that_outlives_its_job(log: Log, store: int, how: str, ended: str) -> None:
+    def notes() -> tuple[str, ...]:
+        first, second = (machine.usage().notes_at(log.time_ns) for machine in log.machines)
+        assert first == second
+        return first
+
+    driver = log.open()
+    worker, wanted, idle = (make(driver, Payment, Handle(store), each) for each in (how, how, ""))
+    log.open().create(Map, {each: Handle(each) for each in (worker, wanted, idle)}, name="seen")
+    keep(log.open(), Keeping.KEEPS, wanted, OTHER_JOB)
+    driver.send(CloseSession())
+    assert notes() == ()
+    assert {worker, wanted, idle} < set(left_after(log, ended))
+    (event,) = log.applied.events_of(OutlivedJob)
+    assert "'seen'" in event.text
+    assert f"concoord delete {worker} " in event.text
+    assert notes() == (event.text,)
+    left_after(log, JOB, OTHER_JOB)
+    assert not log.applied.events_of(OutlivedJob)
+    log.open().ask(Delete(worker))
+    (note,) = notes()
+    assert f"concoord delete {wanted} " in note
+    log.pass_time(601)
+    log.settle()
+    assert notes() == ()
+
+
+def pass_through(driver: Client, table: int, count: int) -> list[int]:
+    """Put new objects into a map, each in place of the last, and keep no handle of them."""
+    object_ids = [create(driver) for _ in range(count)]
+    for object_id in object_ids:
+        driver.call(table, "__setitem__", "key", Handle(object_id))
+        keep(driver, Keeping.LETS_GO, object_id)
+    return object_ids
+
+
+def test_a_caller_has_a_minute_to_receive_a_dropped_handle() -> None:
+    log = Log()
+    driver = log.open()
+    table = driver.create(Map, name="table")
+    counters = pass_through(driver, table, 100)
+    log.pass_time(55)
+    assert left_after(log) == [table, *counters]
+    log.pass_time(6)
+    log.pass_time(61)
+    assert left_after(log) == [table, counters[-1]]
+
+
+def test_the_minute_begins_again_for_a_handle_that_has_come_back() -> None:
+    log = Log()
+    driver = log.open()
+    table = driver.create(Map, name="table")
+    first, second, *_ = pass_through(driver, table, 100)
+    log.pass_time(55)
+    driver.call(table, "__setitem__", "key", Handle(first))
+    driver.call(table, "clear")
+    log.pass_time(6)
+    assert {first, second}.intersection(left_after(log)) == {first}

@@ -250,7 +250,14 @@ OTHER_VALUES: dict[type, dict[str, Any]] = {
         "created_ns": 17,
         "creator": Creator("another"),
     },
-    Group: {"deleted": {99: None}, "installed": ("another",), "until_search": 1, "unreached": (99,)},
+    Group: {
+        "deleted": {99: None},
+        "installed": ("another",),
+        "until_search": 1,
+        "unreached": frozenset({99}),
+        "next_search_ns": 5,
+        "has_had_handles": True,
+    },
 }
 #: The fields that tie these three together, that are in the pickled data, or that no snapshot has.
 NOT_IN_CORE: dict[type, set[str]] = {

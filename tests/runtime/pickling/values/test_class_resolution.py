@@ -240,6 +240,8 @@ def test_a_stored_object_lives_until_nothing_refers_to_it() -> None:
         drop_handles(client)
         client.send(Acknowledge(), (1, client.seq))
     assert [client.call(stored(client, table, "kept"), "increment") for _ in range(3)] == [1, 2, 3]
+    client.log.pass_time(61)
+    client.log.pass_time(61)
     assert len(client.log.machines[1].objects) <= 2 * FIRST_SEARCH + 3
     client.ask(Delete(table))
     assert len(client.log.machines[1].objects) == 0

@@ -339,6 +339,8 @@ def test_a_handle_in_an_opaque_value_keeps_its_object_alive() -> None:
         client.send(Acknowledge(), (1, client.seq))
     job = caller_classes.decode(client.ask(calling(table, "get", "kept")).payload, lambda _, info: info.object_id)
     assert client.call(job.payload, "increment") == 1
+    client.log.pass_time(61)
+    client.log.pass_time(61)
     assert len(client.log.machines[1].objects) <= 2 * FIRST_SEARCH + 3
     client.ask(Delete(table))
     assert len(client.log.machines[1].objects) == 0
