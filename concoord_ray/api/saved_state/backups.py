@@ -60,14 +60,7 @@ def backup(
     name = ensemble_or_name(ensemble, name)
     until_s = time.monotonic() + timeout_s
     with reporting_step(progress, "Taking a snapshot"):
-        while True:
-            try:
-                snapshot, with_refs = _take_snapshot(name, until_s)
-                break
-            except (QuorumLost, CallTimeout):
-                if time.monotonic() >= until_s:
-                    raise
-            time.sleep(_TRY_AGAIN_S)
+        snapshot, with_refs = _take_snapshot(name, until_s)
     with reporting_step(progress, "Writing the backup"):
         write(snapshot)
     head = snapshot_header(snapshot)
@@ -79,7 +72,17 @@ def backup(
 
 
 def _take_snapshot(name: str, until_s: float) -> tuple[bytes, str]:
-    """Try once to get a snapshot with all acknowledged calls. Return it, and the names of the objects with refs."""
+    """Return a snapshot with all acknowledged calls, and the names of the objects with refs."""
+    while True:
+        try:
+            return _try_snapshot(name, until_s)
+        except (QuorumLost, CallTimeout):  # Ray restarts the members that have died.
+            if time.monotonic() >= until_s:
+                raise
+        time.sleep(_TRY_AGAIN_S)
+
+
+def _try_snapshot(name: str, until_s: float) -> tuple[bytes, str]:
     with_refs = read_summary(connection_to(name)).with_refs  # After a read, the leader has applied all earlier calls.
     gcs.check_is_owner(name, "backup()")
     members = status(name)
