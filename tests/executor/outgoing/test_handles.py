@@ -623,11 +623,12 @@ def test_an_object_keeps_those_whose_handles_it_has() -> None:
     assert count_objects(0) == 0
 
 
-def test_a_search_lets_go_of_the_handles_that_are_gone() -> None:
+def test_a_search_lets_go_of_the_handles_that_are_gone(ensemble: LocalEnsemble) -> None:
     store = Store.remote()
     for number in range(100):
         store.replace(concoord.Counter.remote(number))
-    assert count_objects(70) <= 70
+    ensemble.advance(121)
+    assert count_objects(2) == 2
     assert store.all()[0].getvalue() == 99
 
 

@@ -214,7 +214,7 @@ def test_a_fork_keeps_existing_objects_until_the_job_ends(here: LocalEnsemble, m
 
 
 def test_a_handle_that_a_forked_child_pickles_keeps_its_object_for_good(here: LocalEnsemble) -> None:
-    lock = here.make(Lock)
+    lock: Any = here.make(Lock)
     lock._counted_ref._pid = 0  # As if it were inherited.
     pickle.dumps(lock)
     del lock
