@@ -251,7 +251,7 @@ def test_recover_asks_the_next_replica_if_the_most_advanced_is_silent(
 
 def test_recover_changes_nothing_if_no_replica_answers(lost: Cluster) -> None:
     lost.silent.update({0, 1})
-    with pytest.raises(CallTimeout, match=r"No replica of 'here'.*source=.*replica 1: .*replica 0: "):
+    with pytest.raises(CallTimeout, match=r"No replica of 'here'.*Try again.*replica 1: .*replica 0: "):
         recovery.recover("here")
     assert holder().ensemble == OLD
     assert gcs.is_running(holder())
