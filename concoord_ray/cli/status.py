@@ -166,7 +166,9 @@ def problem_of(status: EnsembleStatus) -> str:
 def _has_lost_votes(status: EnsembleStatus) -> bool:
     """Return whether there would be no majority even if all acceptors that do not answer came back with their data."""
     n_possible = sum(acceptor.in_view or not acceptor.alive for acceptor in status.acceptors)
-    return status.voters is not None and 2 * n_possible <= status.voters
+    # Without a replica the status has only the first view, which lacks every acceptor that has joined since.
+    knows_view = any(replica.alive for replica in status.replicas)
+    return knows_view and status.voters is not None and 2 * n_possible <= status.voters
 
 
 def _cells(member: MemberStatus) -> Iterator[str]:

@@ -88,6 +88,7 @@ def test_the_headline_advises_a_recovery_only_if_a_majority_has_lost_its_data(
     headline = status_as_text(status).splitlines()[0]
     assert "NO MAJORITY of acceptors votes, no call is executed." in headline
     assert ("concoord recover" in headline) == is_lost
+    assert "recover" not in status_as_text(dataclasses.replace(status, replicas=(member("replica", 0, **DEAD),)))
 
 
 def test_a_quarantined_object_is_shown_and_the_ensemble_stays_healthy() -> None:
