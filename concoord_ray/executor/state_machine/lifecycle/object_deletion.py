@@ -217,10 +217,10 @@ class Deletion:
     def _describe_left_worker(self, object_id: int) -> str:
         """Say why a worker stays, and how to end it. Return "" if it is idle, or another job has its handle."""
         state = self._state
-        record = state.objects[object_id]
+        record = state.objects.record(object_id)
         keepers = state.keepers.keepers_of(object_id)
         other_jobs = set(map(state.keepers.job_of, keepers)) - {"", LOST_KEEPERS, state.keepers.left_workers[object_id]}
-        if other_jobs or not (work := _describe_unfinished(state, record)):
+        if record is None or other_jobs or not (work := _describe_unfinished(state, record)):
             return ""
         holders = (state.objects.info(object_of(keeper)) for keeper in keepers if isinstance(keeper, int))
         cause = next((f" It was given to {named(holder)}." for holder in holders if holder), "")
@@ -275,11 +275,8 @@ class Deletion:
         state = self._state
         for record in filter(None, map(state.objects.find_usable, object_ids)):
             group = record.group
-            if (
-                group.until_search > 0
-                or state.clock.time_ns < group.next_search_ns
-                or shares_locks(record.info.methods)
-            ):
+            is_due = group.until_search <= 0 and state.clock.time_ns >= group.next_search_ns
+            if not is_due or shares_locks(record.info.methods):
                 continue
             keeper = session_of(record.info.object_id)
             kept_ids = [handle.object_id for handle in state.keepers.kept_by(keeper) if handle.number == IN_DATA]
