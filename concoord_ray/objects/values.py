@@ -5,6 +5,7 @@ Each call is atomic, and is applied once, however often it was retried. Results 
 
 from __future__ import annotations
 
+import functools
 import math
 import operator
 import pickle
@@ -18,12 +19,14 @@ from typing_extensions import TypeVar, override
 from concoord_ray.errors import IdempotencyError
 from concoord_ray.objects.arguments import whole_number
 from concoord_ray.objects.bases import Shipped, ShippedContainer
+from concoord_ray.objects.equality import check_keys, comparable
 from concoord_ray.objects.watch_history import Watchable
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import KeepsTimes, Primitive, current
 from concoord_ray.runtime.methods import audited, readonly, stores
+from concoord_ray.runtime.pickling.references import Reference
 from concoord_ray.runtime.pickling.values.opaque_values import for_reader, opened
 from concoord_ray.runtime.pickling.values.values import builtin_pickle
 from concoord_ray.runtime.timer import LONGEST_DELAY_S, Timer, call_later
@@ -31,6 +34,7 @@ from concoord_ray.runtime.typed import method, method_with_default
 
 K = TypeVar("K", default=Any)
 V = TypeVar("V", default=Any)
+_F = TypeVar("_F", bound=Callable[..., None])
 
 #: Each write to a Map checks this many of the items that have a time to live, and drops the expired ones.
 _SWEPT = 8
@@ -113,8 +117,11 @@ class AtomicReference(Watchable[None, V]):
 
     @method
     def compare_and_set(self, expect: V, update: V) -> bool:
-        """Set the value to ``update`` if it equals ``expect``, by ``==``, and return whether it did."""
-        if opened(self._value) != expect:
+        """Set the value to ``update`` if it equals ``expect``, by ``==``, and return whether it did.
+
+        Raises TypeError if ``expect`` does not equal a copy of itself, as with a NaN, an array, or no ``__eq__``.
+        """
+        if opened(self._value) != comparable(self, expect):
             return False
         self._swap(update)
         return True
@@ -241,10 +248,23 @@ class _EphemeralKeys(Primitive):
             self._map._drop(key)
 
 
+def _refusing_keywords_as_items(function: _F) -> _F:
+    """Say what to write for a dict's ``update(b=2)``. A map cannot take that, since ``ttl=2`` would be ambiguous."""
+
+    @functools.wraps(function)
+    def checked(*args: Any, **kwargs: Any) -> None:
+        for name in kwargs:
+            if name not in ("items", "ttl", "ephemeral"):
+                raise TypeError(f"A Map takes no keyword {name!r}. Give it the items in a dict: {{{name!r}: ...}}.")
+        function(*args, **kwargs)
+
+    return cast("_F", checked)
+
+
 @stored("Map")
 @stores(value=Shape.WHOLE, new=Shape.WHOLE, default=Shape.WHOLE, items=Shape.VALUES)
 class Map(Watchable[K, V], KeepsTimes):
-    """A dict whose items may expire, with the methods of Python's ``dict`` and of Hazelcast's map.
+    """A dict whose items may expire, with most methods of Python's ``dict`` and of Hazelcast's map.
 
     ```python
     stock = concoord.Map.remote({"tea": 3})
@@ -254,8 +274,13 @@ class Map(Watchable[K, V], KeepsTimes):
     ```
 
     ``ttl`` is an item's time to live in seconds; None means forever. Each write of an item sets its time to live again.
-    No call sees an expired item. ``keys``, ``values`` and ``items`` return lists, in order of insertion. Keys must be
-    hashable.
+    No call sees an expired item. ``keys``, ``values`` and ``items`` return lists, in order of insertion.
+
+    Keys must be hashable. A key, or a value to compare with, raises TypeError unless it equals a copy of itself. A NaN
+    does not, nor an array, nor an instance of a class without ``__eq__``.
+
+    There is no ``popitem`` and no ``copy``, and ``update`` takes a dict or pairs, as in ``update(other.items())``.
+    ``copy.deepcopy(stock)`` gives a handle of the same map. For a copy, write ``dict(stock.items())``.
 
     A ``ttl`` counts down as a timer does: a wrong clock does not affect it, and it pauses while the whole ensemble is
     stopped.
@@ -276,6 +301,7 @@ class Map(Watchable[K, V], KeepsTimes):
     _ephemeral: _EphemeralKeys | None = None
     _HAS_KEYS = True
 
+    @_refusing_keywords_as_items
     def __init__(
         self, items: Mapping[K, V] | Iterable[tuple[K, V]] = (), ttl: float | None = None, *, ephemeral: bool = False
     ) -> None:
@@ -306,7 +332,7 @@ class Map(Watchable[K, V], KeepsTimes):
     @readonly
     def contains_value(self, value: V) -> bool:
         """Return whether any item has this value, by ``==``."""
-        wanted = opened(value)
+        wanted = comparable(self, value)
         return any(opened(stored_value) == wanted for _, stored_value in self._live_items())
 
     @method
@@ -319,7 +345,7 @@ class Map(Watchable[K, V], KeepsTimes):
     @readonly
     def is_empty(self) -> bool:
         """Return whether the map is empty."""
-        return not self._live_items()
+        return not any(map(self._has, self._items))
 
     @method
     @readonly
@@ -349,14 +375,18 @@ class Map(Watchable[K, V], KeepsTimes):
     @method
     def set(self, key: K, value: V, ttl: float | None = None, *, ephemeral: bool = False) -> None:
         """Set the value of ``key``. The item ends after ``ttl`` seconds, and if ``ephemeral`` with its writer."""
+        self._check_key(key)
         self._write(key, value, _checked_ttl(ttl), self._writer(ephemeral=ephemeral))
 
     @method
+    @_refusing_keywords_as_items
     def update(
         self, items: Mapping[K, V] | Iterable[tuple[K, V]], ttl: float | None = None, *, ephemeral: bool = False
     ) -> None:
         """Set several items, all with the same ``ttl`` and ``ephemeral``."""
+        _refuse_handle(items, "other.items()")
         entries = dict(items)
+        check_keys(self, entries)
         ttl = _checked_ttl(ttl)
         writer = self._writer(ephemeral=ephemeral)
         for key, value in entries.items():
@@ -389,7 +419,7 @@ class Map(Watchable[K, V], KeepsTimes):
     @method
     def replace_if_same(self, key: K, old: V, new: V, ttl: float | None = None, *, ephemeral: bool = False) -> bool:
         """Set the value of ``key`` to ``new`` if it equals ``old``, by ``==``, and return whether it did."""
-        if not self._has(key) or opened(self._items[key]) != old:
+        if not self._has(key) or opened(self._items[key]) != comparable(self, old):
             return False
         self._put(key, new, ttl, ephemeral=ephemeral)
         return True
@@ -404,6 +434,7 @@ class Map(Watchable[K, V], KeepsTimes):
         """
         if not callable(function):
             raise TypeError(f"function={function!r}: give a function of the old value, such as lambda n: n + 1")
+        self._check_key(key)
         old = _copy(opened(self._items[key] if self._has(key) else default))
         new = _copy(function(old))  # This refuses a result that cannot be stored, such as a generator.
         until = writer = None
@@ -446,7 +477,7 @@ class Map(Watchable[K, V], KeepsTimes):
     @method
     def remove_if_same(self, key: K, value: V) -> bool:
         """Remove ``key`` if its value equals ``value``, by ``==``, and return whether it did."""
-        if not self._has(key) or opened(self._items[key]) != opened(value):
+        if not self._has(key) or opened(self._items[key]) != comparable(self, value):
             return False
         self._drop(key)
         return True
@@ -500,11 +531,16 @@ class Map(Watchable[K, V], KeepsTimes):
     def _has(self, key: K) -> bool:
         return key in self._items and not (key in self._expiry and self._expiry[key] <= _now())
 
+    def _check_key(self, key: K) -> None:
+        if key not in self._items:
+            check_keys(self, [key])
+
     def _live_items(self) -> list[tuple[K, V]]:
         time = self._now_if_needed()
         return [(key, value) for key, value in self._items.items() if self._expiry.get(key, math.inf) > time]
 
     def _put(self, key: K, value: V, ttl: float | None, *, ephemeral: bool) -> V | None:
+        self._check_key(key)
         before = for_reader(self, self._items[key]) if self._has(key) else None
         self._write(key, value, _checked_ttl(ttl), self._writer(ephemeral=ephemeral))
         return before
@@ -600,7 +636,7 @@ class Map(Watchable[K, V], KeepsTimes):
 
 @stored("Set")
 class Set(ShippedContainer, Generic[K]):
-    """A set whose elements may expire or be ephemeral, like the items of a ``Map``. Elements must be hashable.
+    """A set whose elements may expire or be ephemeral, like the items of a ``Map``. They must be fit to be its keys.
 
     ```python
     seen = concoord.Set.remote()
@@ -609,7 +645,7 @@ class Set(ShippedContainer, Generic[K]):
     """
 
     def __init__(self, members: Iterable[K] = (), ttl: float | None = None, *, ephemeral: bool = False) -> None:
-        self._members = Map(((member, None) for member in members), ttl, ephemeral=ephemeral)
+        self._members = Map(self._as_items(members), ttl, ephemeral=ephemeral)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} in {self._members!r}>"
@@ -618,13 +654,15 @@ class Set(ShippedContainer, Generic[K]):
     def add(self, member: K, ttl: float | None = None, *, ephemeral: bool = False) -> bool:
         """Add an element, with ``ttl`` and ``ephemeral`` as in a ``Map``, and return whether it is new."""
         is_new = not self._members.contains(member)
+        if is_new:
+            check_keys(self, [member])
         self._members._write(member, None, _checked_ttl(ttl), self._members._writer(ephemeral=ephemeral))
         return is_new
 
     @method
     def update(self, members: Iterable[K], ttl: float | None = None, *, ephemeral: bool = False) -> None:
         """Add several elements."""
-        self._members.update(((member, None) for member in members), ttl, ephemeral=ephemeral)
+        self._members.update(self._as_items(members), ttl, ephemeral=ephemeral)
 
     @method
     def remove(self, member: K) -> None:
@@ -667,8 +705,19 @@ class Set(ShippedContainer, Generic[K]):
     def __iter__(self) -> Iterator[K]:
         return iter(self._members.keys())
 
+    def _as_items(self, members: Iterable[K]) -> dict[K, None]:
+        _refuse_handle(members, "list(other)")
+        items = dict.fromkeys(members)
+        check_keys(self, items)
+        return items
+
     def _is_as_new(self, new: Any) -> bool:
         return self._members._is_as_new(new._members)
+
+
+def _refuse_handle(contents: object, instead: str) -> None:
+    if isinstance(contents, Reference):
+        raise TypeError(f"One call cannot read another object. In place of {contents!r}, pass its contents: {instead}.")
 
 
 def _now() -> float:

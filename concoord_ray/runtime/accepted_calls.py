@@ -21,13 +21,23 @@ _OF_RAYS_QUEUE = {
     "put_nowait_batch": "queue.put_many(items, block=False)",
     "get_nowait_batch": "queue.get_many(n, block=False), which returns fewer than n items if there are no more",
 }
+#: The same for the methods of a dict that ``Map`` lacks.
+_OF_DICT = {
+    "copy": "dict(map.items()) for a dict, or concoord.Map.remote(map.items()) for another map",
+    "popitem": "map.pop(key) for one of map.keys(). To hand out items one by one, use a concoord.Queue",
+}
 
 
 def no_method(info: ObjectInfo, method: str) -> AttributeError:
     """Return the error for a method that an object does not have."""
     since = f" in version {info.version}, to which it was upgraded" if info.version > 1 else ""
     is_queue = "qsize" in info.methods and "get_many" in info.methods
-    instead = f". Write {_OF_RAYS_QUEUE[method]}" if is_queue and method in _OF_RAYS_QUEUE else _guess(info, method)
+    if is_queue and method in _OF_RAYS_QUEUE:
+        instead = f". Write {_OF_RAYS_QUEUE[method]}"
+    elif "replace_if_same" in info.methods and method in _OF_DICT:
+        instead = f". Write {_OF_DICT[method]}"
+    else:
+        instead = _guess(info, method)
     # With a ``name``, Python's traceback would add a second guess.
     return AttributeError(f"{info.class_name!r} object has no public method {method!r}{since}{instead}", name=None)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from typing import Any
 
 import pytest
@@ -80,3 +81,22 @@ def test_a_lock_that_is_replaced_with_its_condition_still_excludes_the_holders_o
         changed.release()
         concoord.delete(changed)
         assert not concoord.Condition.options(name="changed").remote(new).acquire(blocking=False)
+
+
+def test_a_map_says_what_to_write_for_what_only_a_dict_can_do() -> None:
+    stock: Any = concoord.Map.remote({"a": 1})
+    other = concoord.Map.remote({"b": 2})
+    with pytest.raises(AttributeError, match=r"Write map\.pop\(key\)"):
+        stock.popitem()
+    with pytest.raises(AttributeError, match=r"concoord\.Map\.remote\(map\.items\(\)\)"):
+        stock.copy()
+    for write in (stock.update, concoord.Map.remote):
+        with pytest.raises(TypeError, match=r"in a dict: \{'b': "):
+            write(b=2)
+        with pytest.raises(TypeError, match=r"other\.items\(\)"):
+            write(other)
+    with pytest.raises(TypeError, match=r"list\(other\)"):
+        concoord.Set.remote(other)
+    before = concoord.Map.remote(stock.items())
+    copy.deepcopy(stock).update(items=other.items())
+    assert (before.keys(), stock.keys()) == (["a"], ["a", "b"])

@@ -247,3 +247,17 @@ def test_removing_an_unknown_member_of_a_set_raises() -> None:
     story.call("x", "remove", "a")
     assert isinstance(story.fails("x", "remove", "a"), KeyError)
     assert story.read("members") == {"b"}
+
+
+def test_a_map_looks_at_one_key_to_say_that_it_is_not_empty() -> None:
+    hashed = set()
+
+    class Key(int):
+        def __hash__(self) -> int:
+            hashed.add(int(self))
+            return int(self)
+
+    items = Map({Key(n): n for n in range(10)})
+    hashed.clear()
+    assert not items.is_empty()
+    assert len(hashed) <= 1

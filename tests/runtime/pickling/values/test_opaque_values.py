@@ -392,6 +392,8 @@ def test_an_array_arrives_writable(order: Any) -> None:
 def test_a_read_that_changes_an_array_changes_only_its_copy() -> None:
     class Clearing:
         def __eq__(self, array: Any) -> bool:
+            if isinstance(array, Clearing):
+                return True
             array.fill(0)
             return False
 
