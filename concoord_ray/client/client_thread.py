@@ -44,6 +44,7 @@ from concoord_ray.protocol.commands import Call, Command, ObjectInfo, SetLease
 from concoord_ray.protocol.net.connection import coalescer_of
 from concoord_ray.protocol.net.handshake import Address
 from concoord_ray.protocol.net.sockets import CLOSE_TIMEOUT_S, new_event_loop
+from concoord_ray.protocol.outgoing import MAP_MODULE
 from concoord_ray.roles.messaging.member_directory import Boot, Directory, Discovery
 from concoord_ray.thread_pool import ThreadPool
 
@@ -69,8 +70,10 @@ _IN_FINALIZER = (
 _warned: set[tuple[str, int]] = set()
 
 
-def _warn_of_loop() -> None:
+def _warn_of_loop(called: ObjectInfo | None) -> None:
     """Warn, once for each line of user code, of a call that blocks an event loop."""
+    if called is not None and called.about.module == MAP_MODULE:  # ``durable_map`` is meant to block, and has no aio.
+        return
     file, line, _, _ = calling_line()
     if (file, line) not in _warned:
         _warned.add((file, line))
@@ -269,7 +272,7 @@ class Client:
         elif call.flags & PARKS and asyncio._get_running_loop() is not None:
             has_ended = call.wait(_LOOP_HELD_UP_S)
             if not has_ended:
-                _warn_of_loop()
+                _warn_of_loop(call.about)
         call.wait()
         if type(call.ending) is Reply and call.ending.output and not self.is_on_loop:
             self._printer.flush()  # So the method's lines come before the caller's next ones.

@@ -23,7 +23,7 @@ import cloudpickle
 import ray
 
 from concoord_ray.api.durable_map import map_workers
-from concoord_ray.api.durable_map.map_hashes import MapItems, digest_of, has_changed, signature_of
+from concoord_ray.api.durable_map.map_hashes import BoundData, MapItems, digest_of, has_changed, signature_of
 from concoord_ray.api.durable_map.map_progress import ProgressDisplay
 from concoord_ray.api.ensembles.ensemble import attach_or_init
 from concoord_ray.api.names import ensembles_in
@@ -119,10 +119,10 @@ def durable_map(
     tried ``retries`` more times, after pauses that double from 1 s to 60 s. Progress goes to ``sys.stderr``.
 
     Raises ItemsFailed when all items have ended and some have failed, and the constructor's error if no actor can
-    start. Raises ObjectExists if the name has results or running items of a function with another name or other plain
-    bound arguments, or is that of another kind of object. Raises UnreadableValue if this process cannot unpickle a
-    result, and NoSuchObject if the object is deleted meanwhile. It is safe to repeat after any error, but each repeat
-    forgets again what ``redo`` names.
+    start. Raises ObjectExists if the name has results or running items of a function with another name or other
+    bound arguments, or is that of another kind of object. A warning names the arguments that cannot be compared. Raises
+    UnreadableValue if this process cannot unpickle a result, and NoSuchObject if the object is deleted meanwhile. It is
+    safe to repeat after any error, but each repeat forgets again what ``redo`` names.
 
     ```python
     lengths = concoord.durable_map(len, ["tea", "coffee"], name="lengths")
@@ -132,10 +132,12 @@ def durable_map(
     _check_numbers(max_in_flight, retries, timeout, chunksize)
     own = MapItems(items, key)
     to_redo = redo if isinstance(redo, bool) else own.keys_to_redo(redo)
-    settings = _settings_for(function, own.classes, timeout) | _limit_settings(max_in_flight)
+    settings, data = _settings_for(function, own.classes, timeout)
+    settings |= _limit_settings(max_in_flight)
     settings["retries"] = int(retries)
-    handle = _begin_run(name, settings, redo=to_redo, has_items=bool(own.labels))
-    return _MapCaller(name, handle, own, int(chunksize), settings, accepts_changes=redo is False).finish()
+    handle = _begin_run(name, settings, data, redo=to_redo, has_items=bool(own.labels))
+    caller = _MapCaller(name, handle, own, int(chunksize), settings, accepts_changes=redo is False)
+    return caller.finish(data.uncompared)
 
 
 def _check_numbers(max_in_flight: Any, retries: Any, timeout: Any, chunksize: Any) -> None:
@@ -199,8 +201,10 @@ def _count_local_cpus() -> int:
     return os.cpu_count() or 1
 
 
-def _settings_for(function: Any, item_classes: dict[str, type], timeout: float | None) -> dict[str, Any]:
-    """Return the class attributes by which a ``MapOfChunks`` runs this function."""
+def _settings_for(
+    function: Any, item_classes: dict[str, type], timeout: float | None
+) -> tuple[dict[str, Any], BoundData]:
+    """Return the class attributes by which a ``MapOfChunks`` runs this function, and the data of its arguments."""
     is_partial = type(function) is functools.partial
     inner = function.func if is_partial else function
     options: dict[str, Any] = {}
@@ -224,18 +228,22 @@ def _settings_for(function: Any, item_classes: dict[str, type], timeout: float |
     wrap = map_workers.class_for if is_pool else map_workers.task_for
     wrapped = wrap(runner, getattr(inner, "__name__", type(inner).__name__))
     inputs = code, chosen, list(map_workers.classes_of_script()), RELEASE, ray.__version__
-    return {
+    name, hashes = signature_of(plain)
+    data = BoundData(plain)
+    settings = {
         # The id makes it another version, even if the function differs only in data that a version does not cover.
         # Maps with equal ids share their class, which takes 90 kB of each snapshot.
         "settings_id": hashlib.sha256(cloudpickle.dumps(inputs)).hexdigest(),
         "task": ray.remote(**chosen)(wrapped) if chosen else ray.remote(wrapped),
         "is_pool": is_pool,
-        "signature": signature_of(plain),
+        "signature": (name, hashes),
+        "data_signature": (name, data.hashes),
         "resources": repr([chosen.get(key) for key in _RESOURCES]),
         "holds_resources": any(map(held.get, _HELD_RESOURCES)),
         "crash_retries": crash_retries,
         "timeout_s": timeout_s,
     }
+    return settings, data
 
 
 def _has_call(cls: type) -> bool:
@@ -265,8 +273,11 @@ def _object_module() -> Any:
     return module
 
 
-def _begin_run(name: str, settings: dict[str, Any], *, redo: bytes | bool, has_items: bool) -> Any:
-    """Begin a run with these settings and this job's environment, and return the handle of its object."""
+def _begin_run(name: str, settings: dict[str, Any], data: BoundData, *, redo: bytes | bool, has_items: bool) -> Any:
+    """Begin a run with these settings and this job's environment, and return the handle of its object.
+
+    If the last run has left no hashes of its data, those arguments are added to ``data.uncompared``.
+    """
     attributes = {**settings, "__module__": MAP_MODULE}
     cls: Any = replicated(type(_CLASS_NAME, (_object_module().MapOfChunks,), attributes))
     while True:
@@ -285,6 +296,8 @@ def _begin_run(name: str, settings: dict[str, Any], *, redo: bytes | bool, has_i
     if not has_items:  # Its function is not checked, so it must not get the items of others.
         handle.begin(redo=redo)
         return handle
+    if data.hashes and _known_data(handle) is None:
+        data.uncompared.update(data.hashes)
     try:
         upgrade_routinely(handle, cls, operator.methodcaller("begin", redo=redo))
     except ObjectExists as change:
@@ -294,6 +307,13 @@ def _begin_run(name: str, settings: dict[str, Any], *, redo: bytes | bool, has_i
             f"them all and start over."
         ) from None
     return handle
+
+
+def _known_data(handle: Any) -> Any:
+    try:
+        return handle.known_data()
+    except AttributeError:  # The map has the class of 1.0.0rc1 or 0.9.0.
+        return None
 
 
 class _RunStatus(NamedTuple):
@@ -331,6 +351,7 @@ class _MapCaller:
         self._accepts_changes = accepts_changes
         #: Unless this is None, the caller takes no results of a function that has another.
         self._signature = settings["signature"] if items.labels and not accepts_changes else None
+        self._data_signature = settings["data_signature"]
         self._status = _RunStatus()
         self._start_over()
 
@@ -348,9 +369,18 @@ class _MapCaller:
         #: The keys, the digests and the end's offset of each record of results that is yet to be compared.
         self._uncompared: list[tuple[list[bytes], list[bytes], int]] = []
 
-    def finish(self) -> dict[Any, Any]:
+    def finish(self, uncompared_arguments: set[str]) -> dict[Any, Any]:
         """Have the items run that lack a result, and return or raise what ``durable_map`` does."""
         self._read()
+        resumes = len(self._unclaimed) < len(self._labels)
+        if resumes and uncompared_arguments and not self._accepts_changes:
+            logger.warning(
+                "The map %r resumes, and could not fully compare these arguments with those of its earlier results: "
+                "%s. If they have changed in a way that matters, give this run another name, or pass redo=True, once, "
+                "to delete all results and start over.",
+                self._name,
+                ", ".join(sorted(uncompared_arguments)),
+            )
         with ProgressDisplay(self._name, len(self._labels), len(self._results)) as display:
             while True:
                 display.show(len(self._results), len(self._tracebacks), self._status.n_older_chunks)
@@ -403,14 +433,19 @@ class _MapCaller:
             self._accept_changed_items()
 
     def _note_status(self, status: _RunStatus) -> None:
-        if self._signature not in (None, status.signature):
-            change = _object_module().describe_change(status.signature, self._signature)
+        self._check_same(status.signature, self._signature)
+        if status.run != self._status.run:
+            # The status has no room for this, since the callers of 1.0.0rc1 refuse a field that they do not know.
+            self._check_same(_known_data(self._handle), self._data_signature)
+            self._start_over()
+        self._status = status
+
+    def _check_same(self, theirs: Any, ours: Any) -> None:
+        if self._signature is not None and theirs not in (None, ours):
+            change = _object_module().describe_change(theirs, ours)
             raise ObjectExists(
                 f"Another caller has taken over the map {self._name!r}, and runs {change}. Give each its own name."
             )
-        if status.run != self._status.run:
-            self._start_over()
-        self._status = status
 
     def _parse(self, which: int, page: bytes) -> list[tuple[list[bytes], bytes, int]]:
         """Return the keys and the data of each record that a page completes, and the offset at which it ends."""

@@ -13,15 +13,16 @@ import math
 import pickle
 import reprlib
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
 from numbers import Integral, Number
 from pathlib import PurePath
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 from typing import Any
 from uuid import UUID
 
 from concoord_ray.api.durable_map.map_workers import DIGEST_BYTES, classes_of_script
+from concoord_ray.runtime.pickling.digests.array_and_table_parts import READERS, reader_of
 from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
 from concoord_ray.runtime.pickling.sampled_walk import hash_tokens
 from concoord_ray.runtime.pickling.value_parts import strong_hash_of
@@ -30,8 +31,10 @@ from concoord_ray.runtime.pickling.value_parts import strong_hash_of
 _ITEMS_PER_HASHER = 1000
 #: The plain values that are compared by their texts.
 _KNOWN_BY_TEXT = (str, Number, PurePath, UUID, range, dt.date, dt.time, dt.timedelta)
-#: Stands for a value such as a client or a model, which may differ between two runs that mean the same.
+#: Stands for a value such as a client, which may differ between two runs that mean the same.
 _NOT_PLAIN = "<not plain>"
+#: The modules whose mappings, such as ``os.environ``, differ in each process.
+_OF_PROCESS = ("os", "multiprocessing.managers")
 #: A digest has a hash of the item's value, and then one of its pickle. Zeros stand for a hash that the item lacks.
 _HASH_BYTES = DIGEST_BYTES // 2
 _NO_HASH = bytes(_HASH_BYTES)
@@ -200,10 +203,9 @@ def _hash_of_plain_parts(item: Any) -> bytes:
 
 def _plain_parts(value: Any) -> Any:
     """Return a value without the parts that are not plain. In a list, ``_NOT_PLAIN`` keeps the place of each."""
-    kind = type(value)
-    if issubclass(kind, getattr(sys.modules.get("pandas"), "Series", ())):
+    if _is_a(value, "pandas", "Series"):
         value = {str(label): part for label, part in value.items()}  # Texts sort several times as fast as dates.
-    elif issubclass(kind, getattr(sys.modules.get("numpy"), "bool_", ())):  # Another run may have Python's bool here.
+    elif _is_a(value, "numpy", "bool_"):  # Another run may have Python's bool here.
         value = bool(value)
     plain = _as_plain(value)
     if type(plain) is dict:
@@ -212,6 +214,11 @@ def _plain_parts(value: Any) -> Any:
     if type(plain) is set:
         return set(filter(_is_plain, plain))
     return [_plain_parts(part) for part in plain] if type(plain) is list else plain
+
+
+def _is_a(value: Any, module: str, class_name: str) -> bool:
+    """Return whether a value has a class of a library, without importing that."""
+    return issubclass(type(value), getattr(sys.modules.get(module), class_name, ()))
 
 
 def _is_plain(value: Any) -> bool:
@@ -260,8 +267,8 @@ def _as_compared(value: Any) -> Any:
     return "".join([value]) if kind.__module__ == "numpy" and isinstance(value, str) else value
 
 
-def signature_of(function: Any) -> tuple[str, dict[str, bytes]]:
-    """Return the ``map_object.Signature`` of a function or a class, or of a ``functools.partial`` of one."""
+def _unbound(function: Any) -> tuple[Any, dict[str, Any]]:
+    """Return what a ``functools.partial`` calls, and the arguments that it has bound, by the parameters' names."""
     args: tuple[Any, ...] = ()
     keywords: dict[str, Any] = {}
     while isinstance(function, functools.partial):
@@ -272,12 +279,89 @@ def signature_of(function: Any) -> tuple[str, dict[str, bytes]]:
         positional = dict(inspect.signature(function).bind_partial(*args).arguments)
     except (TypeError, ValueError):  # It has no signature, or will refuse the arguments.
         positional = {f"argument {number}": value for number, value in enumerate(args, 1)}
+    return function, positional | keywords
+
+
+def signature_of(function: Any) -> tuple[str, dict[str, bytes]]:
+    """Return the ``map_object.Signature`` of a function or a class. Saved maps have it, so it must never change."""
+    function, arguments = _unbound(function)
     hashes = {}
-    for name, value in (positional | keywords).items():
+    for name, value in arguments.items():
         if _as_plain(value) is not _NOT_PLAIN:
             with contextlib.suppress(NoFingerprint):  # A value that contains itself is not plain either.
                 hashes[name] = hash_tokens((ExactHasher(qualified_name, normalize=_as_plain).hashed(value),))
     return _name_of(function), hashes
+
+
+class BoundData:
+    """What a signature leaves out of a function's bound arguments. Arrays, models and mappings are their **data**."""
+
+    def __init__(self, function: Any) -> None:
+        function, arguments = _unbound(function)
+        #: A hash of each argument that has data, by the parameter's name.
+        self.hashes: dict[str, bytes] = {}
+        #: The names of those with a part that neither this hash nor the signature covers.
+        self.uncompared: set[str] = {"self"} if _has_state(function) else set()
+        self._with_data: set[str] = set()
+        for name, value in arguments.items():
+            hasher = ExactHasher(qualified_name, normalize=functools.partial(self._as_builtin, name))
+            try:
+                hashed = hasher.hashed([value])
+            except NoFingerprint:
+                self.uncompared.add(name)
+                continue
+            if name in self._with_data:
+                self.hashes[name] = hashed
+
+    def _as_builtin(self, name: str, part: Any) -> Any:
+        """Return the value to hash for a part of the argument ``name``, and note what kind of part it is."""
+        builtin = _as_plain(part)
+        if builtin is _NOT_PLAIN and (builtin := _as_data(part)) is not _NOT_PLAIN:
+            self._with_data.add(name)
+        if builtin is _NOT_PLAIN or _is_more_than(part, builtin):
+            self.uncompared.add(name)
+        return builtin
+
+
+def _is_more_than(value: Any, builtin: Any) -> bool:
+    """Return whether a value can change while the builtin one that stands for it stays the same."""
+    if value is builtin:
+        return False
+    if _is_a(value, "omegaconf", "Container"):  # It is not resolved, since "${now:%H}" would differ in each run.
+        return "${" in repr(builtin)
+    if inspect.isroutine(value):
+        return builtin == "<lambda>" or _has_state(value)
+    return hasattr(type(value), "model_extra") and bool(value.model_extra)
+
+
+def _has_state(function: Any) -> bool:
+    """Return whether a function is an instance with attributes, or a method of one, such as ``model.predict``."""
+    owner = function.__self__ if inspect.ismethod(function) else function
+    return not (inspect.isroutine(owner) or inspect.isclass(owner)) and bool(getattr(owner, "__dict__", None))
+
+
+def _as_data(value: Any) -> Any:
+    """Return a builtin value that is the same in every process for one that is not plain; or else ``_NOT_PLAIN``."""
+    if _is_a(value, "numpy", "dtype") or _is_a(value, "torch", "dtype") or _is_a(value, "torch", "device"):
+        return str(value)
+    if _is_a(value, "numpy", "ndarray") and value.dtype == object:  # Its items may be anything.
+        return [value.tolist()]
+    if reader_of(type(value), READERS) is not None:
+        return ExactHasher(lambda cls: cls.__name__).hashed(value)
+    if _is_a(value, "torch.nn", "Module"):
+        # The attributes that every module has differ between versions of PyTorch, and its hooks between runs.
+        common = vars(sys.modules["torch.nn"].Module())
+        own = {name: part for name, part in vars(value).items() if name not in common}
+        tensors = [*value.named_parameters(recurse=False), *value.named_buffers(recurse=False)]
+        return [type(value), value.training, own, tensors, *value.named_children()]
+    if _is_a(value, "omegaconf", "Container"):
+        return sys.modules["omegaconf"].OmegaConf.to_container(value)
+    if type(value) is MappingProxyType:
+        return dict(value)
+    if isinstance(value, Mapping) and type(value).__module__ not in _OF_PROCESS:
+        # Its items are not asked for: they may be the files of a store, to which the function writes.
+        return getattr(value, "__dict__", None) or _NOT_PLAIN
+    return _NOT_PLAIN
 
 
 def _name_of(function: Any) -> str:

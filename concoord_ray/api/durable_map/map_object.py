@@ -3,7 +3,7 @@
 It knows an item only by a **key** of 16 bytes, and never unpickles an item or a result. It keeps them as **records** in
 a few byte arrays, since an upgrade copies the state and replicas compare it, and a million values would make both slow.
 A record has the keys of some items, and a pickle for them. The callers (``durable_maps``) work out what is left to do.
-Callers of the last release upgrade it to their own class, so both classes have the same attributes and records.
+Callers of the last release upgrade it to their own class, so each class must work with the other's state.
 The state machine reads ``progress.n_waiting``, to tell whether a map still needs its dispatcher.
 
 Each call of ``durable_map`` begins a **run**. That upgrades the object to a subclass with the run's settings, and
@@ -299,6 +299,8 @@ class MapOfChunks:
     task: Any = None
     is_pool = False
     signature: Signature = "", {}
+    #: The same with the hashes of arrays, models and mappings, which the callers of 1.0.0rc1 do not compare.
+    data_signature: Signature = "", {}
     #: The resources that it asks Ray for, as text; and whether it holds any, so that Ray limits how many run.
     resources = ""
     holds_resources = False
@@ -313,11 +315,15 @@ class MapOfChunks:
     #: One call fetches at most this many bytes of records.
     page_bytes = 0
 
+    #: A run, and its ``data_signature``. A run of 1.0.0rc1 leaves this as it is, so it may be out of date.
+    _data_of_run: tuple[int, Signature | None] = 0, None
+
     def __init__(self) -> None:
         self.progress = _MapProgress(0, 0)
         self._run = 0
         #: That of the function which the results are taken to be from.
         self._signature = self.signature
+        self._data_of_run = self._run, self.data_signature
         #: The records that callers read: of results, of claims, which have no data, and of failures.
         self._results = bytearray()
         self._claims = bytearray()
@@ -352,10 +358,13 @@ class MapOfChunks:
         if redo:
             self._forget(None if redo is True else set(split_keys(redo)))
         valid = [attempt for number, attempt in self._running.items() if number not in self._void]
-        if self._signature != self.signature and redo is not False and (self._results or valid):
-            raise concoord.ObjectExists(describe_change(self._signature, self.signature))
+        if redo is not False and (self._results or valid):
+            for old, new in (self._signature, self.signature), (self.known_data(), self.data_signature):
+                if old is not None and old != new:
+                    raise concoord.ObjectExists(describe_change(old, new))
         self._signature = self.signature
         self._run += 1
+        self._data_of_run = self._run, self.data_signature
         self._drop_waiting_chunks()
         self.progress = _MapProgress(self.progress.n_done, self.progress.n_running)
         self._claims = bytearray(make_record(b"".join([attempt.chunk.chosen_keys for attempt in valid]), b""))
@@ -402,6 +411,12 @@ class MapOfChunks:
             "n_bad_ends": self._pool.n_bad_ends,
             "pool_failure": self._pool_failure,
         }
+
+    @concoord.readonly
+    def known_data(self) -> Signature | None:
+        """Return the ``data_signature`` that the results are taken to be from, or None if that is unknown."""
+        run, signature = self._data_of_run
+        return signature if run == self._run else None
 
     def accept(self, run: int, digests: dict[int, bytes]) -> None:
         """Overwrite the digests of changed items, at these offsets in the results. Those hold only within one run."""

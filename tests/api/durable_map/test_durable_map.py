@@ -9,23 +9,25 @@ import os
 import pickle
 import sys
 import threading
-from collections import Counter
+from collections import Counter, UserDict
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
 
 import numpy as np
 import pandas as pd
+import pydantic
 import pytest
 import ray
 
 import concoord_ray as concoord
 from concoord_ray.api.durable_map import durable_maps
-from concoord_ray.api.durable_map.map_hashes import MapItems, digest_of, has_changed, signature_of
+from concoord_ray.api.durable_map.map_hashes import BoundData, MapItems, digest_of, has_changed, signature_of
 from concoord_ray.api.outgoing_calls import read_summary
 from concoord_ray.executor.sandbox.sandbox import SANDBOX
 from concoord_ray.executor.state_machine.effects.effects import LogEffects
@@ -367,6 +369,96 @@ def test_a_function_is_known_by_its_name_and_its_plain_arguments() -> None:
     assert bound(min) != bound(max)
 
 
+def layers(torch: Any, seed: int = 0, dropout: float = 0.0) -> Any:
+    torch.manual_seed(seed)
+    return torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Dropout(dropout))
+
+
+@pytest.mark.parametrize(
+    ("library", "make"),
+    [
+        ("numpy", lambda _, n: np.full(2, n)),
+        ("numpy", lambda _, n: {"a": [np.array(["a", n], object)]}),
+        ("numpy", lambda _, n: np.dtype(f"i{n}")),
+        ("pandas", lambda _, n: pd.DataFrame({"a": [n, math.nan], "b": ["x", "y"]})),
+        ("collections", lambda _, n: UserDict(a=n)),
+        ("types", lambda _, n: MappingProxyType({"a": n})),
+        ("torch", lambda torch, n: torch.ones(2) * n),
+        ("torch", lambda torch, n: getattr(torch, f"float{16 * n}")),
+        ("torch", layers),
+        ("torch", lambda torch, n: layers(torch, dropout=n / 10)),
+    ],
+)
+def test_other_data_in_an_argument_are_refused(library: str, make: Any, caplog: pytest.LogCaptureFixture) -> None:
+    first, same, other = (partial(score, weights=make(pytest.importorskip(library), n)) for n in (1, 1, 2))
+    assert concoord.durable_map(first, [1], name="map") == concoord.durable_map(same, [1], name="map")
+    with pytest.raises(concoord.ObjectExists, match="another value for weights"):
+        concoord.durable_map(other, [1], name="map")
+    concoord.durable_map(other, [1], name="map", redo=False)
+    assert concoord.durable_map(other, [1], name="map") == {1: 1}
+    assert not caplog.messages
+
+
+def test_a_config_of_omegaconf_is_compared_without_resolving_it() -> None:
+    create = pytest.importorskip("omegaconf").OmegaConf.create
+    first, same, other, timed = (
+        BoundData(partial(score, config=create({"model": {"rates": [rate]}, "missing": "???"})))
+        for rate in (1, 1, 2, "${now:%H}")
+    )
+    assert first.hashes == same.hashes != other.hashes
+    assert (first.uncompared, timed.uncompared) == (set(), {"config"})
+
+
+def test_the_hash_of_an_array_stays_what_saved_maps_have() -> None:
+    assert (
+        BoundData(partial(score, weights=np.ones(2))).hashes["weights"].hex() == "c12399baac166d98b604aec44f036c749985"
+    )
+
+
+def test_a_map_that_resumes_names_the_arguments_that_it_has_not_compared(caplog: pytest.LogCaptureFixture) -> None:
+    function = partial(score, factor=2, client=object(), mixed=[np.ones(2), object()], rank=lambda: 0, env=os.environ)
+    for items, redo in ([1], None), ([2], None), ([1], True), ([1], False):
+        concoord.durable_map(function, items, name="map", redo=redo)
+    assert not caplog.messages
+    assert concoord.durable_map(function, [1, 2], name="map") == {1: 2, 2: 4}
+    (message,) = caplog.messages
+    assert "earlier results: client, env, mixed, rank. " in message
+    assert BoundData(partial(UserDict(a=1).get, default=UserDict(a=1).get)).uncompared == {"self", "default"}
+    model = pydantic.create_model("Open", __config__=pydantic.ConfigDict(extra="allow"))
+    assert BoundData(partial(score, bare=model(), extended=model(rate=1))).uncompared == {"extended"}
+
+
+def test_a_map_resumes_after_a_run_of_a_release_that_hashed_no_data(caplog: pytest.LogCaptureFixture) -> None:
+    ones, zeros = partial(score, weights=np.ones(2)), partial(score, weights=np.zeros(2))
+    concoord.durable_map(ones, [1], name="map")
+    module = durable_maps._object_module()
+    older = type("DurableMap", (module.MapOfChunks,), {"__module__": module.__name__, "known_data": None})
+    concoord.upgrade("map", older, lambda self: setattr(self, "_run", self._run + 1))
+    for _ in range(2):
+        assert concoord.durable_map(zeros, [1], name="map") == {1: 1}
+    assert caplog.text.count("earlier results: weights. ") == 1
+    with pytest.raises(concoord.ObjectExists):
+        concoord.durable_map(ones, [1], name="map")
+
+
+def test_a_caller_takes_no_results_of_one_that_starts_over_with_another_array() -> None:
+    gate = threading.Event()
+
+    def work(item: int, weights: Any) -> Any:
+        assert gate.wait(60)
+        return weights[item]
+
+    first = in_background(partial(work, weights=np.ones(2)), [0])
+    until(lambda: concoord.list_objects() and "1 running" in text())
+    second = in_background(partial(work, weights=np.zeros(2)), [0], redo=True)
+    try:
+        with pytest.raises(concoord.ObjectExists, match=r"taken over .* weights"):
+            first.result(30)
+    finally:
+        gate.set()
+    assert second.result(60) == {0: 0}
+
+
 @pytest.mark.parametrize("is_pool", [False, True])
 def test_two_callers_with_other_arguments_get_no_mixture(is_pool: bool) -> None:
     gate = threading.Event()
@@ -700,7 +792,7 @@ def test_maps_on_ray_share_a_class_only_if_their_functions_and_options_are_equal
 ) -> None:
     def settings_id(table: list[int], num_cpus: int = 1) -> Any:
         task: Any = ray.remote(num_cpus=num_cpus)(lambda item: table[item])
-        return durable_maps._settings_for(task, {}, None)["settings_id"]
+        return durable_maps._settings_for(task, {}, None)[0]["settings_id"]
 
     monkeypatch.setattr(durable_maps, "stand_in", lambda: None)
     assert settings_id([1]) == settings_id([1])

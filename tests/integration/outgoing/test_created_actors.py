@@ -234,3 +234,14 @@ def test_a_pool_does_with_one_actor_that_can_load_and_raises_with_none(tmp_path:
     with pytest.raises(concoord.ConcoordError, match="No actor of 'loading' could start"):
         concoord.durable_map(crashing, range(70), name="loading", max_in_flight=1)
     until(lambda: not concoord.inspect("loading").n_outgoing)
+
+
+@pytest.mark.weekly
+def test_a_map_in_a_notebook_is_not_told_to_use_aio(caplog: pytest.LogCaptureFixture) -> None:
+    async def cell() -> None:
+        concoord.durable_map(time.sleep, [3], name="notebook")
+        assert ".aio" not in caplog.text
+        concoord.Event.remote().wait(3)
+        assert ".aio" in caplog.text
+
+    asyncio.run(cell())
