@@ -811,6 +811,65 @@ def test_an_added_field_needs_a_default(release: Release, concoord_local: LocalE
     assert concoord.upgrade(budget, new).show() == (900, "eu")
 
 
+METER = """
+    import concoord_ray as concoord
+    from dataclasses import dataclass
+
+    class Stats:
+        def __init__(self):
+            self.n = 900
+
+    @concoord.replicated
+    class Meter:
+        def __init__(self):
+            self.stats = {"ann": [Stats()]}
+        def show(self, name):
+            return getattr(self.stats["ann"][0], name)
+"""
+NEW_PEAK = "self.n = 900", "self.n = 900; self.peak = 0"
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        (),
+        ("class Stats:", "class Stats:\n    __slots__ = 'n', 'peak'"),
+        ("class Stats:", "class Base:", "@concoord", "class Stats(Base): pass\n@concoord"),
+        ("class Stats:\n    def __init__", "@dataclass\nclass Stats:\n    def __post_init__"),
+    ],
+)
+def test_a_new_attribute_of_a_helper_is_refused_until_migrate_sets_it(
+    release: Release, concoord_local: LocalEnsemble, kind: tuple[str, ...]
+) -> None:
+    meter = release(METER, *kind).Meter.remote()
+    new = release(METER, *kind, *NEW_PEAK).Meter
+    for _ in range(2):
+        with pytest.raises(concoord.UpgradeRefused, match=r"A stored Stats lacks peak, which its new __init__ assigns"):
+            concoord.upgrade(meter, new)
+        concoord_local.restart()
+    assert concoord.upgrade(meter, new, lambda self: setattr(self.stats["ann"][0], "peak", 1)).show("peak") == 1
+
+
+def test_a_helper_in_a_map_needs_its_new_attribute_too(release: Release) -> None:
+    stats = concoord.Map.remote({"ann": release(METER).Stats()})
+    with pytest.raises(concoord.UpgradeRefused, match="A stored Stats lacks peak,"):
+        concoord.upgrade(stats, concoord.Map, classes=[release(METER, *NEW_PEAK).Stats])
+
+
+def test_a_default_in_a_helpers_class_serves_an_added_attribute_but_not_a_renamed_one(release: Release) -> None:
+    default = "class Stats:", "class Stats:\n    peak = 5"
+    meter = release(METER).Meter.remote()
+    with pytest.raises(concoord.UpgradeRefused, match=r"lacks peak, .* no longer has n\."):
+        concoord.upgrade(meter, release(METER, *default, "self.n", "self.peak").Meter)
+    assert concoord.upgrade(meter, release(METER, *default, *NEW_PEAK).Meter).show("peak") == 5
+
+
+def test_an_attribute_that_a_helper_has_always_left_out_of_its_pickle_is_not_missed(release: Release) -> None:
+    edits = *NEW_PEAK, "class Stats:", "class Stats:\n    def __getstate__(self): return {'n': self.n}"
+    meter = release(METER, *edits).Meter.remote()
+    assert concoord.upgrade(meter, release(METER, *edits, "900", "0").Meter).show("n") == 900
+
+
 def test_a_field_in_a_slot_is_renamed_in_two_upgrades(release: Release) -> None:
     def move(self: Any) -> None:
         for account in self.accounts.values():

@@ -59,7 +59,7 @@ from concoord_ray.runtime.pickling.values.opaque_values import GroupTable, Opaqu
 from concoord_ray.runtime.pickling.values.unpickling import IMPORTED, Finder, Makers
 from concoord_ray.runtime.pickling.values.values import MissingCode
 from concoord_ray.runtime.safe_repr import identity
-from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory, or_nothing
 
 
 class _NeedsDefaults(Exception):
@@ -119,6 +119,8 @@ class Rebuild(Reader):
         self._old_helpers: dict[tuple[int, int], Any] = {}
         #: For each new class that the data refer to: the fields of the versions that it has replaced.
         self.old_fields: defaultdict[type, set[tuple[str, ...]]] = defaultdict(set)
+        #: For the same classes: the code of each such version, by its id. That of an opaque value may have none.
+        self._old_versions: defaultdict[type, dict[bytes, Code | None]] = defaultdict(dict)
         #: By their old names: the classes that seem to have moved to another module, but have other fields there.
         self._edited_namesakes: dict[str, type] = {}
         #: For each old class that stays in the data for that reason: the new one.
@@ -249,8 +251,10 @@ class Rebuild(Reader):
         """Open an opaque value of the copy for good, with the new classes."""
         for version in opaque.versions():
             if version.full_name in self._names:
-                _check_fields(version.full_name, version.fields, self._names[version.full_name])
-                self.old_fields[self._names[version.full_name]].add(version.fields)
+                cls = self._names[version.full_name]
+                _check_fields(version.full_name, version.fields, cls)
+                self.old_fields[cls].add(version.fields)
+                self._old_versions[cls].setdefault(version.id, None)
         table = GroupTable(self._by_id, [self._names, *(code.names for code in self._codes)], replaces=True)
 
         def load(data: bytes, resolve: Resolve) -> Any:
@@ -266,6 +270,16 @@ class Rebuild(Reader):
         opaque = OpaqueValue(data, parts)
         is_upgraded = any(version.full_name in self._upgraded for version in opaque.versions())
         return self.open_opaque(opaque) if is_upgraded else opaque
+
+    def old_classes(self, cls: type) -> list[type]:
+        """Return the other versions that a new class has replaced, with ``object`` for one that cannot be loaded."""
+        new = sent_version(cls)
+        classes = []
+        for class_id, code in self._old_versions[cls].items():
+            if new is not None and class_id != new.id:
+                loaded = code and or_nothing(self._library.load, code)
+                classes.append(loaded.classes[class_id] if loaded else object)
+        return classes
 
     def swap(self, loaded: Loaded) -> None:
         """Replace the group's data and code by those of the copy."""
@@ -386,6 +400,7 @@ class Rebuild(Reader):
             cls = self._names[name]
             _check_fields(name, fields, cls)
             self.old_fields[cls].add(in_constructor)
+            self._old_versions[cls][class_id] = code
             if not self._fills_defaults and _needs_defaults(cls, fields):
                 raise _NeedsDefaults
             return self._use(cls)

@@ -117,7 +117,7 @@ class Checks:
         #: The attributes that the old constructor of such an object has assigned, and the new one does not.
         self._removed: set[str] = set()
         #: All keys of a family have the same old class, whose bytecode is read once.
-        self._constructed_by = cache(constructed_attributes)
+        self._constructed_by: Callable[[type], tuple[str, ...]] = cache(constructed_attributes)
         #: The attributes that ``migrate`` has added to some object.
         self._added: set[str] = set()
         self._reasons: dict[str, None] = {}
@@ -140,11 +140,13 @@ class Checks:
         self._removed.update(change.removed)
 
     def check_fields(self, rebuild: Rebuild, instances: Sequence[Any], pending: Sequence[Any]) -> bool:
-        """Note the stored values that lack a new field of their class. Return whether there are any.
+        """Note the stored values that lack a new field or attribute of their class. Return whether there are any.
 
         The values are in the objects' ``instances``, or in the ``pending`` tasks, timers and waiting calls.
         """
         changes = _with_added_fields(rebuild)
+        own_classes = set(map(type, instances))  # Their attributes are left to ``check_attributes``.
+        changes += (change for change in self._with_added_attributes(rebuild) if change.cls not in own_classes)
         if not changes and not rebuild.left_behind:
             return False
         values = instances_in((*instances, *pending), {change.cls for change in changes}.union(rebuild.left_behind))
@@ -161,6 +163,15 @@ class Checks:
         for reason in sorted(reasons):
             self._add(reason)
         return bool(reasons)
+
+    def _with_added_attributes(self, rebuild: Rebuild) -> Iterator[_EditedFields]:
+        """Yield the edits by which the constructors of stored values assign more attributes, other than fields."""
+        for cls in filter(inspect.isclass, rebuild.old_fields):
+            fields = constructor_fields(cls)
+            for old in rebuild.old_classes(cls):
+                change = _EditedFields(cls, self._constructed_by(old) + fields, self._constructed_by(cls) + fields)
+                if change.added:
+                    yield change
 
     def check_task(self, task: Any, upgraded: Mapping[int, Before]) -> None:
         """Note what a suspended task will miss. ``upgraded`` has the upgraded objects by their identities."""
@@ -254,9 +265,13 @@ def _explain_attributes(missing: Sequence[str], removed: Sequence[str]) -> str:
 
 
 def _explain_fields(change: _EditedFields, missing: Sequence[str], *, has_pending: bool) -> str:
-    text = f"A stored {change.cls.__qualname__} lacks {', '.join(missing)}, which this upgrade adds to its fields."
+    are_fields = missing[0] in constructor_fields(change.cls)
+    origin = "this upgrade adds to its fields" if are_fields else "its new __init__ assigns"
+    text = f"A stored {change.cls.__qualname__} lacks {', '.join(missing)}, which {origin}."
     if change.removed:
         text += f" The class no longer has {', '.join(change.removed)}. {_MOVE_VALUES}"
+    elif not are_fields:
+        text += f" An upgrade runs no __init__, so set what is missing in a migrate function. {_ONLY_IF_MISSING}"
     elif written_hash(change.cls) not in (None, object.__hash__):
         text += (
             f" Give each new field a constant default, or let a migrate function replace each such value by a new one: "
