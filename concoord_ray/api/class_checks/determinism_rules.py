@@ -37,6 +37,8 @@ PROCESS_SETTING = Rule("changes a setting of its process, which later calls and 
                  "use a with block in each method that needs it, as in 'with decimal.localcontext()'", """
     decimal: getcontext setcontext; csv: register_dialect; locale: setlocale; numpy: seterr; pandas: set_option;
     torch: set_default_dtype set_default_device use_deterministic_algorithms""", is_sure=False)
+GRAD_MODE = Rule("changes a setting of its process, which all objects share, and snapshots do not keep",
+                 "write 'with torch.no_grad():' in each method that needs it", "torch: set_grad_enabled", is_sure=False)
 RAYS_METRICS = Rule("uses Ray's metrics, which are not exported from replicas",
                     "record them in the caller, or in an actor that reads the object", """
     ray.util.metrics: Counter Gauge Histogram; ray.serve.metrics: Counter Gauge Histogram;
@@ -102,6 +104,7 @@ _RULES = (
     Rule("reaches globals by their names, and replicas keep only those that the code itself names",
          "keep the values in a dict", "builtins: globals", is_sure=False),
     PROCESS_SETTING,
+    GRAD_MODE,
     GLOBAL_SEED,
     RAYS_METRICS,
 )

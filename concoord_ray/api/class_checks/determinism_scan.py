@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 from concoord_ray.api.class_checks.determinism_rules import (
     BLOCKS_IN_RAY,
     GLOBAL_SEED,
+    GRAD_MODE,
     NUMPYS_CLOCK,
     PROCESS_SETTING,
     REMOTE_CALL,
@@ -355,6 +356,10 @@ class _FunctionScan:
         ban = self._scan.bans.get(id(called))
         if ban is not None and ban.code_text == "decimal.getcontext()":
             self._results[call_offset] = _DECIMAL_CONTEXT
+        elif ban is not None and ban.rule is GRAD_MODE:
+            after_call = next(later for later in self._instructions if later.offset > call_offset)
+            if after_call.opname == "POP_TOP":  # A with block or a decorator would put the setting back.
+                self._check_ban(called, step)
         else:
             self._check_ban(called, step)
         is_given_now = following.op == "LOAD_CONST" and following.argument in ("now", "today")

@@ -418,6 +418,20 @@ def test_what_would_not_last_until_the_next_call_is_warned_of(code: str, what: s
     assert found(made["act"]) == ([(what, False)] if what else [])
 
 
+def test_turning_gradients_off_is_warned_of_unless_a_block_turns_them_on_again() -> None:
+    torch = pytest.importorskip("torch")
+
+    def for_good(self: Any) -> None:
+        torch.set_grad_enabled(False)
+
+    def for_a_block(self: Any) -> None:
+        with torch.set_grad_enabled(self.trains), torch.no_grad():
+            self.step()
+
+    assert found(for_good) == [("torch.set_grad_enabled()", False)]
+    assert not found(for_a_block)
+
+
 def test_a_constructor_that_seeds_a_global_generator_is_warned_of() -> None:
     class Sampler:
         def __init__(self, seed: int) -> None:
