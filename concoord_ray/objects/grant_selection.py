@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from itertools import chain
 
-from concoord_ray.errors import GrantLost
+from concoord_ray.errors import GrantLost, not_held
 from concoord_ray.objects.expiries import NO_GRANT, Expiries, UnreleasedGrant, too_late
 from concoord_ray.protocol.callers import DETACHED, NO_BLOCK, NO_JOB, BlockId, Owner, Scope
 from concoord_ray.runtime.context import current
@@ -33,6 +33,19 @@ _NAME_IT = (
     "    grant = lock.holding(ttl=60)  # Then 'with grant:', or grant.acquire()\n"
     "    grant.extend(60)              # Or grant.lost(), or grant.release()"
 )
+
+_OF_ANOTHER_TASK = (
+    ": another asyncio task of this thread holds it. In a notebook, each cell is a task of its own. Acquire and "
+    "release in one cell or task, or use a concoord.Lock, which anybody may release. To free an RLock now, call its "
+    "force_release(). Any lock is freed when this process ends."
+)
+
+
+def not_owned(text: str, holders: Iterable[Owner | None]) -> RuntimeError:
+    """Return ``not_held(text)``, with an explanation if ``threading`` would take the caller for one of the holders."""
+    caller = current().owner
+    is_same_thread = any(holder and holder != caller and holder.thread == caller.thread for holder in holders)
+    return not_held(text + _OF_ANOTHER_TASK if is_same_thread else text)
 
 
 def block_of(owner: Owner) -> BlockId:

@@ -39,7 +39,7 @@ from concoord_ray.errors import GrantLost, not_held
 from concoord_ray.objects.arguments import lock_timeout_s, time_limit_s, wait_timeout_s, whole_number
 from concoord_ray.objects.bases import Enterable, Shipped, ShippedPrimitive, operation
 from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, prepare_extension, too_late
-from concoord_ray.objects.grant_selection import block_of, select_grants
+from concoord_ray.objects.grant_selection import block_of, not_owned, select_grants
 from concoord_ray.protocol.callers import Owner, Scope, detached
 from concoord_ray.protocol.commands import WaitLoop
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
@@ -655,7 +655,7 @@ class RLock(Lock):
         self._refuse_if_late(token, name)
         call = current()
         if not self._is_owned_by(call.owner):
-            raise not_held("cannot release un-acquired lock")
+            raise not_owned("cannot release un-acquired lock", [self._holder])
         call.effects.changing()
         self._depth -= 1
         if self._depth == 0:
@@ -976,7 +976,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
         grants = self._lock._select_grants(None, None, is_release=True)
         if grants and grants[0].has_expired:
             raise too_late("call", grants[0].why)
-        raise not_held(f"cannot {action} un-acquired lock")
+        raise not_owned(f"cannot {action} un-acquired lock", [self._lock._holder])
 
     def _notify_first(self) -> None:
         waiter = self._queue.pop()

@@ -17,11 +17,10 @@ from typing import Any, NamedTuple, cast
 
 from typing_extensions import override
 
-from concoord_ray.errors import not_held
 from concoord_ray.objects.arguments import lock_timeout_s, time_limit_s
 from concoord_ray.objects.bases import ShippedPrimitive
 from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, prepare_extension, too_late
-from concoord_ray.objects.grant_selection import block_of, select_grants
+from concoord_ray.objects.grant_selection import block_of, not_owned, select_grants
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current
@@ -270,7 +269,8 @@ class RWLock(ShippedPrimitive):
         if hold is None and self._expiries is not None and self._expiries.forget(self._newest_expired(owner)):
             raise too_late("release", TTL_OVER)
         if hold is None or hold.mode is not mode:
-            raise not_held(f"cannot release a {mode.value} lock that the caller does not hold")
+            holders = (each.owner for each in self._holds)
+            raise not_owned(f"cannot release a {mode.value} lock that the caller does not hold", holders)
         self._drop(holder)
         self._admit()
 

@@ -154,6 +154,11 @@ class Owner(msgspec.Struct, frozen=True, gc=False):
         """The scope that the caller belongs to."""
         return _scope_of(self.session, self.name)
 
+    @property
+    def thread(self) -> tuple[Scope, str]:
+        """A key that all asyncio tasks of one thread share (``client.caller_names``)."""
+        return self.scope, self.name.partition("/")[0]
+
 
 @functools.lru_cache(maxsize=4096)
 def _scope_of(session: int, owner: str) -> Scope:

@@ -47,6 +47,18 @@ def shipped_class_of(info: ObjectInfo | Create) -> str | None:
     return None if info.about.module else info.class_name
 
 
+def check_has_truth(handle: object, info: ObjectInfo, length: str) -> None:
+    """Raise TypeError for a ``Map`` or a ``Set``, with which ``while pending:`` would never end.
+
+    ``length`` is the expression by which the caller can get the number of items.
+    """
+    if shipped_class_of(info) in ("Map", "Set"):
+        raise TypeError(
+            f"{handle!r} is neither true nor false. For a handle called pending, write '{length}' to ask whether it "
+            f"has items, or 'pending is not None' to ask whether you have a handle."
+        )
+
+
 def check_constructor_arguments(info: ObjectInfo | Create, args: tuple[object, ...]) -> None:
     """Raise TypeError for ``WorkQueue.remote(2)``. The constructor cannot: saved families and subclasses call it so."""
     if args and shipped_class_of(info) == "WorkQueue":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import operator
 import pickle
+from multiprocessing.pool import ThreadPool
 from typing import Any
 from unittest.mock import ANY
 
@@ -23,6 +24,13 @@ class Evaluator(concoord.Typed):
     def apply(self, function: Any, *args: Any) -> Any:
         return function(*args)
 
+    async def length_of(self, pending: Any) -> Any:
+        return await pending.__len__.remote()
+
+    @property
+    def is_closed(self) -> bool:
+        return False
+
 
 @pytest.mark.parametrize("cls", [concoord.Map, concoord.Set])
 def test_a_map_or_a_set_is_neither_true_nor_false(cls: Any) -> None:
@@ -31,10 +39,51 @@ def test_a_map_or_a_set_is_neither_true_nor_false(cls: Any) -> None:
     for handle in pending, pickle.loads(pickle.dumps(pending)), concoord.get("pending"), family["key"]:
         with pytest.raises(TypeError, match=r"'len\(pending\)'.*'pending is not None'"):
             bool(handle)
-        assert len(handle) == 0
+        with pytest.raises(TypeError, match=r"'await pending.__len__.remote\(\)'.*'pending is not None'"):
+            Evaluator.remote().apply(bool, handle)
+        evaluator: Any = Evaluator.remote()
+        assert len(handle) == evaluator.length_of(handle) == 0
     assert family
-    assert Evaluator.remote().apply(bool, pending)
-    assert Evaluator.remote().apply(lambda: bool(pending))
+    assert Evaluator.remote().apply(bool, family)
+
+
+def test_a_method_is_true_and_so_can_be_the_callback_of_a_pool() -> None:
+    results: Any = concoord.Queue.remote()
+    assert results.put
+    assert Evaluator.remote().apply(bool, results.put)
+    with ThreadPool(1) as pool:
+        pool.apply_async(abs, [-1], callback=results.put).get(30)
+    assert results.get_nowait() == 1
+
+
+def test_a_property_is_neither_true_nor_false() -> None:
+    broken = concoord.Barrier.remote(2).broken
+    for getter in broken, broken.options(timeout=1), Evaluator.remote().is_closed:
+        with pytest.raises(TypeError, match="is a method: call it"):
+            bool(getter)
+        with pytest.raises(TypeError, match="is a method: write 'await"):
+            Evaluator.remote().apply(bool, getter)
+
+
+@pytest.mark.parametrize(
+    ("cls", "first", "second"),
+    [
+        (concoord.RLock, "acquire", "release"),
+        (concoord.Condition, "acquire", "notify"),
+        (concoord.RWLock, "acquire_read", "release_read"),
+    ],
+)
+def test_a_notebook_learns_that_each_cell_is_a_holder_of_its_own(cls: Any, first: str, second: str) -> None:
+    lock = cls.remote()
+
+    async def cell(method: str) -> None:
+        getattr(lock, method)()
+
+    asyncio.run(cell(first))
+    with pytest.raises(RuntimeError, match="each cell is a task of its own"):
+        asyncio.run(cell(second))
+    with ThreadPool(1) as pool, pytest.raises(RuntimeError, match=r"^cannot [^:]*$"):
+        pool.apply_async(asyncio.run, [cell(second)]).get(30)
 
 
 def test_a_map_in_place_of_a_name_is_refused_for_that_reason() -> None:
@@ -49,6 +98,7 @@ def test_the_handle_of_a_users_class_is_true_whatever_its_name_and_base() -> Non
         pass
 
     assert Map.remote()
+    assert Evaluator.remote().apply(bool, Map.remote())
 
 
 @pytest.mark.parametrize("compare", [operator.eq, operator.ne])

@@ -33,7 +33,7 @@ from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, ke
 from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime import block_calls
-from concoord_ray.runtime.accepted_calls import OPERATORS, no_method
+from concoord_ray.runtime.accepted_calls import OPERATORS, check_has_truth, no_method
 from concoord_ray.runtime.context import AlwaysPicklable, current, executing
 from concoord_ray.runtime.pickling.references import OF_ANOTHER_ENSEMBLE, Reference, family_keys, mark_of
 from concoord_ray.runtime.wait_limits import checked_timeout
@@ -86,6 +86,9 @@ class StoredHandle(Reference, AlwaysPicklable):
         return zlib.crc32(key_text.encode()) ^ object_id
 
     def __bool__(self) -> bool:
+        info = self.concoord_info()
+        if info is not None and not self._is_family(info):
+            check_has_truth(self, info, "await pending.__len__.remote()")
         return True
 
     def __repr__(self) -> str:
@@ -285,7 +288,9 @@ class StoredMethod(AlwaysPicklable):  # noqa: PLW1641  # The dataclass makes the
         )
 
     def __bool__(self) -> bool:
-        raise self._not_called()
+        if self._flags_in(self.handle.concoord_info()) & MethodFlag.PROPERTY:
+            raise self._not_called()
+        return True
 
     def __eq__(self, other: object) -> bool:
         if isinstance(other, Number):

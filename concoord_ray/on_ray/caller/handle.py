@@ -91,7 +91,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, home_of, key_of, keyed_name, text_of_key
 from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.protocol.version_compatibility import addition_in
-from concoord_ray.runtime.accepted_calls import OPERATORS, check_constructor_arguments, no_method, shipped_class_of
+from concoord_ray.runtime.accepted_calls import OPERATORS, check_constructor_arguments, check_has_truth, no_method
 from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
 from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray_tasks
 from concoord_ray.runtime.pickling.references import Placeholder, Reference, check_ensemble, family_keys
@@ -216,8 +216,10 @@ class Method(Generic[P, R]):
         return self._handle.concoord_help(self._name)
 
     def __bool__(self) -> bool:
-        """Raise TypeError, because ``if handle.closed:`` would test the method, not its result, and always be true."""
-        raise TypeError(f"{self!r} is a method: call it to get its value")
+        """Return True, but raise TypeError for a property, since ``if barrier.broken:`` would always be true."""
+        if self._flags & MethodFlag.PROPERTY:
+            raise TypeError(f"{self!r} is a method: call it to get its value")
+        return True
 
     def __eq__(self, other: object) -> bool:
         """Raise TypeError for a number, because ``latch.count == 0`` would always be false."""
@@ -1061,12 +1063,7 @@ _OPERATORS = OPERATORS - {"__bool__", "__enter__", "__exit__"}
 
 
 def _truth_of(handle: Handle[Any]) -> bool:
-    """Return True, but raise TypeError for a ``Map`` or a ``Set``, with which ``while pending:`` would never end."""
-    if shipped_class_of(handle.concoord_info()) in ("Map", "Set"):
-        raise TypeError(
-            f"{handle!r} is neither true nor false. For a handle called pending, write 'len(pending)' to ask whether "
-            f"it has items, or 'pending is not None' to ask whether you have a handle."
-        )
+    check_has_truth(handle, handle.concoord_info(), "len(pending)")
     return True
 
 

@@ -84,13 +84,6 @@ def test_private_and_unknown_methods_are_attribute_errors_at_once() -> None:
             getattr(tally, name)
 
 
-def test_a_method_has_no_truth_value() -> None:
-    barrier = concoord.Barrier.remote(2)
-    with pytest.raises(TypeError, match="is a method: call it"):
-        bool(barrier.broken)
-    assert barrier.broken() is False
-
-
 @pytest.mark.parametrize("timeout", ["x", b"1", True, [1.0]])
 def test_a_timeout_that_is_no_number_is_refused(timeout: Any) -> None:
     with pytest.raises(TypeError, match="positive number of seconds"):
