@@ -17,7 +17,7 @@ All of this runs on the client's loop, except for the methods marked as callable
 
 from __future__ import annotations
 
-import logging
+import asyncio
 import secrets
 import time
 from collections.abc import Callable
@@ -92,10 +92,11 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.lineage import is_recovery
+from concoord_ray.protocol.net.loop_logs import loop_safe_logger
 from concoord_ray.roles.messaging.member_directory import Boot, Directory, Discovery
 from concoord_ray.roles.messaging.wire import Serving, ShuttingDown, WireMessage
 
-logger = logging.getLogger(__name__)
+logger = loop_safe_logger(__name__)
 
 #: Maximum number of unnamed objects that one command reports as no longer used.
 _LET_GO_AT_ONCE = 1000
@@ -103,6 +104,13 @@ _LET_GO_AT_ONCE = 1000
 #: The result of ``lost()``, for when this process knows of the loss by itself.
 _IS_LOST = own_reply(result=True)
 
+#: A ``__ray_terminate__`` that has waited this long for earlier calls logs a warning.
+_EXPLAIN_AFTER_S = 10.0
+
+_STILL_WAITING = (
+    "__ray_terminate__ of %s %s has waited %g s for this process's earlier calls of %s, and goes on waiting. If such a "
+    "call never ends, use concoord.delete(handle), which waits for no method."
+)
 _NOT_TERMINATED = (
     "%r is not deleted: this process ends while its __ray_terminate__ still waits for its earlier calls. Write "
     "ray.get(handle.__ray_terminate__.remote())."
@@ -172,7 +180,8 @@ class CallTracker(LeaderConnection):
             self.timeouts.watch_deadline(call)
         held = self._held_calls
         if call.is_last:
-            held.follow_earlier(call, self._unfinished_calls(), self.cancel)
+            earlier = held.follow_earlier(call, self._unfinished_calls(), self.cancel)
+            call.wait_timer = asyncio.get_running_loop().call_later(_EXPLAIN_AFTER_S, _explain_terminate, call, earlier)
         # A call that the fast path has sent is ahead of those that were held since.
         if call.lacks_arguments or (held.queues and not call.may_be_sent and held.holds_back(call)):
             call.state = QUEUED
@@ -827,6 +836,14 @@ class CallTracker(LeaderConnection):
         logger.critical("the connection to ensemble %r failed", self.messenger.boot.name, exc_info=error)
         self._on_stop()
         self.abandon(OutcomeUnknown(f"This process's client of the ensemble had an internal error: {error!r}."))
+
+
+def _explain_terminate(last: PendingCall, earlier: set[PendingCall]) -> None:
+    """Log the methods for which a ``__ray_terminate__`` is still waiting, if there are any."""
+    methods = sorted({f"{call.command.method}()" for call in earlier if type(call.command) is Call})
+    if methods and (info := last.about) is not None:
+        name = f"#{info.object_id}" if info.name is None else repr(info.name)
+        logger.warning(_STILL_WAITING, info.class_name, name, _EXPLAIN_AFTER_S, ", ".join(methods))
 
 
 def _own_call(command: Command, session: int) -> PendingCall:

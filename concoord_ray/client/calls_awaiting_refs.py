@@ -69,8 +69,13 @@ class HeldCalls:
         key = _queue_key(call)
         return key in self.queues and not (key in self._ending and _passes_last_call(call))
 
-    def follow_earlier(self, last: PendingCall, unfinished: Iterable[PendingCall], cancel: Callable[..., None]) -> None:
-        """Let a call lack its arguments until those of its caller's calls to the object that may wait have ended."""
+    def follow_earlier(
+        self, last: PendingCall, unfinished: Iterable[PendingCall], cancel: Callable[..., None]
+    ) -> set[PendingCall]:
+        """Let a call lack its arguments until those of its caller's calls to the object that may wait have ended.
+
+        Return the set of those calls. Each leaves it when it ends.
+        """
         key = _queue_key(last)
         # A call that is waited for is another thread's, or another task's.
         waiting = (call for call in unfinished if call.is_pipelined and (call.flags & PARKS or call in self))
@@ -86,6 +91,7 @@ class HeldCalls:
 
         for call in earlier:
             call.followers += (ended,)
+        return earlier
 
     def expect(self, call: PendingCall) -> None:
         """Note that the loop is going to ``add`` a call that lacks arguments. Any thread may call this."""

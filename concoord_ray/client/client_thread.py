@@ -3,8 +3,9 @@
 One thread with one event loop runs the ``CallTracker``. ``begin`` passes a call to that loop. ``call``, ``call_async``
 and ``submit`` start a call too, and deliver its result by blocking, by ``await`` or through a ``Future``.
 
-The loop never waits for another thread, and shares no lock with one. That could deadlock: the garbage collector can run
-a finalizer on any thread at any moment, and that finalizer may make a call and wait for the loop.
+The loop never depends on another thread, and shares no lock with one. That could deadlock: the garbage collector can
+run a finalizer on any thread at any moment, and that finalizer may make a call and wait for the loop. A log handler may
+do the same, so none runs on the loop (``loop_logs``).
 """
 
 from __future__ import annotations
@@ -43,6 +44,7 @@ from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Call, Command, ObjectInfo, SetLease
 from concoord_ray.protocol.net.connection import coalescer_of
 from concoord_ray.protocol.net.handshake import Address
+from concoord_ray.protocol.net.loop_logs import LoopLogs
 from concoord_ray.protocol.net.sockets import CLOSE_TIMEOUT_S, new_event_loop
 from concoord_ray.protocol.outgoing import MAP_MODULE
 from concoord_ray.roles.messaging.member_directory import Boot, Directory, Discovery
@@ -177,6 +179,8 @@ class Client:
         self._due: deque[Finalizer] = deque()
         #: Work that may block or run user code, for a thread of its own; None ends that thread.
         self._callbacks: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
+        #: These have a third thread, since a log handler may wait for a call that needs the second.
+        self._logs = LoopLogs()
         self.pid = os.getpid()
         self._thread = threading.Thread(target=self._run, name=f"concoord-{boot.name}", daemon=True)
 
@@ -199,6 +203,7 @@ class Client:
             self._thread.join(timeout_s)
             self.on_loop(self._stop)  # In case the leader has not answered. The session then ends with its lease.
             self._thread.join(timeout_s)
+            self._logs.has_ended.wait(timeout_s)
             self._printer.flush()
 
     @property
@@ -535,6 +540,8 @@ class Client:
         """Run the loop on the client's thread until it is stopped. Then end every call, so that no caller hangs."""
         asyncio.set_event_loop(self._loop)
         in_background(self._run_callbacks)
+        in_background(self._logs.handle_all)
+        self._logs.begin()
         watch = self.tracker.messenger.fail_stop.watch
         tasks = [watch(self._loop.create_task(work)) for work in (self.tracker.start(), self._supervise())]
         try:
@@ -549,6 +556,7 @@ class Client:
             self._loop.close()
             self._fail_inbox()
             self._callbacks.put(None)
+            self._logs.end()
 
     async def _shut_down(self) -> None:
         """Fail all calls, and disconnect.
@@ -603,8 +611,8 @@ class Client:
         """
         try:
             if not self._is_current():
+                self.on_loop(self.tracker.gone)  # First, since a log handler may be waiting for a call.
                 logger.info("ensemble %r (%s) no longer exists", self.boot.name, self.boot.ensemble)
-                self.on_loop(self.tracker.gone)
             elif start_gateway is not None:
                 start_gateway()
         except Exception as error:  # Any error of Ray. It is asked again.

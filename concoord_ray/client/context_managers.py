@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 import os
 import sys
 import threading
@@ -44,11 +43,12 @@ from concoord_ray.errors import (
 )
 from concoord_ray.protocol.callers import IN_TASK, BlockId
 from concoord_ray.protocol.commands import BlockCalls, Call, ObjectInfo
+from concoord_ray.protocol.net.loop_logs import loop_safe_logger
 from concoord_ray.runtime import block_calls
 from concoord_ray.runtime.context import sandboxed_call
 from concoord_ray.runtime.wait_limits import seconds_of
 
-logger = logging.getLogger(__name__)
+logger = loop_safe_logger(__name__)
 
 
 #: Makes a call from method name and arguments, in the name of one caller.

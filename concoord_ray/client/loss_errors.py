@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import logging
 from datetime import datetime, timezone
 
 from concoord_ray.client.calls import unpack
@@ -12,8 +11,9 @@ from concoord_ray.client.pending_call import DONE, GIVES_BACK, PendingCall
 from concoord_ray.errors import LOST_BY, ConcoordError, NoSuchObject, OutcomeUnknown, QuorumLost, SessionExpired
 from concoord_ray.protocol.commands import OWN, Call, HasGrants, KeptUntil
 from concoord_ray.protocol.lineage import is_recovery
+from concoord_ray.protocol.net.loop_logs import loop_safe_logger
 
-logger = logging.getLogger(__name__)
+logger = loop_safe_logger(__name__)
 
 _EXPIRED = (
     "This process was silent for longer than its lease, or an operator ended its session, and what it held was "

@@ -118,7 +118,7 @@ class PendingCall:
     deadline_s: float | None = None
     timer: asyncio.TimerHandle | None = None
     #: The method's own timeout, as in ``acquire(timeout=1)``, and the timer for the next check whether its reply is
-    #: overdue.
+    #: overdue. A ``__ray_terminate__`` has that timer too.
     wait_s: float | None = None
     wait_timer: asyncio.TimerHandle | None = None
     #: The time until which the call is retried while the ensemble is overloaded. It is set at the first refusal.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import secrets
 import threading
 import time
@@ -21,6 +20,7 @@ from concoord_ray.protocol.batches import ENTROPY_BYTES, Batch
 from concoord_ray.protocol.client_messages import Burst, KeepAlive, Kept, Leading, Read, Reply, Request
 from concoord_ray.protocol.commands import Acknowledge, Entry
 from concoord_ray.protocol.fencing_tokens import next_generation
+from concoord_ray.protocol.net.loop_logs import loop_safe_logger
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
 from concoord_ray.roles.messaging.wire import WireMessage
@@ -29,7 +29,7 @@ from concoord_ray.testing.changing_reads import ReadWatch
 from concoord_ray.testing.held_locks import in_sandbox
 from concoord_ray.testing.restarts import Restarts
 
-logger = logging.getLogger(__name__)
+logger = loop_safe_logger(__name__)
 
 #: The replica, as its client knows it.
 LEADER = Member(Role.REPLICA, 0, 1)

@@ -20,7 +20,6 @@ The ref of a release has the same await, only because that is faster. A release 
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Generator
@@ -37,8 +36,9 @@ from concoord_ray.client.sleep_and_wake import waker_of
 from concoord_ray.on_ray.ray_private.ref_counts import RefAlias
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Outcome
+from concoord_ray.protocol.net.loop_logs import loop_safe_logger
 
-logger = logging.getLogger(__name__)
+logger = loop_safe_logger(__name__)
 
 #: A warning is logged if a task has not woken up this long after its result has come.
 _WARN_AFTER_S = 3.0

@@ -9,6 +9,7 @@
 - ``listener`` accepts connections, and ``dialer`` keeps one connection open by dialing again.
 - ``peers``: all connections of a process, by member.
 - ``blocking_connection``: a connection for a thread that waits for each answer itself, without an event loop.
+- ``loop_logs``: keeps the user's log handlers off the event loop of a client's connections.
 - ``probe``: finds out, without the ensemble's secret, whether a member listens, and whether TLS settings match.
 
 Delivery is not guaranteed: what was in flight when a connection ended may or may not have arrived. Retries belong to

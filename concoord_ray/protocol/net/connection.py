@@ -39,10 +39,11 @@ from concoord_ray.protocol.net.frames import (
     pack_length,
 )
 from concoord_ray.protocol.net.handshake import Handshake, PeerIdentity, RefusalReason
+from concoord_ray.protocol.net.loop_logs import loop_safe_logger
 from concoord_ray.protocol.net.sockets import CLOSE_TIMEOUT_S, close_within, tune
 from concoord_ray.protocol.net.tls import channel_binding
 
-logger = logging.getLogger(__name__)
+logger = loop_safe_logger(__name__)
 
 
 class WriteCoalescer:

@@ -29,9 +29,10 @@ from concoord_ray.protocol.net.handshake import (
     checked_port,
     checked_secret,
 )
+from concoord_ray.protocol.net.loop_logs import loop_safe_logger
 from concoord_ray.protocol.net.sockets import CLOSE_TIMEOUT_S
 
-logger = logging.getLogger(__name__)
+logger = loop_safe_logger(__name__)
 
 
 class Backoff:

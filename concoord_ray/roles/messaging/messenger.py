@@ -8,7 +8,6 @@ sends. An error in a step ends the role, see ``fail_stop``.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import secrets
 import time
@@ -24,6 +23,7 @@ from concoord_ray.protocol.client_messages import Burst
 from concoord_ray.protocol.executor_results import Sizes
 from concoord_ray.protocol.net.frames import Payload
 from concoord_ray.protocol.net.handshake import Address, PeerIdentity
+from concoord_ray.protocol.net.loop_logs import loop_safe_logger
 from concoord_ray.protocol.net.peers import PeerHandler, Peers, Target
 from concoord_ray.protocol.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.protocol.version_compatibility import RELEASE
@@ -41,7 +41,7 @@ from concoord_ray.roles.messaging.member_directory import (
 from concoord_ray.roles.messaging.wire import URGENT, WireMessage, decode, encode, from_attached, to_payload
 from concoord_ray.roles.process.fail_stop import FailStop, exit_broken
 
-logger = logging.getLogger(__name__)
+logger = loop_safe_logger(__name__)
 
 #: A process that was paused for this many ticks reads its pending messages before it checks any timeout.
 AWAY_TICKS = 5

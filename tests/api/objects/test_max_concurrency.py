@@ -15,6 +15,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.testing import LocalEnsemble, local
+from tests.integration.waiting import until
 
 replicated: Any = concoord.replicated
 PATIENCE_S = 30
@@ -332,6 +333,19 @@ def test_a_read_and_a_deletion_pass_a_terminate_that_waits(prices: Any, options:
     assert ray.get(end, timeout=PATIENCE_S) is None
     with pytest.raises(concoord.NoSuchObject):
         ray.get(bought, timeout=PATIENCE_S)
+
+
+def test_a_terminate_that_waits_long_names_the_call_and_the_way_out(
+    prices: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("concoord_ray.client.call_lifecycle._EXPLAIN_AFTER_S", 0)
+    ray.get(AnyWallet.remote(prices).__ray_terminate__.remote(), timeout=PATIENCE_S)  # It has nothing to explain.
+    wallet = AnyWallet.options(name="ann").remote(prices)
+    refs = [wallet.buy.remote(), wallet.__ray_terminate__.remote()]
+    (warning,) = until(lambda: caplog.messages)
+    assert all(words in warning for words in ("Wallet 'ann'", "buy()", "concoord.delete"))
+    prices.open()
+    assert ray.get(refs, timeout=PATIENCE_S) == [40, None]
 
 
 def test_a_deletion_passes_a_call_that_lacks_an_argument(prices: Any) -> None:
