@@ -1,4 +1,4 @@
-"""Have ``ray.shutdown`` bring the cluster's saved state up to date, in every driver that has imported this package.
+"""Bring the saved state up to date at exit and in ``ray.shutdown``, in every driver that has imported this package.
 
 The driver need not have used the package: its tasks may have started the ensemble. And it may import Ray only later. So
 the hook is installed as soon as both are imported, and loads the rest of the package only when it is needed.
@@ -6,10 +6,17 @@ the hook is installed as soon as both are imported, and loads the rest of the pa
 
 from __future__ import annotations
 
+import atexit
 import sys
+import time
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
 from typing import Any
+
+from concoord_ray.exit_steps import ExitStep, at_exit
+
+#: At exit, Ray gives the last lines of its tasks this long to reach the driver.
+_LAST_LINES_S = 0.5
 
 
 def install() -> None:
@@ -52,6 +59,9 @@ class _HookingLoader:
     def exec_module(self, module: Any) -> None:
         module.__loader__ = module.__spec__.loader = self._loader
         self._loader.exec_module(module)
+        # Ray may be imported as late as by ``concoord.init``. Its hook would then end it before the program's hooks.
+        atexit.unregister(module.shutdown)
+        at_exit[ExitStep.SHUT_DOWN_RAY] = _shut_down_ray
         _hook_into_ray()
 
 
@@ -59,6 +69,15 @@ def _hook_into_ray() -> None:
     from concoord_ray.on_ray.ray_private.shutdown import before_shutdown  # noqa: PLC0415
 
     before_shutdown(_leave)
+    at_exit[ExitStep.SAVE_STATE] = _leave
+
+
+def _shut_down_ray() -> None:
+    """Do what Ray's own ``atexit`` hook does."""
+    ray = sys.modules["ray"]
+    if ray.is_initialized():
+        time.sleep(_LAST_LINES_S)
+    ray.shutdown()
 
 
 def _leave() -> None:

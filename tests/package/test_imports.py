@@ -187,7 +187,7 @@ class Agent:
 
 @pytest.mark.parametrize("position", [0, 1], ids=["before ours", "after ours"])
 def test_the_import_hook_of_a_tracing_agent_runs_beside_ours(position: int, tmp_path: Path) -> None:
-    (tmp_path / "ray.py").touch()  # The real one takes a second to import.
+    (tmp_path / "ray.py").write_text("shutdown = is_initialized = bool")  # The real one takes a second to import.
     loaded_after(
         f"{_AGENT}\nsys.path.insert(0, {str(tmp_path)!r})\n"
         f"from concoord_ray import exit_hook\n"

@@ -142,6 +142,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(gcs_notes, "records", lambda: fake.store)
     monkeypatch.setattr(gcs_register, "records", lambda: fake.store)
     monkeypatch.setattr(dispatchers, "records", lambda: fake.store)
+    monkeypatch.setattr(ensemble, "last_saved_in", {})
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(apply_layout, "realize", fake.realize)
     monkeypatch.setattr(ray_nodes, "find_nodes", lambda *_: {"n": Node("n")})

@@ -17,10 +17,10 @@ from typing import Any
 
 import ray
 
-from concoord_ray.advice import advise, advise_take_over
+from concoord_ray.advice import advise_take_over
 from concoord_ray.api.ensembles.health import EnsembleStatus, gather_status
 from concoord_ray.api.ensembles.resizing import resize, shut_down_error
-from concoord_ray.api.ensembles.starting import start_and_await_leader
+from concoord_ray.api.ensembles.starting import check_hides_no_state, start_and_await_leader
 from concoord_ray.api.names import check_name, ensemble_or_name
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
@@ -32,13 +32,15 @@ from concoord_ray.on_ray.caller.ensemble_connection import (
     find_connection,
     find_relay,
     in_cluster,
+    last_saved_in,
     stand_in,
 )
-from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
+from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.cluster.records.settings import check_implicit_start, config_of, with_environment
 from concoord_ray.on_ray.handover import desired_state
+from concoord_ray.on_ray.handover.driver_exit import time_to_save
 from concoord_ray.on_ray.handover.flush import await_archive
 from concoord_ray.on_ray.ray_private.worker import is_forked
 from concoord_ray.storage.archive.ownership import DesiredState
@@ -324,7 +326,8 @@ def _shut_down(plan: Plan, *, force: bool, timeout_s: float) -> None:
     if force:
         desired_state.kill(plan)
     else:
-        desired_state.stop(plan, time.monotonic() + timeout_s, guest_timeout_s=timeout_s / 2)
+        with time_to_save():
+            desired_state.stop(plan, time.monotonic() + timeout_s, guest_timeout_s=timeout_s / 2)
     if plan.rescued is not None:
         text = "a recovery of %r had not ended: its state stays in %s, and recover() takes that file as source="
         logger.warning(text, plan.name, plan.rescued)
@@ -343,7 +346,9 @@ def flush(ensemble: str | None = None, *, timeout_s: float = 60.0, name: str | N
     OutcomeUnknown if it is stopped meanwhile.
     """
     if stand_in() is None:  # A test's local ensemble has nothing to wait for.
-        await_archive(connection_to(ensemble_or_name(ensemble, name)).client, timeout_s)
+        client = connection_to(ensemble_or_name(ensemble, name)).client
+        with time_to_save():
+            await_archive(client, timeout_s)
 
 
 def status(ensemble: str | None = None, *, name: str | None = None) -> EnsembleStatus:
@@ -379,20 +384,11 @@ def attach_or_init(ensemble: str) -> EnsembleConnection:
             if has_ray() and current_plan(ensemble) is not None:  # It is being recovered or stopped, so it does exist.
                 return connection_to(ensemble)
             raise
-        if has_ray() and not with_environment({}).get("archive"):
-            in_cluster(_check_has_not_left, ensemble)
+        if has_ray():
+            in_cluster(check_hides_no_state, ensemble, with_environment({}), last_saved_in.get(ensemble, {}))
         init(ensemble)
         connection = connection_to(ensemble)
     return connection
-
-
-def _check_has_not_left(name: str) -> None:
-    """Raise ConfigurationError if a start would make an empty twin of an ensemble, with all of its locks free."""
-    if (archive := gcs_notes.find_departure(name)) is not None:
-        raise ConfigurationError(
-            f"The ensemble {name!r} has moved to a cluster that this one cannot call. When that cluster has ended, "
-            f"{advise('init', name, archive=archive)} brings it back. Without the archive, init starts an empty one."
-        )
 
 
 def has_ray() -> bool:

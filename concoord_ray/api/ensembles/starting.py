@@ -32,7 +32,7 @@ from concoord_ray.on_ray.cluster.members import build, check_disks, destroy
 from concoord_ray.on_ray.cluster.records import gcs, gcs_notes, run_plan
 from concoord_ray.on_ray.cluster.records.gcs import NameRecord, Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
-from concoord_ray.on_ray.cluster.records.settings import check_agreement, for_restart, read_switch
+from concoord_ray.on_ray.cluster.records.settings import check_agreement, for_restart, read_switch, with_environment
 from concoord_ray.on_ray.handover import desired_state
 from concoord_ray.on_ray.handover.driver_exit import watch_exit
 from concoord_ray.on_ray.handover.new_runs import first_run
@@ -46,6 +46,31 @@ logger = logging.getLogger(__name__)
 _LOOK_AGAIN_S = 0.1
 #: After waiting this long for a leader, ``init`` logs why there is none.
 _LEADERLESS_S = 10.0
+#: A start on first use waits this long for a run that is being stopped, as ``init`` does by default.
+_END_TIMEOUT_S = 120.0
+
+
+def check_hides_no_state(name: str, given: Mapping[str, Any], saved_in: dict[str, str]) -> None:
+    """Raise ConfigurationError if a start on first use would put an empty ensemble in place of one that has state.
+
+    ``given`` has the settings from the caller's environment. ``saved_in`` is what the caller knows of the last run.
+    """
+    given = with_environment(given)  # Through Ray Client, the cluster's variables count too.
+    if "archive" in given:
+        return
+    if _await_end(name, time.monotonic() + _END_TIMEOUT_S).run is not None:  # It was recovered or started meanwhile.
+        return
+    if (archive := gcs_notes.find_departure(name)) is not None:
+        raise ConfigurationError(
+            f"The ensemble {name!r} has moved to a cluster that this one cannot call. When that cluster has ended, "
+            f"{advise('init', name, archive=archive)} brings it back. Without the archive, init starts an empty one."
+        )
+    saved_in = gcs_notes.find_saved_in(name) or saved_in
+    if saved_in and "storage" not in given:
+        raise ConfigurationError(
+            f"The ensemble {name!r} is not running, and its last run has saved its state. To go on with that state, "
+            f"call {advise('init', name, **saved_in)}. To start an empty ensemble, call {advise('init', name)}."
+        )
 
 
 def start_and_await_leader(

@@ -6,7 +6,6 @@ again only when no replica can be reached. If the ensemble has passed to another
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import os
 import socket
@@ -18,6 +17,7 @@ from concoord_ray.cli.classic.join_ticket import DEFAULT_TIMEOUT_S, Ticket, Toke
 from concoord_ray.client.caller_names import name_callers_by
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import ConcoordError
+from concoord_ray.exit_steps import ExitStep, at_exit
 from concoord_ray.protocol.commands import OWN
 from concoord_ray.roles.messaging.member_directory import Directory
 
@@ -177,6 +177,6 @@ def _after_fork() -> None:
         session.forked()
 
 
-atexit.register(_close_all)
+at_exit[ExitStep.CLOSE_PROXIES] = _close_all
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_after_fork)

@@ -18,7 +18,6 @@ A process that is connected by Ray Client has the same connections, which pass t
 from __future__ import annotations
 
 import asyncio
-import atexit
 import contextlib
 import functools
 import logging
@@ -51,6 +50,7 @@ from concoord_ray.errors import (
     QuorumLost,
     UnknownName,
 )
+from concoord_ray.exit_steps import ExitStep, at_exit
 from concoord_ray.on_ray.caller.job_logs import job_logs
 from concoord_ray.on_ray.caller.spawned_children import join_parents_cluster, pass_address_to_children
 from concoord_ray.on_ray.cluster.discovery import RayDiscovery
@@ -290,6 +290,8 @@ _connections: dict[str, EnsembleConnection] = {}
 _stopped_here: dict[str, str] = {}
 #: The names of the ensembles of which this process has had a handle.
 handled: set[str] = set()
+#: By name, ``Plan.saved_in`` of the last run that this process knows of. It outlasts ``ray.shutdown``.
+last_saved_in: dict[str, dict[str, str]] = {}
 #: In a forked child: the ensembles to which the parent was connected, by name.
 _inherited: dict[str, _Whereabouts] = {}
 #: In a forked child: the parent's connections, referenced here so that they are never finalized.
@@ -427,6 +429,7 @@ def _attach(name: str, ensemble: str | None, clients_id: str | None, connection_
     connection.stopped_here = _stopped_here.pop(name, "")
     connection.adopt(ensemble)
     _connections[name] = connection
+    last_saved_in[name] = plan.saved_in
     return connection
 
 
@@ -611,7 +614,7 @@ if is_client_server():
     from concoord_ray.on_ray.caller.relay import still_encoded
 
     calls.instead_of_decoding = still_encoded
-atexit.register(_detach_all)
+at_exit[ExitStep.CLOSE_SESSIONS] = _detach_all
 pass_address_to_children()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(before=_attach_for_child, after_in_child=_forget_in_child)

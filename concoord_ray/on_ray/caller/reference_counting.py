@@ -6,7 +6,6 @@ object when no process or job keeps it and no other object refers to it.
 
 from __future__ import annotations
 
-import atexit
 import itertools
 import logging
 import os
@@ -22,6 +21,7 @@ from concoord_ray.client.fast_path import in_background
 from concoord_ray.client.pending_call import GIVES_BACK, PendingCall
 from concoord_ray.client.sleep_and_wake import PausingTimeout
 from concoord_ray.errors import QuorumLost
+from concoord_ray.exit_steps import ExitStep, at_exit
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connections
 from concoord_ray.on_ray.cluster.records import gcs_notes
 from concoord_ray.on_ray.ray_private.ref_counts import counts_references, new_token, stays_in_job
@@ -266,6 +266,6 @@ def _forget_in_child() -> None:
     _tokens_out.clear()
 
 
-atexit.register(_drop_tokens)
+at_exit[ExitStep.DROP_TOKENS] = _drop_tokens
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_parent=_keep_for_child, after_in_child=_forget_in_child)

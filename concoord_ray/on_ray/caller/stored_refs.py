@@ -11,7 +11,6 @@ their place, until some seconds after the state has last had it (``dispatcher.sh
 
 from __future__ import annotations
 
-import atexit
 import logging
 import threading
 import time
@@ -29,6 +28,7 @@ from concoord_ray.client import calls
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.fast_path import in_background
 from concoord_ray.errors import UnreadableValue
+from concoord_ray.exit_steps import ExitStep, at_exit
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connection_to
 from concoord_ray.on_ray.cluster.dispatchers import find_dispatchers, start_dispatcher
 from concoord_ray.on_ray.ray_private.object_places import is_owned_here, place_of, ref_at
@@ -253,4 +253,4 @@ def _by_job(keys: Iterable[str]) -> dict[str, set[str]]:
 
 
 _COURIER = _Courier()
-atexit.register(_COURIER.drop_all)
+at_exit[ExitStep.DROP_STORED_REFS] = _COURIER.drop_all

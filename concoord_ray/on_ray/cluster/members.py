@@ -23,7 +23,7 @@ from concoord_ray.on_ray.cluster.initial_snapshot import Restored, restore_state
 from concoord_ray.on_ray.cluster.placement import placement, placement_groups, ray_nodes
 from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress
 from concoord_ray.on_ray.cluster.reconciler import create_reconciler
-from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
 from concoord_ray.on_ray.cluster.records.gcs import Phase, Run
 from concoord_ray.on_ray.cluster.records.layout import Layout
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
@@ -223,6 +223,7 @@ def destroy(plan: Plan, following: Run | None = None) -> None:
     member_requests.wait_for_all([gateway.alone.remote() for gateway in gateways], CLOSE_TIMEOUT_S)
     for actor_name in named_actors.actor_names(plan):
         named_actors.kill(actor_name)
+    gcs_notes.set_saved_in(plan.name, plan.saved_in)  # Whoever finds the name free must find this too.
     gcs.erase(plan, following)
     sweep(plan.name)
 

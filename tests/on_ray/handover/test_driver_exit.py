@@ -1,6 +1,6 @@
 """However a real interpreter ends, its archive gets every call, and the other clusters notice only a pause.
 
-``.ci/run pythons`` repeats some of them with the oldest and the newest Python, and with 3.12, which refuses the most.
+``.ci/run`` repeats some of them with other Pythons, and with 3.12.2, which refuses new threads at exit.
 """
 
 from __future__ import annotations
@@ -166,13 +166,128 @@ def test_a_script_with_storage_leaves_a_final_snapshot_and_ctrl_c_loses_nothing(
         assert driver.line() == str(count)
         driver.exit_code()
         assert ("KeyboardInterrupt" in driver.stderr()) is is_interrupted
-    saved = read_saved(next(tmp_path.glob("default/*/replica-0")))
+    check_has_final_snapshot(tmp_path)
+
+
+def check_has_final_snapshot(storage: Path) -> None:
+    saved = read_saved(next(storage.glob("default/*/replica-0")))
     assert saved is not None
     assert saved.snapshot
     as_the_next_release_sees_it = OlderLog()
     for slot, value in enumerate(saved.values, saved.first_slot):
         as_the_next_release_sees_it.add(slot, value)
     assert as_the_next_release_sees_it.needed_below <= saved.first_slot
+
+
+#: Its hook is older than the import of Ray, as in any script that leaves that to ``concoord.init``.
+WITH_A_HOOK = """
+import atexit, time
+import concoord_ray as concoord
+
+@atexit.register
+def count_twice():
+    print(counter.increment(), concoord.Counter.options(name="counter", get_if_exists=True).remote().increment())
+    print(ray.get(counter.increment.remote()))
+    lock.release()
+
+import ray
+from concoord_ray.on_ray.handover import driver_exit
+
+ray.init("local", num_cpus=1, include_dashboard=False, log_to_driver=False)
+concoord.init(**settings, replicas=1, acceptors=1)
+counter = concoord.Counter.options(name="counter").remote()
+lock = concoord.RLock.remote()
+lock.acquire()
+if ending == "SIGTERM":  # The state is too large to be saved before Ray's alarm.
+    driver_exit.stop = lambda *arguments, stop=driver_exit.stop: time.sleep(4) or stop(*arguments)
+print(ray.get(counter.increment.remote()))
+while ending.startswith("SIG"):
+    time.sleep(0.05)
+assert ending == "return"
+"""
+
+
+@pytest.mark.ray
+@pytest.mark.weekly
+@pytest.mark.parametrize("ending", ["return", "exception", "SIGINT", "SIGTERM"])
+@pytest.mark.parametrize("kept_in", ["memory", "storage", "archive"])
+def test_a_scripts_own_hook_runs_before_the_state_is_saved(
+    drivers: Drivers, tmp_path: Path, kept_in: str, ending: str
+) -> None:
+    settings = {"memory": {}, "storage": {"storage": str(tmp_path)}, "archive": {"archive": tmp_path.as_uri()}}
+    driver = drivers.start(WITH_A_HOOK, connect=False, settings=settings[kept_in], ending=ending)
+    assert driver.line() == "1"
+    if ending.startswith("SIG"):
+        (os.killpg if ending == "SIGINT" else os.kill)(driver.pid, signal.Signals[ending])
+    assert [driver.line(), driver.line()] == ["2 3", "4"]
+    driver.exit_code()
+    assert not [each for each in ("this driver", "atexit callback") if each in driver.stderr()], driver.stderr()
+    if kept_in == "storage":
+        check_has_final_snapshot(tmp_path)
+    elif kept_in == "archive":
+        assert Chain(tmp_path.as_uri(), "default").end().manifest.kind is ManifestKind.RELEASE
+
+
+@pytest.mark.ray
+@pytest.mark.weekly
+def test_a_process_remembers_its_saved_ensemble_in_the_next_cluster(drivers: Drivers, tmp_path: Path) -> None:
+    source = """
+        import re
+        import ray
+        import concoord_ray as concoord
+        def count():
+            print(concoord.Counter.options(name="counter", get_if_exists=True).remote().increment())
+        ray.init("local", num_cpus=1, include_dashboard=False, log_to_driver=False)
+        concoord.init(storage=folder, replicas=1, acceptors=1)
+        count()
+        ray.shutdown()
+        ray.init("local", num_cpus=1, include_dashboard=False, log_to_driver=False)
+        try:
+            count()
+        except concoord.ConfigurationError as error:
+            exec(re.search("concoord.init.*?[)]", str(error))[0])
+            count()
+    """
+    assert drivers.run(source, connect=False, timeout_s=3 * PATIENCE_S, folder=str(tmp_path)) == ["1", "2"]
+
+
+@pytest.mark.parametrize("imports", ["ray, concoord_ray", "concoord_ray"])
+def test_the_interpreter_exits_by_the_programs_hook_then_our_steps_then_ray(
+    drivers: Drivers, tmp_path: Path, imports: str
+) -> None:
+    ray = "import atexit\nis_initialized = bool\nshutdown = atexit.register(lambda: print('ray'))"
+    (tmp_path / "ray.py").write_text(ray)
+    source = f"""
+        import atexit, sys
+        sys.path.insert(0, folder)
+        import {imports}
+        from concoord_ray.exit_steps import ExitStep, at_exit
+        atexit.register(print, "program")
+        import ray
+        at_exit[ExitStep.CLOSE_SESSIONS] = lambda: print("close")
+        at_exit[ExitStep.SAVE_STATE] = lambda: print("save") or 1 / 0
+        ray.shutdown = ray.shutdown.__wrapped__  # Our wrapper needs the real Ray.
+    """
+    assert drivers.run(source, connect=False, folder=str(tmp_path)) == ["program", "save", "close", "ray"]
+
+
+@pytest.mark.parametrize("second", [signal.SIGTERM, signal.SIGINT], ids=["terminated", "interrupted"])
+def test_only_rays_alarm_is_put_off_while_the_interpreter_exits(drivers: Drivers, second: signal.Signals) -> None:
+    source = """
+        import signal
+        from concoord_ray.on_ray.handover.driver_exit import time_to_save
+        signal.signal(second, lambda *_: None)
+        for handler, seconds in (signal.SIG_DFL, 0), (signal.SIG_DFL, 99), (print, 3), (signal.SIG_DFL, 3):
+            signal.signal(signal.SIGALRM, handler)
+            signal.getitimer = lambda _: (seconds, 0)
+            signal.alarm = print
+            with time_to_save():
+                print("saves")
+            signal.raise_signal(second)
+    """
+    driver = drivers.start(source, connect=False, second=int(second))
+    assert [driver.line() for _ in range(6)] == ["saves", "saves", "saves", "30", "saves", "3"]
+    assert driver.exit_code() == -second
 
 
 def test_a_driver_leaves_each_cluster_once_though_its_id_repeats(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -205,6 +320,7 @@ def test_a_step_that_fails_does_not_keep_the_archive_from_being_released(
     for name in (*STEPS, *of_ray, "archive_requests", "connections"):
         monkeypatch.setattr(driver_exit, name, getattr(parts, name))
     monkeypatch.setattr(driver_exit, "_left_id", b"")
+    monkeypatch.setattr(driver_exit, "last_saved_in", {})
     driver_exit.leave()
     assert (parts.stop.called, parts.archive_requests.release.called, "a fault" in caplog.text) == (True, True, True)
 

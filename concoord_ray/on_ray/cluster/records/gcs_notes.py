@@ -63,7 +63,7 @@ def set_losses(losses: list[str]) -> None:
     records().put("losses", msgspec.msgpack.encode(losses), overwrite=True)
 
 
-# Ensembles that wait for nodes, or have left.
+# Ensembles that wait for nodes, have left, or have stopped.
 
 
 def explain_waiting_start(name: str) -> str:
@@ -99,6 +99,16 @@ def find_departure(name: str) -> str | None:
 def set_departure(name: str, archive: str | None) -> None:
     """Record the result of ``find_departure``."""
     _put_or_delete(f"departure:{name}", None if archive is None else archive.encode())
+
+
+def find_saved_in(name: str) -> dict[str, str]:
+    """Return ``Plan.saved_in`` of the last run with this name that has ended; empty if there was none."""
+    return msgspec.json.decode(records().get(f"saved:{name}") or b"{}", type=dict[str, str])
+
+
+def set_saved_in(name: str, saved_in: dict[str, str]) -> None:
+    """Record the result of ``find_saved_in``."""
+    _put_or_delete(f"saved:{name}", msgspec.json.encode(saved_in) if saved_in else None)
 
 
 # Families.

@@ -114,6 +114,11 @@ class Plan(msgspec.Struct, frozen=True):
         return f"{self.name}:{self.ensemble}:dispatcher:{job}"
 
     @property
+    def saved_in(self) -> dict[str, str]:
+        """The arguments with which ``init`` finds this run's state again; empty if that ends with the run."""
+        return {setting: place for setting in ("storage", "archive") if (place := getattr(self.config, setting))}
+
+    @property
     def controller_name(self) -> str:
         """The name of the archive's controller in Ray. That actor outlives each run of its cluster."""
         return f"{self.name}:{self.first_run_id}:controller"

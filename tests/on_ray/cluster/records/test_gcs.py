@@ -8,10 +8,12 @@ from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
+from concoord_ray.api.ensembles import starting
 from concoord_ray.api.ensembles.ensemble import attach_or_init, init, shutdown, status
 from concoord_ray.api.operations import draining
 from concoord_ray.api.saved_state.recovery import recover
@@ -21,6 +23,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, OtherVersion
 from concoord_ray.on_ray.caller import ensemble_connection
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to
+from concoord_ray.on_ray.cluster import archive_requests, members
 from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
@@ -104,6 +107,30 @@ def test_an_ensemble_that_is_being_recovered_is_never_said_to_be_missing(monkeyp
 
     monkeypatch.setattr(ensemble_connection, "find_connection", find_while_the_name_passes)
     assert connection_to("here").plan.ensemble == "f" * 32
+
+
+@pytest.mark.parametrize("saved_in", [{"storage": "/data"}, {"archive": "file:///data"}])
+def test_a_first_use_starts_no_empty_ensemble_in_place_of_a_saved_one(
+    monkeypatch: pytest.MonkeyPatch, saved_in: dict[str, Any]
+) -> None:
+    ((setting, place),) = saved_in.items()
+    start = Mock()
+    monkeypatch.setattr("concoord_ray.api.ensembles.ensemble.init", start)
+    monkeypatch.setattr(archive_requests, "release", Mock())
+    saved = begun(Plan("here", "e" * 32, b"s" * 32, Config(**saved_in)))
+    gcs.mark_ending(saved)
+    # The shutdown ends while the first use waits for it.
+    monkeypatch.setattr(starting, "time", Mock(monotonic=float, sleep=lambda _: members.destroy(saved)))
+    with pytest.raises(ConfigurationError, match=rf"init\('here', {setting}='{place}'\).*init\('here'\)"):
+        attach_or_init("here")
+    with monkeypatch.context() as patched:
+        patched.setenv(f"CONCOORD_{setting.upper()}", place)
+        attach_or_init("here")
+    following = begun(plan_of("f" * 32))
+    attach_or_init("here")  # Another process has started this run just now.
+    members.destroy(following)
+    attach_or_init("here")  # That run has saved nothing.
+    assert start.call_count == 3
 
 
 @pytest.mark.parametrize("use", [status, attach_or_init, existing_plan])
