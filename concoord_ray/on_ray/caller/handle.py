@@ -548,18 +548,17 @@ def _make_method(handle: Handle[Any], name: str, flags: int) -> Method[..., Any]
 
 
 class _ReadyCall(PendingCall):
-    """A ``Lookup``, or a call of ``READY``, whose result is True."""
+    """A ``Lookup`` whose result is True."""
 
     @override
     def end(self, ending: Ending) -> None:
-        # An ensemble of 0.9.0 lacks the method, and raises AttributeError.
         is_found = isinstance(ending, Reply) and ending.outcome is not Outcome.REFUSED
         super().end(own_reply(result=True) if is_found else ending)
 
 
 def _queued_ready_call(handle: Handle[Any], **options: Any) -> PendingCall:
     _, make = handle.concoord_caller()
-    return _ReadyCall(make(READY, (), {}), flags=PARKS, **options)
+    return PendingCall(make(READY, (), {}), flags=PARKS, **options)
 
 
 class _TerminateCall(PendingCall):

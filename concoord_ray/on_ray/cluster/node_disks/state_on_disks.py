@@ -14,7 +14,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from concoord_ray.advice import advise
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.cluster.node_disks import disk_scan
@@ -35,7 +34,7 @@ from concoord_ray.on_ray.ray_private.cluster import session_directory
 from concoord_ray.paxos.messages import Accepted, Joined, Role, is_stop_sign
 from concoord_ray.protocol.older_saved_state import older_log_error
 from concoord_ray.protocol.saved_state import SavedState
-from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import RELEASE
 from concoord_ray.storage.disk.acceptor_state import Stored
 from concoord_ray.storage.disk.data_directories import directory_of
 from concoord_ray.storage.disk.decided_log_files import read_saved
@@ -132,8 +131,7 @@ def find_last_snapshot(plan: Plan) -> FoundState:
     if any(acceptor.reader_format <= acceptor.format for acceptor in votes):
         raise ConfigurationError(
             f"A node with data in {root} has an earlier release, and cannot tell whether {RELEASE} can start from "
-            f"them. Nothing was changed. Install concoord_ray {RELEASE} on every node. Or start the ensemble with "
-            f"{LAST_RELEASE}, and then call {advise('restart', plan.name)} here."
+            f"them. Nothing was changed. Install concoord_ray {RELEASE} on every node."
         )
     snapshots = [(slot, node) for node, data in scan.finds for slot in data.replicas.values()]
     slot, node = max(snapshots, default=(NO_SNAPSHOT, ""))
