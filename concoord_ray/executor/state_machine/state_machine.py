@@ -290,21 +290,22 @@ class StateMachine:
         """
         state = self.state
         self._begin_slot(slot, batch)
-        recursion_limit = even_stack()
+        recursion_limit = even_stack()  # A deep recursion must fail at the same depth on every replica.
         try:
             if fault_records or batch.fault_records or state.quarantines.pending or state.unreadable:
                 self._apply_with_fault_records(batch, fault_records)
             else:
+                # Deadlines come first, so that no call finds a grant or an item whose time is over.
                 if state.timers.may_be_due and self._timers.fire_due(batch):
                     self._run_ready()
                 for self._marker.entry, entry in enumerate(batch.entries):
                     self._apply_entry(entry)
-                    state.clock.tick_all()
+                    state.clock.tick_all()  # No two calls read the same time.
             if state.touched:
                 state.touched.drain(partial(self._drop_unused_keys, batch))
             if self._sender.changed or state.sent_calls.kept:
                 self._end_slot_of_objects(batch)
-        except MissingCode as error:
+        except MissingCode as error:  # Other nodes may have the module, so this must not become the call's answer.
             raise CannotExecute(MARKER.position().fault(f"failed: {error}", is_missing_code=True)) from error
         finally:
             sys.setrecursionlimit(recursion_limit)
@@ -322,18 +323,23 @@ class StateMachine:
     def _begin_slot(self, slot: int, batch: Batch) -> None:
         """Check that a slot may be executed, and take over the leader's fencing token, entropy and clocks."""
         state = self.state
+        # A slot that is skipped or repeated would leave this replica with a state that no other has.
         if slot != state.next_slot:
             raise Diverged(f"asked to execute slot {slot} when slot {state.next_slot} is next; this replica stops.")
+        # Under this release's rules, the calls might get other answers than their callers have had.
         if batch.rules_version != RULES_VERSION:
             raise Diverged(f"slot {slot} was written by another release of concoord_ray, which alone can execute it.")
+        # If this process crashes or hangs, its replica blames what the marker names. No caller is to blame yet.
         marker = self._marker
         marker.slot = slot
         marker.entry = BEFORE_ENTRIES
         marker.session = 0
+        # No snapshot has these counts, so a restored replica draws the same numbers only if each slot counts anew.
         self.effects.seeds.counts = {}
+        # The batch names them, so that all replicas refuse the same calls.
         self._crowded = batch.crowded
         if state.begin_slot(batch):
-            self._stamped_slot = slot
+            self._stamped_slot = slot  # Reads that need a recent time have waited for this.
 
     def _apply_with_fault_records(self, batch: Batch, known_records: Sequence[FaultRecord]) -> None:
         """Execute the slot of a fault, the slot that carries its fault record, or a slot between the two."""
@@ -350,7 +356,7 @@ class StateMachine:
             # issued again (Rule R19).
             state.tokens.skip(_TOKENS_IN_LOG)
         faults.enforce(by_entry.get(BEFORE_ENTRIES, ()), None)
-        if state.unreadable:
+        if state.unreadable:  # Other replicas may have loaded them, so only a fault record may set them aside.
             raise cannot_execute_unreadable(state)
         if self._timers.fire_due(batch) or in_slot:  # A suspension withdraws calls, which may wake tasks.
             self._run_ready()
@@ -474,7 +480,7 @@ class StateMachine:
 
     def _refuse_undecodable(self, session: Session | None, entry: Entry, error: Exception) -> None:
         refusal = refuse(ProtocolViolation(f"The command cannot be decoded: {error}"))
-        if session is not None and entry.seq:
+        if session is not None and entry.seq:  # It has to count as executed, or the calls after it would wait.
             self.outbox.reply_and_keep(session, entry.seq, refusal)
         else:
             self.outbox.reply_once(entry, refusal)
@@ -538,6 +544,7 @@ class StateMachine:
                 self.outbox.reply_and_keep(session, entry.seq, answer)
             else:  # The command has ended its own session.
                 self.outbox.reply_once(entry, answer)
+        # A call may arrive after the end of its Ray task, and nobody would release what it has acquired.
         if session.ended_tasks and type(command) is Call:
             self._sessions.release_if_task_ended(session, entry.seq, Owner(session.id, command.owner).scope)
         self._run_ready()

@@ -115,15 +115,14 @@ class StateReplacement:
     ) -> None:
         """Handle executed fault records. ``is_late`` says that this replica had executed calls that one skips."""
         replica = self._replica
-        self.trials.retry()
+        self.trials.retry()  # The object that made snapshots fail may be quarantined now.
         chooses_other_state = any(record.source not in (None, replica.me) for record in fault_records)
         if is_late or chooses_other_state:
             self._consistent_from = next_slot
             self._leaderless_since_s = now_s
-            self._source.drop()
-            replica.progress.contradicts_log = (
-                True  # At once, since the same results may lead to a report of differences.
-            )
+            self._source.drop()  # The snapshot that it is sending may have the wrong state too.
+            # This cannot wait for ``tick``, since the same results may lead to a report of differences.
+            replica.progress.contradicts_log = True
             replica.election.is_barred = True
             if replica.is_leader or replica.leader.is_scouting:  # Its answers may be wrong.
                 replica.abdicate(now_s)
@@ -157,24 +156,26 @@ class StateReplacement:
     def _lead_if_alone(self, now_s: float) -> None:
         """Let this replica lead although its state contradicts a fault record, if there has been no leader for a while.
 
-        Its state then becomes the state of the ensemble, by a fault record that has all others restore it.
+        Its state then becomes the state of the ensemble, by a fault record that has all others restore it. All
+        replicas with a good state may be lost, and to wait for them would stop every other object too.
         """
         replica = self._replica
-        if replica.is_leader:
+        if replica.is_leader:  # The last branch has let it campaign, and it has won.
             logger.critical("%s leads with its own state of quarantined objects: no other replica has led", replica.me)
             self._consistent_from = 0
             self.fault_records.report(FaultRecord(objects=(), method="", cause="", source=replica.me))
-        elif replica.election.leader is not None:
+        elif replica.election.leader is not None:  # That one's snapshot will repair this replica.
             self._leaderless_since_s = now_s
             replica.election.is_barred = True
         elif now_s - self._leaderless_since_s >= _LEADERLESS_ELECTIONS * self._config.election_timeout_s:
+            # A replica with a good state would have won an election by now.
             replica.election.is_barred = False
 
     # This replica's snapshots.
 
     def offer_snapshot(self, snapshot: Snapshot, now_s: float) -> None:
         """Send a new snapshot of this replica's state to all that wait for one."""
-        if not self.contradicts_log:
+        if not self.contradicts_log:  # That may have come to light while the snapshot was taken.
             self._send_all(self._source.offer(snapshot, now_s))
             self.trials.succeeded(snapshot, now_s)
             self.lag.state_bytes = len(snapshot.data)
@@ -187,7 +188,7 @@ class StateReplacement:
         """
         replica = self._replica
         self.trials.failed(failure, replica.progress.applied_slot, now_s)
-        self._send_all(self._source.refuse_waiting())
+        self._send_all(self._source.refuse_waiting())  # They can then ask another replica.
         if replica.is_leader:
             for fault in faults[:_MOST_FAULT_RECORDS]:
                 self.fault_records.report(fault)
@@ -247,7 +248,7 @@ class StateReplacement:
         if replica.is_behind or self.contradicts_log or is_stopped or self._only_lags():
             sources = sorted(replica.peers, key=lambda peer: (peer == leader, peer.index))  # The leader has other work.
         elif self.differs_from_leader and leader is not None and self.repairs.begin_if_due(now_s):
-            sources = [peer for peer in replica.peers if peer == leader]
+            sources = [peer for peer in replica.peers if peer == leader]  # Another follower may differ too.
         else:
             self._sink.stop()
             return

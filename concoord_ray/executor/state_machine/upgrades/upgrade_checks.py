@@ -132,7 +132,7 @@ class Checks:
         """Note the attributes that the new constructor would have given to an object, and that it lacks."""
         attributes = own_attributes(instance)
         self._added |= attributes - before.attributes
-        if attributes.issuperset(self._constructed):
+        if attributes.issuperset(self._constructed):  # The usual case, in which the old class need not be loaded.
             return
         self._missing.update(name for name in self._constructed if not _has(instance, name))
         change = _EditedFields(type(instance), self._constructed_by(load_old_class() or object), self._constructed)
@@ -222,6 +222,7 @@ class Checks:
             namesakes = _namesakes(name, own_names)
             if not namesakes:  # The variable was removed on purpose.
                 continue
+            # ``migrate`` has moved the value into ``self``, where it hides the class's.
             if last_name(name) in self._added and all(_is_default(new.cls, other) for other in namesakes):
                 continue
             value = old.old_value(name)
@@ -300,6 +301,7 @@ def own_attributes(instance: Any) -> frozenset[str]:
 def _has(instance: Any, name: str) -> bool:
     """Return whether an instance has an attribute, or its class supplies it. No property runs."""
     found = inspect.getattr_static(instance, name, _ABSENT)
+    # A slot may be empty, and only ``__getattr__`` itself knows what it supplies.
     if type(found) is MemberDescriptorType or (found is _ABSENT and hasattr(type(instance), "__getattr__")):
         return hasattr(instance, name)
     return found is not _ABSENT
@@ -309,17 +311,24 @@ def _has(instance: Any, name: str) -> bool:
 
 
 def _obstacles_of_frame(frame: coroutines.Frame, upgraded: Mapping[int, Before]) -> Iterator[str]:
-    """Yield why a frame could not use its object, or a class, in the rest of its function."""
+    """Yield why a frame could not use its object, or a class, in the rest of its function.
+
+    A frame finishes with its old code, but finds the new attributes and methods in ``self``.
+    """
     definition = frame.definition
     variables = frame.variables()
     # The frame may have a bound method already, as in ``self._ship(await self._pack())`` or ``wait_for(self._ready)``.
     needed = [value for name, value in variables.items() if name in frame.site.read_later]
     for name in filter(None, map(removed_method, (*frame.saved.values(), *needed))):
         yield f"self.{name} is gone"
+    # Installed code, such as asyncio's, was not written for the user's class. Without a source no use is known.
     if definition.is_installed or definition.source is None:
         return
+    # Only code that an upgrade has replaced can meet other versions of classes than it was written for.
     is_older = OLDER in definition.namespace
+    # A frame that has not begun has its whole function before it.
     for use in coroutines.uses_after(definition.source, frame.site.line if frame.position else None):
+        # ``super()`` has no value to look at. Python makes it from these two variables.
         if use.variable == "super" and "self" in variables and "__class__" in variables:
             yield from _obstacles_of_super(variables["__class__"], variables["self"], use.attribute)
         value = variables.get(use.variable) if use.variable in frame.cells else definition.namespace.get(use.variable)
@@ -327,7 +336,7 @@ def _obstacles_of_frame(frame: coroutines.Frame, upgraded: Mapping[int, Before])
             obstacle = _obstacle_in_object(value, upgraded[identity(value)], use)
         elif is_older and issubclass(type(value), type) and sent_version(value) is not None:
             obstacle = _obstacle_in_class(value, use)
-        else:
+        else:  # It is neither an upgraded object nor a class that may have been replaced.
             continue
         if obstacle:
             yield f"{'.'.join(filter(None, (use.variable, use.attribute)))} {obstacle}"
@@ -354,8 +363,9 @@ def _obstacle_in_object(instance: Any, before: Before, use: coroutines.LaterUse)
         return "has become a property"
     if use.arguments is None or type(new) not in _METHODS or type(old) not in _METHODS:
         return ""
-    if _is_async(new) and not _is_async(old) and not use.is_awaited:
+    if _is_async(new) and not _is_async(old) and not use.is_awaited:  # Its body would silently never run.
         return "has become async"
+    # The old code awaits the result, which still works if the new method passes on something awaitable.
     if _is_async(old) and not _is_async(new) and not _seems_to_return_awaitable(new, instance):
         return "is no longer async"
     if _obstacle_in_call(old.__get__(instance, type(instance)), use.arguments):  # That is no fault of the upgrade.
