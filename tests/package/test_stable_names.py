@@ -1,8 +1,8 @@
 """The stable names accept every call that they did when they became stable.
 
 ``stable_names.json`` has the ``inspect.signature`` of each, without annotations and provisional parameters. For an
-error it has the classes that catch it, and for a name that is not called, nothing. Until 2.0, entries are only added.
-The reference takes its levels from that file.
+error it has the classes that catch it, for a setting its default, and for another name that is not called, nothing.
+Until 2.0, entries are only added. The reference takes its levels from that file.
 """
 
 from __future__ import annotations
@@ -24,16 +24,18 @@ from concoord_ray.protocol.version_compatibility import RELEASE
 from concoord_ray.runtime.typed import Options
 
 STABLE = json.loads(Path(__file__).with_name("stable_names.json").read_text(encoding="utf-8"))
+#: ``tests/cli/test_exit_codes.py`` checks these.
+EXIT_CODES = STABLE.pop("exit codes")
 #: A shipped class's own signatures are those of its plain class. The others are not at the top of the package.
 ELSEWHERE = {**objects.PLAIN, "Config": Config, "Options": Options, "concoord_local": pytest_plugin.concoord_local}
 
 
 def find(name: str) -> Any:
-    top, _, member = name.partition(".")
+    top, *members = name.split(".")
     found: Any = ELSEWHERE.get(top) or getattr(concoord, top)
-    if not member:
-        return found
-    return getattr(found, member) if hasattr(found, member) else found.__annotations__[member]
+    for member in members:
+        found = getattr(found, member) if hasattr(found, member) else found.__annotations__[member]
+    return found
 
 
 def parse(text: str) -> Signature:
@@ -63,6 +65,8 @@ def test_a_stable_name_works_as_it_did(name: str) -> None:
     found, recorded = find(name), STABLE[name]
     if isinstance(recorded, list):
         assert set(recorded) <= {base.__name__ for base in found.__mro__}
+    elif isinstance(recorded, dict):
+        assert getattr(Config(), name.removeprefix("Config.")) == recorded["default"]
     elif recorded:
         assert list(broken_parameters(parse(recorded), inspect.signature(found))) == []
 
@@ -91,6 +95,7 @@ def test_the_page_lists_the_same_names() -> None:
     recorded = {name.removeprefix("Config.") for name in STABLE if not isinstance(STABLE[name], list)}
     known = {*concoord.__all__, *ELSEWHERE, *Config.__struct_fields__}
     assert listed & known == recorded & known
+    assert list(map(int, re.findall(r"^\| (\d+) \|[^|]*\|$", page, re.MULTILINE))) == list(EXIT_CODES.values())
 
 
 def test_the_package_tells_its_version() -> None:
