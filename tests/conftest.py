@@ -60,18 +60,16 @@ MAIN_TESTS = (
     # On a real Ray: calls, locks, and the deaths of members.
     "integration/calls/test_calls.py",
     "integration/locks/test_locks.py",
-    "integration/locks/test_threading.py",
     "integration/failures/test_failover.py",
     "integration/failures/test_all_killed.py",
-    "integration/failures/test_quorum.py",
     # Without Ray: Paxos, the state machine and its objects.
     "paxos",
-    "roles/replication",
     "executor/state_machine",
     "objects",
-    "storage/disk",
-    "protocol/net",
     "sim/test_seeds.py::test_consensus_keeps_all_invariants",
+    # The data of earlier releases.
+    "formats/test_saved_names.py",
+    "formats/scenes",
 )
 
 

@@ -10,8 +10,10 @@ tag instead, as in ``@stored("Lock")``. They can then be moved and renamed freel
 - So the version must stay if callers send the class, as they do a shipped one, to ensembles of the last release. The
   ``STATE_FORMAT`` keeps new attributes of such a class from that release.
 - A new ``__setstate__`` of a shipped class must need no call's context, which ``snapshots.packs`` does not give it.
+- A function keeps its parameters, and a method that is saved as a callback keeps its name.
+- A public name without a tag stays importable from its module, by which users' pickles name it.
 
-``tests/formats`` records the attributes of each tag and version with each format, and fails if they change.
+``tests/formats/saved_names.json`` records all that, and a test fails if it changes. A new tag needs a golden scene.
 """
 
 from __future__ import annotations

@@ -65,18 +65,18 @@ _ACTORS = (
 )
 
 
-def _named(lines: tuple[str, ...]) -> dict[str, Any]:
+def named(lines: tuple[str, ...]) -> dict[str, Any]:
     return {name: pkgutil.resolve_name(f"concoord_ray.{name}") for line in lines for name in line.split()}
 
 
-def _text_of(kind: Any, records: dict[str, Any]) -> str:
+def text_of(kind: Any, records: dict[str, Any]) -> str:
     """Return a type as text, and add the records and enums in it to ``records``."""
     if isinstance(kind, types.Metadata):
-        return _text_of(kind.type, records)
+        return text_of(kind.type, records)
     if not hasattr(kind, "cls"):
         parts = [getattr(kind, name) for name in ("key_type", "value_type", "item_type") if hasattr(kind, name)]
         parts += [*getattr(kind, "types", ()), *getattr(kind, "item_types", ())]
-        inner = ", ".join(_text_of(each, records) for each in parts)
+        inner = ", ".join(text_of(each, records) for each in parts)
         return type(kind).__name__.removesuffix("Type") + (f"[{inner}]" if inner else "")
     name: str = kind.cls.__name__
     if name not in records:
@@ -86,7 +86,7 @@ def _text_of(kind: Any, records: dict[str, Any]) -> str:
         else:
             is_array = getattr(kind, "array_like", isinstance(kind, types.NamedTupleType))
             lines.append(f"{'array' if is_array else 'map'}, tag {getattr(kind, 'tag', None)}")
-            lines += [f"{each.encode_name}: {_text_of(each.type, records)}{_default(each)}" for each in kind.fields]
+            lines += [f"{each.encode_name}: {text_of(each.type, records)}{_default(each)}" for each in kind.fields]
     return name
 
 
@@ -113,20 +113,20 @@ def _parameters(cls: type, method: str) -> list[str]:
 def description() -> dict[str, Any]:
     """Return the description of this package."""
     records: dict[str, Any] = {}
-    _text_of(types.type_info(Command), records)
+    text_of(types.type_info(Command), records)
     sent = sorted(records)
-    for each in _named(_ENCODED).values():
-        _text_of(types.type_info(each), records)
+    for each in named(_ENCODED).values():
+        text_of(types.type_info(each), records)
     shipped = {name: getattr(objects, name) for name in objects.__all__}
     return {
         "protocol": PROTOCOL_VERSION,
         "commands": sorted(each.__name__ for each in get_args(Command)),
         "in commands": sent,
         "records": records,
-        "pickled": {name: _shape_of(code) for name, code in (_named(_PICKLED) | shipped).items()},
+        "pickled": {name: _shape_of(code) for name, code in (named(_PICKLED) | shipped).items()},
         "actors": {
             name: [method for method, _ in inspect.getmembers(cls, inspect.isfunction)]
-            for name, cls in _named(_ACTORS).items()
+            for name, cls in named(_ACTORS).items()
         },
         "shipped": {
             f"{cls.__name__}.{method}": _parameters(cls, method)

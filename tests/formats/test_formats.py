@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shutil
 import subprocess
@@ -47,7 +46,6 @@ from tests.formats.write import (
 from tests.storage.disk.pieces import opened
 from tests.support.local import local_ensemble
 
-#: Until a release has golden files, its format may change freely, and the tests read files that they have just written.
 PRESENT = FOLDER / f"format{STATE_FORMAT}-python3{sys.version_info.minor}.backup"
 BACKUPS = sorted({*FOLDER.glob("*.backup"), PRESENT})
 OURS = [path for path in BACKUPS if path.stem.endswith(f"python3{sys.version_info.minor}")]
@@ -55,16 +53,6 @@ OURS = [path for path in BACKUPS if path.stem.endswith(f"python3{sys.version_inf
 SINCE_FORMAT_9 = [path for path in OURS if "from8" not in path.name]
 SINCE_FORMAT_10 = [path for path in OURS if not path.name.startswith("format9-")]
 FROZEN = refuse(concoord.StorageError("frozen"))
-
-
-@pytest.fixture(scope="module")
-def just_written(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with the golden files that a release would get now."""
-    folder = tmp_path_factory.mktemp("golden")
-    environment = os.environ | {"CONCOORD_GOLDEN_FILES": str(folder)}
-    command = [sys.executable, "-m", "tests.formats.write"]
-    subprocess.run(command, cwd=Path(__file__).parents[2], env=environment, check=True, timeout=200)
-    return folder
 
 
 @pytest.fixture

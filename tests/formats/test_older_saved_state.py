@@ -124,6 +124,10 @@ def test_every_format_since_that_of_0_9_0_is_read_and_keeps_its_golden_files() -
     assert list(RELEASE_OF_FORMAT) == list(range(OLDEST_FORMAT, RULES_VERSION + 1))
     for released in range(OLDEST_FORMAT, RULES_VERSION):
         assert list(Path(__file__).parent.glob(f"format{released}-*.backup"))
+    for released in range(OLDEST_FORMAT + 1, RULES_VERSION):  # 0.9.0 has no scenes.
+        for minor in range(10, 15):
+            assert Path(__file__).with_name(f"format{released}-python3{minor}.backup").exists()
+            assert Path(__file__).with_name("scenes").joinpath(f"scenes{released}-python3{minor}.zip").exists()
 
 
 # Sources.

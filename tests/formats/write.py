@@ -1,4 +1,4 @@
-"""Write golden files of the present format: ``python -m tests.formats.write``, under Python 3.10, 3.11, 3.12 and 3.14.
+"""Write golden files of the present format: ``python -m tests.formats.write``, under each Python.
 
 A ``.backup`` has the state after a small history. A ``.zip`` has that state and a log of later calls, as a crash leaves
 them in an archive, a replica's directory and an acceptor's directory. Files are never replaced.

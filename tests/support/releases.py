@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import io
+import os
 import subprocess
+import sys
+import tempfile
 import zipfile
 from pathlib import Path
 
@@ -33,3 +36,11 @@ def unpack_release(release: str, folder: Path, *paths: str) -> str:
     about.mkdir(exist_ok=True)
     (about / "METADATA").write_text(f"Metadata-Version: 2.1\nName: concoord_ray\nVersion: {release}\n")
     return str(folder)
+
+
+def run_in_release(release: str, module: str, **variables: str) -> None:
+    """Run a module of the present tests as a program, with the package of an earlier release."""
+    with tempfile.TemporaryDirectory() as folder:
+        unpack_release(release, Path(folder))
+        Path(folder, "tests").symlink_to(_ROOT / "tests")
+        subprocess.run([sys.executable, "-m", module], cwd=folder, env=os.environ | variables, timeout=300, check=True)

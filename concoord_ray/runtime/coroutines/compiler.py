@@ -21,8 +21,8 @@ exception that is being handled. A statement without an await is left as it is.
 
 A generator is compiled in the same way. Each ``yield`` counts as an await, here and in ``syntax``.
 
-Snapshots have the numbers of awaits and of saved values, and the names of the variables. So a release that gives them
-differently must cancel the tasks of the last one. The golden files of ``tests/formats`` have such tasks.
+Snapshots have the numbers of awaits and of saved values, and the names of the variables. Every 1.x goes on with the
+tasks of earlier releases, so none of these may change. ``tests/formats/scenes`` has a task suspended in each construct.
 """
 
 from __future__ import annotations
