@@ -13,7 +13,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.on_ray.handover.claiming import members_answer
-from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, OLDEST_RELEASE, RELEASE
 from concoord_ray.storage.archive.chain import Chain
 from concoord_ray.storage.archive.join_requests import find_offers
 from concoord_ray.storage.archive.manifest import ManifestKind
@@ -177,11 +177,12 @@ def test_a_shutdown_leaves_what_this_release_starts_from_and_a_crash_does_not(
 
 @pytest.mark.weekly
 @pytest.mark.parametrize("way", ["storage", "archive", "backup"])
-def test_unfinished_work_goes_on_in_a_later_cluster(tmp_path: Path, last_release: str, way: str) -> None:
+@pytest.mark.parametrize("release", [LAST_RELEASE, OLDEST_RELEASE])
+def test_unfinished_work_goes_on_in_a_later_cluster(tmp_path: Path, release: str, way: str) -> None:
     places = {"storage": str(tmp_path / "storage"), "archive": (tmp_path / "archive").as_uri()}
     settings = {f"CONCOORD_{way.upper()}": places[way]} if way in places else {}
-    with contextlib.closing(Side(release=last_release, **SIZE, **settings)) as old:
-        assert old(unfinished_work.releases) == (LAST_RELEASE, LAST_RELEASE)
+    with contextlib.closing(Side(release=unpack_release(release, tmp_path / "old"), **SIZE, **settings)) as old:
+        assert old(unfinished_work.releases) == (release, release)
         old(sides.hold, "block")
         old(unfinished_work.begin, tmp_path)
         if way == "backup":

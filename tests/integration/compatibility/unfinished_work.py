@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -45,6 +46,31 @@ class Printer:
         return self.printed
 
 
+class Account:
+    """Under Python 3.13, releases up to 1.0.0rc1 lose its deposits once it was read and then loaded."""
+
+    def __init__(self) -> None:
+        self.balance = 100
+
+    def deposit(self, amount: int) -> int:
+        self.balance += amount
+        return self.balance
+
+    @concoord.readonly
+    def get(self, _currencies: list[str]) -> int:
+        return self.balance
+
+
+def _open_accounts() -> None:
+    """Leave one account that is losing deposits already, and one that would after the next load."""
+    loaded, read = (concoord.replicated(name=name)(Account).remote() for name in ("loaded", "read"))
+    loaded.get(["EUR"])
+    concoord.upgrade(loaded, type("LaterAccount", (Account,), {"__module__": __name__}))
+    for account in (loaded, read):
+        account.deposit(10)
+    read.get(["EUR"])
+
+
 def square(folder: str, n: int) -> int:
     with Path(folder, f"runs of {n}").open("a") as runs:
         runs.write(".")
@@ -69,6 +95,7 @@ def begin(folder: Path) -> None:
     until(lambda: permits.inspect().waiting and sheets.inspect().waiting, PATIENCE_S)
     until(lambda: (folder / f"runs of {SLOW_ITEM}").exists() or kept["map"].done(), PATIENCE_S)
     assert not kept["map"].done(), kept["map"].result()
+    _open_accounts()
 
 
 def recover(backup: Path) -> None:
@@ -83,6 +110,12 @@ def finish(folder: Path) -> None:
     sheets.put_many(["white", "blue", "spare"])
     until(lambda: permits.value() == 1, PATIENCE_S)
     assert (printer.all_printed(), sheets.qsize()) == (["a letter on white", "a bill on blue"], 1)
+
+    loaded, read = map(concoord.get, ("loaded", "read"))
+    assert [read.deposit(10) for _ in range(5)] == [120, 130, 140, 150, 160]
+    balance = loaded.get(["EUR"])
+    assert balance == 110 or (balance == 100 and sys.version_info[:2] == (3, 13))
+    assert [loaded.deposit(10) - balance for _ in range(5)] == [10, 20, 30, 40, 50]
 
     (folder / "go on").touch()
     until((folder / f"runs of {max(SQUARES)}").exists, PATIENCE_S)  # The map goes on without a new run.
