@@ -10,6 +10,7 @@ import dataclasses
 import functools
 import importlib.util
 import os
+import sys
 import threading
 import time
 import weakref
@@ -26,6 +27,7 @@ import concoord_ray as concoord
 from concoord_ray import CallTimeout, call_later, objects, random
 from concoord_ray.cli.classic import samples
 from concoord_ray.cli.classic.endpoints import Endpoints
+from concoord_ray.protocol import tags
 from concoord_ray.protocol.commands import ClaimCalls, JobEnvironment
 from concoord_ray.protocol.outgoing import Grounds
 from concoord_ray.runtime.context import CallContext
@@ -475,6 +477,24 @@ if importlib.util.find_spec("torch"):
     @scene
     def tensors(_: LocalEnsemble) -> None:
         create(Tensors)
+
+
+@concoord.replicated(determinism="ignore")
+class Annotated:
+    def __init__(self) -> None:
+        names = {"__name__": __name__}
+        exec("type Tree[T] = T | list[Tree[T]]", names)
+        self.alias: Any = names["Tree"]
+
+    def parts(self) -> str:
+        return str(self.alias.__value__.__args__)
+
+
+if sys.version_info >= (3, 12) and "type_alias" in tags._by_tag:  # 1.0.0rc1 cannot save one.
+
+    @scene
+    def type_aliases(_: LocalEnsemble) -> None:
+        create(Annotated)
 
 
 USER = contextvars.ContextVar("user", default="nobody")

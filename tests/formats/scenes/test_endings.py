@@ -185,6 +185,13 @@ def test_tensors_keep_their_views(loaded: LocalEnsemble) -> None:
     assert get("Tensors").check() == [[12, 13], [2.0], False]
 
 
+if "type_aliases" in SCENES:
+
+    @continuing("type_aliases")
+    def test_a_type_alias_keeps_its_value(loaded: LocalEnsemble) -> None:
+        assert get("Annotated").parts() == "(T, list[Tree[T]])"
+
+
 @continuing("context_variables")
 def test_a_task_keeps_its_context_variables(loaded: LocalEnsemble) -> None:
     loaded.advance(11)
