@@ -159,7 +159,7 @@ def _attributes_of(cls: type, nodes: list[ast.AST]) -> set[str]:
             case ast.Attribute(ast.Name("self"), name, ast.Store()):
                 names.add(name)
             case ast.ClassDef(body=body):
-                targets = [each.target for each in body if isinstance(each, ast.AnnAssign)]
+                targets: list[ast.expr] = [each.target for each in body if isinstance(each, ast.AnnAssign)]
                 targets += [target for each in body if isinstance(each, ast.Assign) for target in each.targets]
                 names.update(map(ast.unparse, targets))
     variables = (name for name in names if name.islower() and not name.endswith("__"))

@@ -28,7 +28,8 @@ from concoord_ray import CallTimeout, call_later, objects, random
 from concoord_ray.cli.classic import samples
 from concoord_ray.cli.classic.endpoints import Endpoints
 from concoord_ray.protocol import tags
-from concoord_ray.protocol.commands import ClaimCalls, JobEnvironment
+from concoord_ray.protocol.callers import JobEnvironment
+from concoord_ray.protocol.commands import ClaimCalls
 from concoord_ray.protocol.outgoing import Grounds
 from concoord_ray.runtime.context import CallContext
 from concoord_ray.runtime.coroutines import Vanished
