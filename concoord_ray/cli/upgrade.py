@@ -14,7 +14,7 @@ from concoord_ray.api.objects import lookup
 from concoord_ray.api.objects.upgrading import upgrade
 from concoord_ray.api.outgoing_calls import as_shell
 from concoord_ray.cli.classic.user_classes import load_class, load_function
-from concoord_ray.cli.options import add_ensemble
+from concoord_ray.cli.options import OBJECT_HELP, meanings_of, add_ensemble
 from concoord_ray.errors import ConcoordError
 from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.runtime.safe_repr import text_of
@@ -33,7 +33,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "holders and waiters stay, and suspended calls finish with the code that they began with. It is refused if it "
         f"would break the object. Safe to repeat. The exit code is {_KEEPS_LATER} if the object keeps a later version.",
     )
-    parser.add_argument("object", metavar="OBJECT", help="its name, as 'concoord ls --ensemble ENSEMBLE' has it")
+    parser.add_argument("object", metavar="OBJECT", help=OBJECT_HELP)
     parser.add_argument("-o", "--objectname", required=True, metavar="module.Class", help="the new class")
     parser.add_argument("--migrate", metavar="module.function", help="adapts the object's attributes, once")
     parser.add_argument(
@@ -53,7 +53,7 @@ def _upgrade(options: argparse.Namespace) -> int:
     migrate = load_function(options.migrate) if options.migrate else None
     classes = [load_class(name) for name in options.classes]
     connect(options.address)
-    handle = lookup.get(options.object, ensemble=options.name)
+    handle = lookup.handle_of(meanings_of(options)[0], options.name)
     before = handle.concoord_info()
     try:
         with warnings.catch_warnings(record=True) as caught, as_shell():

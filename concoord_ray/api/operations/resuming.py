@@ -18,9 +18,9 @@ logger = logging.getLogger(__name__)
 
 
 def resume(
-    target: str | Handle[Any] | Typed | Family[Any], *, discard_calls: bool = False, ensemble: str | None = None
+    target: str | int | Handle[Any] | Typed | Family[Any], *, discard_calls: bool = False, ensemble: str | None = None
 ) -> Handle[Any]:
-    """End the quarantine of an object, given by name or handle, and of the objects that were quarantined with it.
+    """End the quarantine of an object, given by name, id or handle, and of the objects that were quarantined with it.
 
     ```py
     print(concoord.inspect("orders").fault)  # Says why the object is quarantined.

@@ -44,7 +44,8 @@ def _describe_action(effects: LogEffects, command: Delete | EndSession | Reinsta
         is_news = not command.is_trial and not info.is_closed
     elif isinstance(command, Upgrade):
         records = state.keyed_objects.with_members(command.object_id)
-        is_news = not (command.is_trial or command.is_routine) and any(is_needed(record, command) for record in records)
+        changes_any = any(is_needed(record, command, effects.state.quarantines) for record in records)
+        is_news = changes_any and not (command.is_trial or command.is_routine)
     else:
         case = state.quarantines.cases.get(command.object_id)
         finishes_restore = case is not None and case.fault.method == RESTORING

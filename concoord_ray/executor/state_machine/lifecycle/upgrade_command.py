@@ -55,7 +55,7 @@ class Upgrades:
         records = self._state.keyed_objects.with_members(command.object_id)
         if not records:
             return no_such_id(command.object_id)
-        outdated = [record for record in records if is_needed(record, command)]
+        outdated = [record for record in records if is_needed(record, command, self._state.quarantines)]
         old_info = records[0].info
         old_version = old_info.version
         new_version = next_version(records[0], command) if records[0] in outdated else old_version

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from concoord_ray.errors import OutcomeUnknown, Quarantined
 from concoord_ray.executor.state_machine.snapshots.snapshot import REFUSED_BY_PICKLE
-from concoord_ray.executor.state_machine.tables.answers import Answer, raised, refuse
+from concoord_ray.executor.state_machine.tables.answers import AFTER_UPDATE, Answer, raised, refuse
 from concoord_ray.protocol.commands import Command, ObjectInfo, Quarantine, Resume
 from concoord_ray.protocol.family_keys import split_name
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
+from concoord_ray.runtime.pickling.class_versions.code_versions import OtherPython
 
 CALL_IS_KEPT = OutcomeUnknown(
     "The object was quarantined while the log was replayed. This call is kept, and takes effect when the object is "
@@ -32,7 +33,7 @@ def describe_quarantine(info: ObjectInfo, fault: FaultRecord) -> Quarantine:
 
 def refuse_quarantined(info: ObjectInfo, fault: FaultRecord, n_others: int) -> Answer:
     """Return the answer to the calls of a quarantined object. ``n_others`` counts the locks that share its state."""
-    target = "handle" if info.name is None else repr(info.name)
+    target = info.object_id if info.name is None else repr(info.name)
     sharing = f" So are the locks and conditions that share state with it ({n_others})." if n_others else ""
     # Such a lock cannot be upgraded.
     advice = "You can" if n_others else f"Give it fixed code with concoord.upgrade({_to_upgrade(info)}, NewClass),"
@@ -44,13 +45,15 @@ def refuse_quarantined(info: ObjectInfo, fault: FaultRecord, n_others: int) -> A
     )
     if fault.kind is FaultKind.PICKLING:
         text += _ONLY_IN_MEMORY
+    elif fault.kind is FaultKind.UNPICKLING and OtherPython.__name__ not in fault.cause:
+        text += f" {AFTER_UPDATE.format(library='a library')}"
     return refuse(Quarantined(text))
 
 
 def _to_upgrade(info: ObjectInfo) -> str:
     """Return the first argument of the ``concoord.upgrade`` for an object. Only a whole family can be upgraded."""
     if info.name is None:
-        return "handle"
+        return str(info.object_id)
     return repr(split_name(info.name)[0] if info.key_text else info.name)
 
 

@@ -11,6 +11,7 @@ refer to the new classes. An opaque value is opened only if it has one of the ne
 
 from __future__ import annotations
 
+import hashlib
 import random
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -30,6 +31,7 @@ from concoord_ray.executor.state_machine.tables.answers import Answer, run
 from concoord_ray.executor.state_machine.tables.family_records import Blueprint
 from concoord_ray.executor.state_machine.tables.groups import Record
 from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
+from concoord_ray.executor.state_machine.tables.quarantine_cases import QuarantineState
 from concoord_ray.executor.state_machine.upgrades.class_replacement import Rebuild, WouldShare
 from concoord_ray.executor.state_machine.upgrades.upgrade_checks import (
     Before,
@@ -43,6 +45,7 @@ from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, entered
+from concoord_ray.runtime.pickling.class_versions.code_versions import ID_BYTES, PYTHON
 from concoord_ray.runtime.pickling.class_versions.schema_evolution import has_fixed_layout
 from concoord_ray.runtime.pickling.state.state import named
 from concoord_ray.runtime.pickling.state.trial_pickling import check_picklable
@@ -74,16 +77,19 @@ def is_known(record: Record, command: Upgrade) -> bool:
     return known.issuperset((command.about.class_id, *command.classes))
 
 
-def is_needed(record: Record, command: Upgrade) -> bool:
+def is_needed(record: Record, command: Upgrade, quarantines: QuarantineState) -> bool:
     """Return whether an upgrade changes an object.
 
-    An upgrade to a version that the object has, or has had, does nothing. But if the object's group has code for
-    another version of Python, an upgrade to the present version brings new copies of the classes. So does one with
-    another ``max_concurrency``.
+    An upgrade to a version that the object has, or has had, does nothing. But one to the present version brings new
+    copies of the classes if the object cannot be loaded with those that it has, or if some are for another version of
+    Python. So does one with another ``max_concurrency``.
     """
     if not is_known(record, command):
         return True
-    if _limit_after(record, command) != record.max_concurrency and not has_later_classes(record, command):
+    case = quarantines.cases.get(record.info.object_id)
+    is_unreadable = case is not None and case.fault.kind is FaultKind.UNPICKLING
+    has_other_limit = _limit_after(record, command) != record.max_concurrency
+    if (has_other_limit or is_unreadable) and not has_later_classes(record, command):
         return True
     is_present = command.about.class_id == record.info.about.class_id or _is_recompiled(record, command)
     return is_present and not all(code.is_runnable for code in record.group.codes)
@@ -97,13 +103,16 @@ def has_later_classes(record: Record, command: Upgrade) -> bool:
     """Return whether an object that ``is_known`` has since been upgraded to another version of any of those classes."""
     past = {class_id for class_id, _ in record.past_classes}
     # Of several versions of a class, the first is the one that values get.
-    present = {code.stored.full_name: code.id for code in reversed(record.group.codes) if code.id in past}
+    versions = ((code.stored.full_name, code.id[:ID_BYTES]) for code in reversed(record.group.codes))
+    present = {name: class_id for name, class_id in versions if class_id in past}
     has_other_stored = any(present[name] not in command.classes for name in command.class_names if name in present)
     return has_other_stored or command.about.class_id != record.info.about.class_id
 
 
 def skips_migration(record: Record, command: Upgrade) -> bool:
-    """Return whether an object was upgraded to this class without the command's ``migrate``, which will not run."""
+    """Return whether the command's ``migrate`` will not run, and is not known to have run for this class."""
+    if command.migrate and _is_recompiled(record, command):  # Its version is new, though it may be an old function.
+        return not command.force
     if not command.migration_id or record.migrations is None or _migration_of(command) in record.migrations:
         return False
     return command.about.class_id == record.info.about.class_id and not _migrates(record, command)
@@ -140,9 +149,13 @@ def _upgrade(objects: ObjectTable, records: Sequence[Record], command: Upgrade, 
     try:
         # The objects' new class comes first.
         pickled_classes = {command.about.class_id: command.cls, **command.classes, **command.spares}
+        build = records[0].code.id[ID_BYTES:]
+        if any(_loads_anew(record, command) for record in records):
+            # Objects that get the same pickles share their classes again.
+            build = hashlib.blake2b(b"".join(pickled_classes.values()), digest_size=8).digest()
         for code_id, pickled in pickled_classes.items():
             # Retain each code at once, because a later code may use its classes.
-            codes.append(library.retain(library.code_for(code_id, pickled)))
+            codes.append(library.retain(library.code_for(code_id, pickled, build)))
         for copy in _load_copies(objects, records, command, codes):
             copies.append(copy)
             _migrate(copy, command, library, checks, findings)
@@ -166,6 +179,18 @@ def _upgrade(objects: ObjectTable, records: Sequence[Record], command: Upgrade, 
             copy.discard()
         for code in codes:
             library.release(code)
+
+
+def _loads_anew(record: Record, command: Upgrade) -> bool:
+    """Return whether an upgrade needs a new build of its classes, since a library's update may have broken them.
+
+    The installed versions cannot decide that, because they are not in the log. Code that uses no library's classes is
+    reused, so that it keeps its variables.
+    """
+    by_value = [code.stored for code in record.group.codes if code.stored.python == PYTHON]
+    if record.group.frozen is not None:
+        return bool(by_value)
+    return command.force and not command.is_routine and any(stored.installed for stored in by_value)
 
 
 def _refuse_if_shared(record: Record) -> None:

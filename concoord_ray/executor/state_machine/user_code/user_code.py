@@ -271,19 +271,20 @@ class Library:
         #: How many loaded codes have each of these classes.
         self._counts: Counter[Any] = Counter()
 
-    def code_for(self, code_id: bytes, pickled: bytes) -> Code:
+    def code_for(self, code_id: bytes, pickled: bytes, build: bytes = b"") -> Code:
         """Return the ``Code`` for a pickled class in a command.
 
         The library's own ``Code`` is returned if it is already loaded, or if methods have changed its variables.
-        Otherwise a new ``Code`` is made from ``pickled``.
+        Otherwise a new ``Code`` is made from ``pickled``. With a ``build``, it shares only the classes of that build.
         """
+        code_id += build
         known = self.codes.get(code_id)
         if known is not None:
             has_own_state = bool(known.stored.changed) and known.is_runnable
             if known.cls is not None or has_own_state:
                 return self.load(known)
         with numbering(code_id.hex()):
-            cls = ClassTable(self.by_id).load(pickled)
+            cls = ClassTable(self.by_id, build=build).load(pickled)
         return Code.of(code_id, cls)
 
     def code_of(self, cls: type) -> Code:

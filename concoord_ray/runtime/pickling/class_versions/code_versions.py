@@ -68,6 +68,8 @@ from concoord_ray.runtime.safe_repr import annotations_of, identity
 LruCache: type = type(functools.lru_cache(len))
 _dispatcher: Any = functools.singledispatch(len)
 
+#: The length of the hash in a ``Version.id``. On a replica a suffix may follow it; see ``class_resolution``.
+ID_BYTES = 16
 #: The hash of one class attribute, or of one global of a function, looks at no more than this many values.
 _BUDGET = 20_000
 
@@ -318,7 +320,7 @@ class _Graph:
     def id_of(self, index: int) -> bytes:
         """Return the ``Version.id`` of a vertex. Its own token comes first, since others may reach the same set."""
         tokens = [self.tokens[index], *sorted(self.reached_by(index))]
-        return hashlib.blake2b(b"".join(tokens), digest_size=16).digest()
+        return hashlib.blake2b(b"".join(tokens), digest_size=ID_BYTES).digest()
 
     def reached_by(self, index: int) -> set[bytes]:
         """Return the tokens of all vertices that the vertex ``index`` reaches, including its own."""
@@ -568,8 +570,11 @@ class OtherPython(LookupError):
     """
 
     def __init__(self, described: str, python: tuple[int, ...], full_name: str = "") -> None:
+        where = "a process that has imported that code"
+        if full_name.startswith("__main__:"):  # An import of the script would give its classes other names.
+            where = "the script that defines that class, run as before and not imported"
         super().__init__(
             f"the code of {described} is for Python {python[0]}.{python[1]}, and this is {PYTHON[0]}.{PYTHON[1]}: "
-            f"give the object its class again, with concoord.upgrade, in a process that has imported that code"
+            f"give the object its class again, with concoord.upgrade, in {where}"
         )
         self.full_name = full_name

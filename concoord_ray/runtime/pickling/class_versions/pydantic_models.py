@@ -161,3 +161,13 @@ def with_schema_last(members: dict[str, Any]) -> dict[str, Any]:
     of a shared part, its validator would be built from that part while it is still empty.
     """
     return dict(sorted(members.items(), key=lambda member: member[0] in _COMPILED))
+
+
+def mark_incomplete(empty: Any) -> None:
+    """Tell pydantic that a class which is being unpickled has no fields yet.
+
+    It has given the empty class a validator, and would use that in place of the pickled one: models would have no
+    fields. The mark comes back with the pickled attributes, unless the class inherits it.
+    """
+    if "__pydantic_complete__" in getattr(empty, "__dict__", ()):
+        del empty.__pydantic_complete__

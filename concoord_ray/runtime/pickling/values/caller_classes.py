@@ -17,11 +17,13 @@ from typing_extensions import override
 
 from concoord_ray.runtime.pickling.class_versions.class_names import found_at, name_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
+    ID_BYTES,
     Version,
     sent_version,
     set_version,
     version_of,
 )
+from concoord_ray.runtime.pickling.class_versions.pydantic_models import mark_incomplete
 from concoord_ray.runtime.pickling.class_versions.schema_evolution import as_instance_of, known_fields
 from concoord_ray.runtime.pickling.cloudpickle_private import (
     ConvertingUnpickler,
@@ -145,6 +147,7 @@ class OwnTypes:
         return own if isinstance(own, TypeVar) else make_typevar(*rest, None)
 
     def _record_empty(self, version: Version, cls: Any) -> Any:
+        mark_incomplete(cls)
         self._empty[cls] = version
         return cls
 
@@ -202,7 +205,7 @@ def _own_class(version: Version, module: object, qualname: str, bases: Any, pref
     for cls in namesakes:
         # A class defined in a function is not the one that the module defines under the same name.
         is_another = "<locals>" in qualname and cls.__qualname__ == name and found_at(module, name) is cls
-        if version_of(cls).id == version.id and not is_another:
+        if version_of(cls).id in (version.id, version.id[:ID_BYTES]) and not is_another:
             return cls
     if named is not None or not version.full_name:
         return named

@@ -13,6 +13,10 @@ the class if the object only stores it. The value is refused if the object's cod
 
 Objects that have the same version of a class share one class object. Plain cloudpickle would share it with the whole
 process, and would reset its attributes whenever the class arrived again.
+
+A version covers only what the user has written, and not what a library has made of it, such as the schema of a model.
+After that library's update, an upgrade therefore loads another **build** of the same version, which does not share the
+old class object. Its id is that of the version, followed by a suffix.
 """
 
 from __future__ import annotations
@@ -28,7 +32,8 @@ from typing import Any
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import unpickling_user_code
 from concoord_ray.runtime.hash_numbers import make_numbered_class
-from concoord_ray.runtime.pickling.class_versions.code_versions import Version, sent_version, set_version
+from concoord_ray.runtime.pickling.class_versions.code_versions import ID_BYTES, Version, sent_version, set_version
+from concoord_ray.runtime.pickling.class_versions.pydantic_models import mark_incomplete
 from concoord_ray.runtime.pickling.class_versions.schema_evolution import as_instance_of, known_fields
 from concoord_ray.runtime.pickling.cloudpickle_private import (
     CLASS_ID_POSITION,
@@ -95,17 +100,20 @@ class ClassTable:
         installed: Container[str] = (),
         *,
         replaces: bool = False,
+        build: bytes = b"",
     ) -> None:
         """``by_id`` has all loaded classes of the state machine, by the id of their version.
 
         ``names`` has the object's classes, in order of preference; the first mapping is for the called object's own
         code. ``installed`` lists the packages from which the object has imported classes. With ``replaces``, as in an
-        upgrade, the preferred class of a name is used whatever its fields are.
+        upgrade, the preferred class of a name is used whatever its fields are. ``build`` is the suffix for the ids of
+        classes that are loaded anew.
         """
         self._by_id = by_id
         self._names = names
         self._installed = installed
         self._replaces = replaces
+        self._build = build
         #: The object's classes that were used in place of a class that the pickle would have imported by name.
         self.replacements: list[type] = []
         #: The classes that arrived by value and were not replaced by one of the object's, by the id of their version.
@@ -205,20 +213,24 @@ class ClassTable:
         Say that ``Order`` uses ``Key``, and the object has another version of ``Key``. The arriving ``Order`` then uses
         the object's ``Key``. So it differs from the class that was sent, and gets a different id.
         """
-        if not self._names:
+        if not self._names and not self._build:
             return version
         uses = tuple((full_name, self._id_in_object(full_name, sent_id)) for full_name, sent_id in version.uses)
         other_ids = [id_ for full_name, id_ in uses if (full_name, id_) not in version.uses]
         if not other_ids:
             return version
-        id_ = hashlib.blake2b(b"".join([version.id, *other_ids]), digest_size=16).digest()
+        builds = {id_[ID_BYTES:] for id_ in other_ids}
+        if len(builds) == 1 and all((full_name, id_[:ID_BYTES]) in version.uses for full_name, id_ in uses):
+            id_ = version.id + builds.pop()  # The code is the same, so callers must still know the class by its id.
+        else:
+            id_ = hashlib.blake2b(b"".join([version.id, *other_ids]), digest_size=ID_BYTES).digest()
         return version._replace(id=id_, uses=uses)
 
     def _id_in_object(self, full_name: str, sent_id: bytes) -> bytes:
         """Return the id of the version of the object's class with this name, or ``sent_id`` if the object has none."""
         named = self._named(full_name)
         if not named:
-            return sent_id
+            return sent_id + self._build
         version = sent_version(named[0])
         return b"installed" if version is None else version.id
 
@@ -232,6 +244,7 @@ class ClassTable:
             version = self._in_object(version)
             # Without an id, cloudpickle does not add the class to its table, which the whole process shares.
             known = self.received[version.id] = maker(*args[:position], None, *args[position + 1 :])
+            mark_incomplete(known)
             self._empty.add(known)
             set_version(known, version)
         return known

@@ -35,7 +35,7 @@ def import_name(module: str, name: str = "") -> Any:
         reason = str(error) if isinstance(error, ImportError) else f"{module} has no such name"
         missing = MissingCode(
             f"{full_name} cannot be imported on the replicas: {reason}. Install it on their nodes, or name it in "
-            f"concoord.restart(ENSEMBLE, runtime_env=...)",
+            f"concoord.restart(ENSEMBLE, runtime_env=...). If an update has removed it, go back to the earlier version",
             name=module,
         )
         missing.what = full_name
