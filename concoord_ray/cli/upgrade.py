@@ -14,7 +14,7 @@ from concoord_ray.api.objects import lookup
 from concoord_ray.api.objects.upgrading import upgrade
 from concoord_ray.api.outgoing_calls import as_shell
 from concoord_ray.cli.classic.user_classes import load_class, load_function
-from concoord_ray.cli.options import OBJECT_HELP, meanings_of, add_ensemble
+from concoord_ray.cli.options import OBJECT_HELP, add_ensemble, meanings_of
 from concoord_ray.errors import ConcoordError
 from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.runtime.safe_repr import text_of

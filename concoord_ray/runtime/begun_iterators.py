@@ -1,9 +1,10 @@
-"""Rebuild an iterator around others, such as ``enumerate(pages)``, without starting those again."""
+"""Reduce Python's own iterators. One around others, such as ``enumerate(pages)``, must not start those again."""
 
 from __future__ import annotations
 
 import itertools
 import pickle
+import re
 from collections.abc import Iterable
 from types import FunctionType
 from typing import Any
@@ -15,9 +16,16 @@ _OF_ITERTOOLS = "accumulate compress cycle dropwhile filterfalse groupby islice 
 REWINDING: tuple[type, ...] = enumerate, zip, map, filter, *(getattr(itertools, name) for name in _OF_ITERTOOLS.split())
 
 
+def reduce_iterator(iterator: Any) -> Any:
+    """Reduce one of Python's own iterators, and a counter of integers by its text: 3.14 pickles no ``itertools``."""
+    if type(iterator) is itertools.count and (match := re.fullmatch(r"count\(([-\d, ]+)\)", repr(iterator))):
+        return itertools.count, tuple(map(int, match[1].split(",")))
+    return iterator.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+
+
 def reduce_wrapper(wrapper: Any) -> Any:
     """Reduce an iterator around others, so that it does not start them again when it is loaded."""
-    make, parts, *state = wrapper.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    make, parts, *state = reduce_iterator(wrapper)
     return make, as_they_are(parts), *state
 
 

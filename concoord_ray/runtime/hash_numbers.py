@@ -196,7 +196,17 @@ def _kept_hash(a_tuple: tuple[Any, ...]) -> ctypes.c_ssize_t:
     return ctypes.c_ssize_t.from_address(id(a_tuple) + tuple.__basicsize__ - ctypes.sizeof(ctypes.c_ssize_t))
 
 
-_TUPLES_KEEP_HASHES = hash(_NEVER_NUMBERED) == _kept_hash(_NEVER_NUMBERED).value
+def _can_clear_hashes() -> bool:
+    """Return whether tuples keep their hashes, and compute them anew once ``_kept_hash`` is cleared."""
+    probe = (type("Changing", (), {"__hash__": count().__next__})(),)
+    first = hash(probe)
+    if _kept_hash(probe).value != first:
+        return False
+    _kept_hash(probe).value = -1
+    return hash(probe) != first
+
+
+_TUPLES_KEEP_HASHES = _can_clear_hashes()
 
 
 # Classes.

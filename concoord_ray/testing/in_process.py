@@ -20,6 +20,7 @@ import ray
 from msgspec.structs import replace
 from typing_extensions import override
 
+from concoord_ray.api.ensembles.status_warnings import refuse_untested_python
 from concoord_ray.api.objects import import_time_handles
 from concoord_ray.api.operations.sessions import kill_session
 from concoord_ray.client.client_thread import Client
@@ -169,6 +170,7 @@ class _Ensembles:
     """The ensembles of one ``local()`` block. Each starts when its name is first used."""
 
     def __init__(self, settings: Mapping[str, Any], *, restarts: bool) -> None:
+        refuse_untested_python()
         self._restarts = restarts
         self._settings = {"acceptors": 1, "replicas": 1, **_PATIENT, **settings}
         config_of(**self._settings)  # Refuse bad settings now, and not at the first call.

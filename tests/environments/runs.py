@@ -17,6 +17,8 @@ import concoord_ray as concoord
 from concoord_ray.executor.sandbox.sandbox import SANDBOX
 from concoord_ray.executor.state_machine.quarantine.quarantine import CannotExecute
 from concoord_ray.executor.state_machine.state_machine import StateMachine
+from concoord_ray.on_ray.caller.ensemble_connection import connection_to
+from concoord_ray.on_ray.cluster.initial_snapshot import retry_missing_code
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.testing import LocalEnsemble, in_process, local
@@ -47,7 +49,8 @@ class _MachineWithFaultRecords(StateMachine):
         try:
             super().apply_batch(slot, batch, fault_records)
         except CannotExecute as error:
-            assert error.fault not in fault_records
+            if error.fault in fault_records:
+                raise
             self.restore(before)
             self.apply_batch(slot, batch, (*fault_records, error.fault))
 
@@ -66,6 +69,7 @@ def saved_ensemble() -> Iterator[LocalEnsemble]:
             mock.patch.object(in_process, "uuid", mock.Mock(uuid4=lambda: _ENSEMBLE)),
         ):
             concoord.init()
+        retry_missing_code(connection_to("default").client)
         yield ensemble
         with in_sandbox():
             file.write_bytes(bytes(machine.snapshot()))

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from concoord_ray.advice import advise
 from concoord_ray.api.ensembles.closed_ports import find_closed_ports
 from concoord_ray.api.ensembles.health import await_answer
-from concoord_ray.api.ensembles.status_warnings import notes_on_versions
+from concoord_ray.api.ensembles.status_warnings import notes_on_versions, refuse_untested_python
 from concoord_ray.api.ensembles.update_from_disks import UpdateFromDisks
 from concoord_ray.api.outgoing_calls import adopt_calls
 from concoord_ray.config import Config
@@ -89,6 +89,8 @@ def start_and_await_leader(
     start that finds no saved state raises ConfigurationError, and begins no empty ensemble.
     """
     is_start = gcs.find_plan(name) is None
+    if is_start:
+        refuse_untested_python()
     plan = _await_serving_run(name, config, given, desired, until_s, needs_state=needs_state)
     # The process that began the start may be slow or dead, or may have given up while the log was replayed.
     if plan.config.storage and not plan.config.archive and not has_starter(name):

@@ -12,6 +12,7 @@ import sysconfig
 from collections.abc import Collection, Iterable
 
 from concoord_ray.advice import advise
+from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.cluster import named_actors
 from concoord_ray.on_ray.cluster.placement import placement_warnings
 from concoord_ray.on_ray.cluster.placement.placement import Observed
@@ -19,6 +20,7 @@ from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.layout import Layout
 from concoord_ray.on_ray.cluster.records.run_plan import restarter_name
+from concoord_ray.on_ray.cluster.records.settings import read_switch, variable_of
 from concoord_ray.on_ray.ray_private.self_test import untested_release
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.executor_results import ExecutorLoad
@@ -29,6 +31,7 @@ from concoord_ray.storage.archive.ownership import Reason
 #: A slow method is listed in ``EnsembleStatus.notes`` if it takes at least this share of the executor's time.
 _NOTED_SHARE = 0.1
 NEWEST_TESTED_PYTHON = (3, 14)
+_ALLOW_UNTESTED = "allow_untested_python"
 
 
 def member_warnings(observed: Observed) -> list[str]:
@@ -189,6 +192,13 @@ def untested_python() -> list[str]:
     major, minor = NEWEST_TESTED_PYTHON
     text = (
         f"concoord_ray was not tested with this Python ({sys.version}), and it relies on the interpreter's "
-        f"internals. For data that matter, use an ordinary build of CPython 3.10 to {major}.{minor}."
+        f"internals, so it may lose data silently. Use an ordinary build of CPython 3.10 to {major}.{minor}."
     )
     return [text]
+
+
+def refuse_untested_python() -> None:
+    """Raise ConfigurationError if an ensemble is to start on an untested Python, and the user has not allowed that."""
+    for text in untested_python():
+        if not read_switch(_ALLOW_UNTESTED):
+            raise ConfigurationError(f"{text} To try it all the same, set {variable_of(_ALLOW_UNTESTED)}=1.")

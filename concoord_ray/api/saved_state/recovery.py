@@ -23,6 +23,7 @@ import ray
 
 from concoord_ray.api.ensembles.ensemble import Ensemble, flush
 from concoord_ray.api.ensembles.health import gather_status
+from concoord_ray.api.ensembles.status_warnings import refuse_untested_python
 from concoord_ray.api.names import check_name, ensemble_or_name
 from concoord_ray.api.outgoing_calls import adopt_calls
 from concoord_ray.api.saved_state.recovery_state import (
@@ -111,6 +112,7 @@ def recover(
     same machine finds it.
     """
     check_has_members("recover()")
+    refuse_untested_python()
     name = ensemble_or_name(ensemble, name)
     check_name(name)
     given = with_environment(settings)

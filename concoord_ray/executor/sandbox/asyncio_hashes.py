@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from concoord_ray.executor.sandbox.hash_of_none import HashedInPython, tp_hash
-from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch
+from concoord_ray.executor.sandbox.hash_of_none import HashedInPython, can_set_hashes, tp_hash
+from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch, is_immutable
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import added_method
 from concoord_ray.runtime.context import sandboxed_call
@@ -35,7 +35,7 @@ def _may_be_state(obj: Any) -> bool:
 
 
 class _HashPatch:
-    """Gives ``_hash`` to a class, even to one that is written in C, and to its subclasses in asyncio."""
+    """Gives ``_hash`` to ``Future``, which is written in C, and to its subclasses in asyncio."""
 
     def __init__(self, cls: type[object]) -> None:
         self._method = Assignment(cls, "__hash__", _hash)
@@ -59,8 +59,12 @@ _CALLS_METHOD = tp_hash(HashedInPython).value
 
 
 def asyncio_hash_patches(asyncio: Any) -> Iterator[Patch]:
-    """Yield the patches of asyncio's classes. There are none in a Python whose classes have an unusual layout."""
+    """Yield the patches of asyncio's classes. ``Future`` gets none in a Python with an unusual layout."""
     for name in _CLASSES:
         cls = getattr(asyncio, name, None)
-        if isinstance(cls, type) and tp_hash(cls).value == _BY_ADDRESS != _CALLS_METHOD:
+        if not isinstance(cls, type) or cls.__hash__ is not object.__hash__:
+            continue
+        if not is_immutable(cls):
+            yield Assignment(cls, "__hash__", _hash)
+        elif can_set_hashes():
             yield _HashPatch(cls)

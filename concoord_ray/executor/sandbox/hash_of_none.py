@@ -28,17 +28,31 @@ def tp_hash(cls: type) -> ctypes.c_void_p:
     return ctypes.c_void_p.from_address(id(cls) + _TP_HASH * ctypes.sizeof(ctypes.c_void_p))
 
 
+def can_set_hashes() -> bool:
+    """Return whether ``tp_hash`` is the word that decides a hash in this Python. It is tried on a class of our own."""
+
+    class Probe:
+        pass
+
+    # A debug build has a longer header, and a slot there that all classes share.
+    if not tp_hash(Probe).value == tp_hash(object).value != tp_hash(HashedInPython).value:
+        return False
+    _give_constant_hash(Probe)
+    return hash(Probe()) == hash(HashedInPython())
+
+
+def _give_constant_hash(cls: type) -> None:
+    (members,) = gc.get_referents(vars(cls))
+    members["__hash__"] = _HASH.__index__  # A builtin method without arguments that returns the number.
+    ctypes.pythonapi.PyType_Modified(ctypes.py_object(cls))
+    tp_hash(cls).value = tp_hash(HashedInPython).value
+
+
 def make_constant() -> None:
     """Change the hash for the life of this process. Does nothing in a Python that needs no change, or is unusual."""
-    none_type = type(None)
-    # A debug build has a longer header, and a slot there that all classes share.
-    is_as_expected = tp_hash(none_type).value == tp_hash(object).value != tp_hash(HashedInPython).value
-    if sys.version_info >= (3, 12) or not is_as_expected:
+    if sys.version_info >= (3, 12) or not can_set_hashes():
         return
     pointer_types = vars(ctypes)["_pointer_type_cache"]  # The one dict so far with the key None.
     void_pointer = pointer_types.pop(None)
-    (members,) = gc.get_referents(vars(none_type))
-    members["__hash__"] = _HASH.__index__  # A builtin method without arguments that returns the number.
-    ctypes.pythonapi.PyType_Modified(ctypes.py_object(none_type))
-    tp_hash(none_type).value = tp_hash(HashedInPython).value
+    _give_constant_hash(type(None))
     pointer_types[None] = void_pointer

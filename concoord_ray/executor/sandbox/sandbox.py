@@ -25,7 +25,7 @@ from concoord_ray.executor.sandbox.log_records import logging_patches
 from concoord_ray.executor.sandbox.randomness import RANDOM_FUNCTIONS, draws_of, random_patches, redirect_drawing
 from concoord_ray.executor.sandbox.ray_functions import ray_patches
 from concoord_ray.executor.sandbox.side_effects import torch_save_patches
-from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch, Redirect
+from concoord_ray.executor.sandbox.stdlib_patches import Assignment, IgnoredWarning, Patch, Redirect, check_effects
 from concoord_ray.executor.sandbox.thread_locks import lock_patches
 from concoord_ray.runtime.context import CallContext, Inside, sandboxed_call
 from concoord_ray.runtime.pickling.random_generators import share, well_known
@@ -106,8 +106,11 @@ class Sandbox:
     def _prepare(self) -> None:
         """Make the patches that are still missing."""
         if not self._patches:
+            check_effects()
             importing = Assignment(_IMPORTER, "_find_and_load", self._wrap_import(_IMPORTER._find_and_load))
             self._patches = [*clock_patches(), *random_patches(), *lock_patches(), *logging_patches(), importing]
+            # As an error, this warning of Python 3.12 and 3.13 would make snapshots fail.
+            self._patches.append(IgnoredWarning("Pickle, copy, and deepcopy support will be removed from itertools"))
         for module, name in list(self._unpatched_functions):
             function = getattr(module, name)
             is_mocked = type(function) is not BuiltinFunctionType or function.__name__ != name

@@ -5,14 +5,18 @@ would refuse the function that such a module holds. So ``Redirect`` changes the 
 identity and its pickle. The library ``time-machine`` does much the same, but for all threads at once, and neither for
 the monotonic clock nor for entropy.
 
-This module knows how CPython lays out a builtin function. It checks the layout before it writes.
+This module knows how CPython lays out a builtin function. It checks the layout before it writes, and ``check_effects``
+tries both kinds of patch on things that nobody else uses.
 """
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import gc
 import operator
+import re
+import warnings
 from collections.abc import Callable
 from types import BuiltinFunctionType, ModuleType
 from typing import Any, Protocol
@@ -33,6 +37,10 @@ _keep_for_ever = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("Py_IncRef", ctypes.
 _type_modified = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyType_Modified", ctypes.pythonapi))
 
 _ABSENT = object()
+#: ``Py_TPFLAGS_IMMUTABLETYPE``: Python refuses to set an attribute of the class.
+_IMMUTABLE = 1 << 8
+#: After this many runs, the interpreter has specialized a function for what it has met.
+_WARM_RUNS = 100
 
 
 class Patch(Protocol):
@@ -114,9 +122,58 @@ class Assignment:
         self._set(self._before)
 
     def _set(self, value: Any) -> None:
+        if self._class is None or is_immutable(self._class):
+            self._write(value)
+        elif value is _ABSENT:
+            delattr(self._class, self._name)
+        else:
+            setattr(self._class, self._name, value)
+
+    def _write(self, value: Any) -> None:
         if value is _ABSENT:
             del self._members[self._name]
         else:
             self._members[self._name] = value
         if self._class is not None:
             _type_modified(self._class)
+
+
+def is_immutable(cls: type) -> bool:
+    """Return whether Python refuses to set the attributes of a class, as it does for most that are written in C."""
+    return bool(cls.__flags__ & _IMMUTABLE)
+
+
+def check_effects() -> None:
+    """Raise RuntimeError unless patches reach code that the interpreter has specialized, and can be undone."""
+
+    class Probe:
+        answer = "real"
+
+    function = "real".strip
+    redirect = Redirect(function, lambda _real: "patched")
+    assignment = Assignment(Probe, "answer", "patched")
+
+    def answers() -> set[str]:
+        return {answer for _ in range(_WARM_RUNS) for answer in (function(), Probe.answer, Probe().answer)}
+
+    for expected, step in ("real", redirect.undo), ("patched", redirect.apply), ("real", redirect.undo):
+        step()
+        assignment._write(expected)
+        if answers() != {expected}:
+            raise RuntimeError("Clocks cannot be replaced in this Python. Use a release build of CPython.")
+
+
+class IgnoredWarning:
+    """Hides the warnings whose text begins in a certain way, even under ``-W error``."""
+
+    def __init__(self, beginning: str) -> None:
+        self._filter = "ignore", re.compile(beginning), Warning, None, 0
+
+    def apply(self) -> None:
+        """Put the filter before all others."""
+        vars(warnings)["filters"].insert(0, self._filter)
+
+    def undo(self) -> None:
+        """Remove the filter, unless a method has done so."""
+        with contextlib.suppress(ValueError):
+            vars(warnings)["filters"].remove(self._filter)

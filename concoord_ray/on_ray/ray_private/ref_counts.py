@@ -105,12 +105,14 @@ class RefAlias(ray.ObjectRef):  # type: ignore[type-arg]
     """A second ref with the id and the owner of ``original``, so that a subclass can have an await of its own.
 
     Ray's functions take it for the original, and it is pickled as that.
+
+    If Ray's internals change: raise what Ray does. An ordinary ref would keep a lock whose await was cancelled.
     """
 
     __slots__ = ("original",)
 
     def __init__(self, original: ray.ObjectRef[Any]) -> None:
-        super().__init__(original.binary(), original.owner_address(), original.call_site(), skip_adding_local_ref=False)
+        super().__init__(original.binary(), original.owner_address(), skip_adding_local_ref=False)
         self.original = original
 
     def __reduce__(self) -> tuple[Any, ...]:

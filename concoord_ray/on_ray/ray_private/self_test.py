@@ -19,6 +19,7 @@ import ray
 
 from concoord_ray.on_ray.ray_private import (
     IN_TRIAL,
+    actor_handles,
     cluster,
     find,
     local_processes,
@@ -162,6 +163,16 @@ def _takes_refs_apart() -> bool:
     return object_places.ref_at(object_places.place_of(ref)) == ref and object_places.sizes_of([ref]) != [0]
 
 
+def _makes_aliases() -> bool:
+    return bool(ref_counts.RefAlias(ray.put("value")).future().result(_PATIENCE_S) == "value")
+
+
+def _takes_handles_apart() -> bool:
+    own = ray.get_runtime_context().current_actor
+    _, _, cluster_name, data = actor_handles.fields_of(own)
+    return not actor_handles.is_actor_dead(own) and actor_handles.handle_of(cluster_name, data) == own
+
+
 def _finds_clusters() -> bool:
     address = ray.get_runtime_context().gcs_address
     return bool(local_processes.own_clusters() and cluster.cluster_address(address))
@@ -198,6 +209,8 @@ _TRIALS: dict[Callable[[], object], str] = {
     _counts_handles: "an unnamed object whose handle was passed to another process exists until it is deleted",
     _sees_ends: "an object that should end with its job exists until it is deleted",
     _takes_tasks_apart: "a replicated method cannot call a task",
+    _takes_handles_apart: "an object cannot store the handle of an actor, or takes that actor for dead",
+    _makes_aliases: ".remote() may fail for a call that acquires or releases: call it directly, or with .aio()",
     _takes_refs_apart: "an object may fail to store an ObjectRef, or to leave a large result in the object store",
     _makes_refs: "a task keeps its CPU while it waits in a call, and .remote() takes twice as long",
     _stores_values: "a large result of .remote() is copied into every task that gets its ObjectRef",

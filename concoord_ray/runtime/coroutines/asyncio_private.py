@@ -36,6 +36,8 @@ get_running_loop: Any = vars(asyncio).get("_get_running_loop")
 
 #: Whether the last ``Task.uncancel`` takes back a cancellation that was not raised yet.
 UNCANCEL_RESCINDS = sys.version_info >= (3, 13)
+#: Whether a coroutine that is closed before it has begun still refers to its arguments.
+CLOSE_KEEPS_ARGUMENTS = (3, 12) <= sys.version_info < (3, 13, 1)
 
 
 def swap_current_task(loop: Any, task: Any) -> Any:

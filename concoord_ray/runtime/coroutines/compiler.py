@@ -50,6 +50,7 @@ from concoord_ray.runtime.coroutines.syntax import (
     mentions,
     rename_variables,
     statements,
+    unshadow_comprehensions,
 )
 
 #: The expressions that evaluate all their operands, in the order of their fields.
@@ -116,6 +117,7 @@ def _compile_program(source: AsyncSource, *, guards_loops: bool) -> Program:
     if compiler.captured_variables:
         FreshCells(compiler.captured_variables, source.class_name).generic_visit(step)
     variables |= compiler.added_variables
+    unshadow_comprehensions(step, variables)
     if variables:  # As cells of the frame, they outlast the ``return`` of a suspension.
         step.body.insert(0, ast.Nonlocal(sorted(variables)))
     if rewriter.globals:

@@ -328,6 +328,9 @@ def frame_for(coroutine: Any) -> Frame | None:
         return None
     if sys.version_info < (3, 11) and coroutine.cr_code is asyncio.wait.__code__:  # See ``_Support.started``.
         frame.cells["fs"].cell_contents = _Support.started(frame.cells["fs"].cell_contents)
+    if asyncio_private.CLOSE_KEEPS_ARGUMENTS:  # A generator among them would look shared, and so get no frame.
+        with contextlib.suppress(GeneratorExit):
+            coroutine.throw(GeneratorExit)
     coroutine.close()
     make_variables_resumable(frame)
     return frame

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import sys
 import textwrap
 from collections.abc import Iterator
 from typing import Any
@@ -252,7 +253,7 @@ class ResumableResults(ast.NodeTransformer):
         return expression(f"our_support.{function}([CALL])", node, CALL=node)
 
 
-# The variables of comprehensions that become loops.
+# The variables of comprehensions.
 
 
 def rename_variables(comprehension: Any, suffix: str) -> set[str]:
@@ -261,6 +262,19 @@ def rename_variables(comprehension: Any, suffix: str) -> set[str]:
     for part in _inside(comprehension):
         _rename(part, names, suffix)
     return {name + suffix for name in names}
+
+
+def unshadow_comprehensions(function: FunctionNode, nonlocals: set[str]) -> None:
+    """Rename the variables of each comprehension that hides one of a function's nonlocal variables.
+
+    From Python 3.12 on, a comprehension has no scope of its own (PEP 709). If a lambda in it captures its variable, it
+    then assigns to the nonlocal one of that name.
+    """
+    if sys.version_info >= (3, 12):
+        nodes = [node for statement in function.body for node in own_nodes(statement)]
+        for number, node in enumerate(nodes):
+            if isinstance(node, COMPREHENSIONS) and _loop_variables(node) & nonlocals:
+                rename_variables(node, f"$own{number}")
 
 
 def _rename(node: ast.AST, names: set[str], suffix: str) -> None:

@@ -13,8 +13,8 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.on_ray.caller.ensemble_connection import detach
-from concoord_ray.on_ray.ray_private import cluster as of_cluster
 from concoord_ray.on_ray.ray_private import (
+    actor_handles,
     key_value_store,
     object_places,
     ref_counts,
@@ -24,6 +24,7 @@ from concoord_ray.on_ray.ray_private import (
     shutdown,
     worker,
 )
+from concoord_ray.on_ray.ray_private import cluster as of_cluster
 from concoord_ray.on_ray.ray_private.key_value_store import Records
 from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.drivers import Drivers
@@ -42,7 +43,7 @@ import ray
 
 from concoord_ray.on_ray import ray_private
 from concoord_ray.on_ray.ray_private import cluster, key_value_store, ref_counts, refs_without_tasks, running_task
-from concoord_ray.on_ray.ray_private import object_places, self_test, shutdown, worker
+from concoord_ray.on_ray.ray_private import actor_handles, object_places, self_test, shutdown, worker
 
 
 class Changed:
@@ -76,7 +77,7 @@ def find(module, path):
 worker.ray = refs_without_tasks.ray = Public()
 for changed in (cluster, key_value_store, ref_counts, refs_without_tasks, running_task, self_test, shutdown, worker):
     changed.find = find
-object_places.find = find
+actor_handles.find = object_places.find = find
 if how == "removed":
     running_task._LOOP = None
 '''
@@ -144,8 +145,8 @@ def change(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> I
     would take the new ``connection_id`` for a ``ray.shutdown``, and end its session in the middle of a test.
     """
     finding = (of_cluster, key_value_store, ref_counts, refs_without_tasks, running_task, self_test, shutdown, worker)
-    others = ((worker, "ray"), (refs_without_tasks, "ray"), (running_task, "_LOOP"), (object_places, "find"))
-    for module, name in (*others, *((module, "find") for module in finding)):
+    others = ((worker, "ray"), (refs_without_tasks, "ray"), (running_task, "_LOOP"))
+    for module, name in (*others, *((module, "find") for module in (*finding, actor_handles, object_places))):
         monkeypatch.setattr(module, name, getattr(module, name))
 
     def apply() -> None:
@@ -172,7 +173,7 @@ def test_the_trial_passes_on_this_ray_and_reports_each_change() -> None:
         "another process",
         "keeps its CPU",
     )
-    of_signatures += ("store an ObjectRef",)
+    of_signatures += ("store an ObjectRef", "handle of an actor")
     of_signatures += ("compiled to C", "is copied", "concoord drain", "--address", "Ray Client", "with its job")
     of_names: tuple[str, ...] = (*of_signatures, "keeps its locks", "runtime_env", "calls are slower", "concoord ps")
     of_names += ("log files", "log_to_driver")

@@ -31,13 +31,13 @@ from concoord_ray.protocol.commands import (
     encode_plain,
 )
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
-from concoord_ray.runtime.pickling.values.class_resolution import is_of_library, package_of
 from concoord_ray.runtime.accepted_calls import cannot_create
 from concoord_ray.runtime.context import CallContext, Primitive
 from concoord_ray.runtime.last_act import WHAT_TO_WRITE
 from concoord_ray.runtime.methods import may_wait
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.values import values
+from concoord_ray.runtime.pickling.values.class_resolution import is_of_library, package_of
 from concoord_ray.runtime.pickling.values.exceptions import encode_exception
 from concoord_ray.runtime.pickling.values.opaque_values import encode_result
 from concoord_ray.runtime.safe_repr import text_of

@@ -398,6 +398,8 @@ class Rebuild(Reader):
             self._follow_move(code, name, fields)
         if name in self._names and not may_be_namesake:
             cls = self._names[name]
+            if not isinstance(cls, type):  # A TypeVar, as in a generic class that a method has made.
+                return cls
             _check_fields(name, fields, cls)
             self.old_fields[cls].add(in_constructor)
             self._old_versions[cls][class_id] = code

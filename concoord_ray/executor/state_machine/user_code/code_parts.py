@@ -26,6 +26,7 @@ from concoord_ray.executor.state_machine.user_code.inner_values import (
     values_in,
 )
 from concoord_ray.runtime import coroutines
+from concoord_ray.runtime.begun_iterators import reduce_iterator
 from concoord_ray.runtime.class_members import functions_in, nested_code
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.coroutines.source import is_imported
@@ -421,7 +422,7 @@ def whole_digest(value: Any, budget: int = _WHOLE_BUDGET) -> bytes:
 
 def _position(value: Any) -> list[Any] | None:
     """Return the values to digest in place of an iterator; None for any other value."""
-    return list(value.__reduce__()[1:]) if is_iterator(type(value)) else None
+    return list(reduce_iterator(value)[1:]) if is_iterator(type(value)) else None
 
 
 def is_state(value: Any) -> bool:

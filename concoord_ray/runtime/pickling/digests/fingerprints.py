@@ -17,6 +17,7 @@ from typing import Any, cast
 import cloudpickle
 
 from concoord_ray.protocol.commands import encode_plain
+from concoord_ray.runtime.begun_iterators import reduce_iterator
 from concoord_ray.runtime.class_members import nested_code
 from concoord_ray.runtime.pickling.class_versions.class_names import name_of
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
@@ -221,7 +222,7 @@ class ExactHasher:
         def reduce(value: Any) -> Any:
             """Read all that is sent: the items of an iterator, and what needs cloudpickle, like ``dict.keys()``."""
             if is_iterator(cls):
-                return value.__reduce__()
+                return reduce_iterator(value)
             return cloudpickle.Pickler.dispatch_table.get(cls, info.reduce)(value)
 
         return info._replace(reduce=reduce)

@@ -27,9 +27,7 @@ import array
 import bisect
 import ctypes
 import gc
-import itertools
 import pickle
-import re
 import sys
 import warnings
 import weakref
@@ -83,7 +81,6 @@ def reducers() -> dict[Any, Reducer]:
         **dict.fromkeys(weakref.ProxyTypes, _reduce_weak_proxy),
         **dict.fromkeys((BuiltinMethodType, MethodWrapperType), _reduce_builtin_method),
         MethodType: _reduce_method,
-        itertools.count: _reduce_count,
     }
 
 
@@ -95,14 +92,6 @@ def _reduce_mapping_proxy(proxy: Any) -> Any:
             if gc.get_referents(_attributes_of_class(cls))[0] is mapping:
                 return vars, (cls,)
     return MappingProxyType, (mapping,)
-
-
-def _reduce_count(counter: Any) -> Any:
-    """Reduce a counter of integers by its text. From 3.14 on, Python does not pickle ``itertools``."""
-    match = re.fullmatch(r"count\(([-\d, ]+)\)", repr(counter))
-    if match is None:
-        return counter.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
-    return itertools.count, tuple(map(int, match[1].split(",")))
 
 
 def _reduce_weak_proxy(proxy: Any) -> Any:

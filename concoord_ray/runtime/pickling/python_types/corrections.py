@@ -8,8 +8,9 @@
 
 So the pickle of a state is followed by **corrections**: calls that the reader makes when every value is complete.
 
-Python cannot move an iterator to every place at which it can be. So this module writes their fields, as
+Python cannot move an iterator to every place at which it can be. This module then writes its fields, as
 ``listobject.c``, ``enumobject.c`` and ``_collectionsmodule.c`` declare them. No reference count changes by that.
+``_check_effects`` first tries each such write on values of its own.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import ctypes
 import sys
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
+from functools import cache
 from itertools import chain, compress
 from types import GetSetDescriptorType, MemberDescriptorType, ModuleType, SimpleNamespace
 from typing import Any
@@ -98,7 +100,7 @@ class Corrections:
         make, arguments, *index = iterator.__reduce__()
         if not index:  # It is exhausted.
             return make, arguments
-        _check_index(iterator, *index)
+        _check_effects()
         self._of_iterators.append((_set_index, iterator, *index))
         return _INDEXED[type(iterator)], arguments, *index
 
@@ -107,11 +109,12 @@ class Corrections:
         make, arguments, *index = iterator.__reduce__()
         if not index:
             return make, arguments
-        _check_index(iterator, *index)
+        _check_effects()
         self._of_iterators.append((_aim_reversed, iterator, *arguments, *index))
         return _empty_reversed, arguments
 
     def _reduce_of_deque(self, iterator: Any) -> Any:
+        _check_effects()
         kind, (items, _) = iterator.__reduce__()
         fresh = kind(items)
         fields = _DequeIterator.of(iterator)
@@ -149,12 +152,12 @@ def _join_attributes(obj: Any, shared: dict[str, Any]) -> None:
     if dict_of is None:  # It may be pickled as something else, or an upgrade has given it slots.
         return
     dict.update(shared, dict_of(obj))
-    descriptor = dict_of.__self__
-    if descriptor.__objclass__ is SimpleNamespace:  # It refuses an assignment.
+    try:
+        dict_of.__self__.__set__(obj, shared)  # An assignment, without the class's ``__setattr__``.
+    except AttributeError:  # ``SimpleNamespace`` refuses it.
+        # This is not for other objects. From Python 3.13 on they have their attributes inside, which would stay in use.
+        _check_effects()
         _set_dict(ctypes.py_object(obj), ctypes.py_object(shared), None)
-    else:
-        # From Python 3.13 on, an instance has its attributes inside it. ``_set_dict`` would leave those in use.
-        descriptor.__set__(obj, shared)
 
 
 @stored("move_attributes")
@@ -183,8 +186,6 @@ class _DequeIterator(ctypes.Structure):
     @classmethod
     def of(cls, iterator: Any) -> _DequeIterator:
         """Return the fields of an iterator, for as long as that exists."""
-        if len(_fields_of(iterator)) != ctypes.sizeof(cls):
-            raise TypeError("a snapshot cannot hold the iterator of a deque in this Python. Iterate over a tuple")
         return cls.from_buffer(_fields_of(iterator))
 
 
@@ -200,14 +201,16 @@ def _exchange(first: Any, second: Any) -> None:
     ours.raw, theirs.raw = theirs.raw, ours.raw  # This calls no function, so the collector never sees half of it.
 
 
-def _check_index(iterator: Any, index: int) -> None:
-    if ctypes.c_ssize_t.from_buffer(_fields_of(iterator)).value != index:
-        raise TypeError(f"a snapshot cannot hold a {type(iterator).__name__} in this Python. Iterate over a tuple")
+def _index_of(iterator: Any) -> ctypes.c_ssize_t:
+    return ctypes.c_ssize_t.from_buffer(_fields_of(iterator))
 
 
 @stored("set_index")
 def _set_index(iterator: Any, index: int) -> None:
-    ctypes.c_ssize_t.from_buffer(_fields_of(iterator)).value = index
+    iterator.__setstate__(index)
+    if iterator.__reduce__()[2:] != (index,):  # Its sequence has shrunk, and Python has cut the index down.
+        _check_effects()
+        _index_of(iterator).value = index
 
 
 @stored("empty_reversed")
@@ -220,6 +223,7 @@ def _aim_reversed(iterator: Any, sequence: Any, index: int) -> None:
     aimed = reversed(sequence)
     if type(aimed) is not reversed:
         raise TypeError(f"a loop over reversed(...) cannot go on, since {type(sequence).__name__} now has __reversed__")
+    _check_effects()
     _exchange(iterator, aimed)
     _set_index(iterator, index)
 
@@ -227,11 +231,56 @@ def _aim_reversed(iterator: Any, sequence: Any, index: int) -> None:
 @stored("aim_at_deque")
 def _aim_at_deque(iterator: Any, items: deque[Any], n_left: int, n_missed: int) -> None:
     """Move an iterator to its place. If it has missed changes of its deque, its next step raises, as it would have."""
+    _check_effects()
     _exchange(iterator, type(iterator)(items, deque.__len__(items) - n_left))
     if n_missed:
         fields = _DequeIterator.of(iterator)
         fields.n_changes -= n_missed
         fields.n_left = n_left
+
+
+@cache
+def _check_effects() -> None:
+    """Raise TypeError unless this module's writes do in this Python what they are meant to."""
+    if not (_can_move_indexes() and _can_move_in_deques() and _can_replace_dicts()):
+        raise TypeError("a snapshot cannot hold this iterator or shared __dict__ in this Python. Iterate over a tuple")
+
+
+def _can_move_indexes() -> bool:
+    items = [0, 1, 2, 3]
+    forward: list[Any] = [iter(items), iter(bytearray(items)), iter(array.array("b", items))]
+    for iterator in *forward, reversed(items), reversed(tuple(items)):
+        next(iterator)
+        if (_index_of(iterator).value,) != iterator.__reduce__()[2:]:  # Nothing is written to an unknown field.
+            return False
+        _index_of(iterator).value = 0
+        if next(iterator) != 0:
+            return False
+    return True
+
+
+def _can_move_in_deques() -> bool:
+    items = deque("ab")
+    iterator: Any = iter(deque())
+    if len(_fields_of(iterator)) != ctypes.sizeof(_DequeIterator):
+        return False
+    _exchange(iterator, iter(items))
+    items.append("c")
+    fields = _DequeIterator.of(iterator)
+    if (fields.deque, fields.n_left) != (id(items), 2):
+        return False
+    fields.n_changes += 1
+    fields.n_left += 1
+    return list(iterator) == list(items)
+
+
+def _can_replace_dicts() -> bool:
+    probe = SimpleNamespace(n=0)
+    shared = {"n": 0}
+    _set_dict(ctypes.py_object(probe), ctypes.py_object(shared), None)
+    for _ in range(100):  # So often that the interpreter specializes the line.
+        probe.n += 1
+    return bool(probe.n == shared["n"] == 100)
 
 
 # Keys. One that is hashed while it is half-loaded cannot be corrected, so its state must be written in another order.

@@ -24,6 +24,7 @@ import copyreg
 import enum
 import inspect
 import io
+import itertools
 import pickle
 import sys
 from collections.abc import Callable, Mapping
@@ -43,6 +44,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.payloads import PAYLOAD_FIELDS, Closed
 from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
+from concoord_ray.runtime.begun_iterators import reduce_iterator
 from concoord_ray.runtime.class_members import without_additions
 from concoord_ray.runtime.coroutines.source import has_async_code, has_source
 from concoord_ray.runtime.pickling import random_generators
@@ -81,6 +83,7 @@ from concoord_ray.runtime.pickling.python_types.dropped_attributes import (
     with_attributes,
 )
 from concoord_ray.runtime.pickling.python_types.enums import reduce_member, with_members
+from concoord_ray.runtime.pickling.python_types.type_definitions import is_type_definition, reduce_definition
 from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray_tasks
 from concoord_ray.runtime.pickling.references import Reference, mark_of
 from concoord_ray.runtime.pickling.tracebacks import with_source
@@ -144,6 +147,8 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             return self._reduce_cache
         if is_generator_manager(kind):
             return _reduce_manager
+        if is_type_definition(kind):
+            return lambda definition: reduce_definition(definition) if goes_by_value(definition) else NotImplemented
         if kind.__name__ in random_generators.TYPE_NAMES:
             return _reduce_generator
         return _REDUCERS.get(kind) or self._reducer_of_ref(kind) or _reducer_of_rays_type(kind)
@@ -302,6 +307,7 @@ _REDUCERS: dict[type, Callable[[Any], Any]] = {
     CodeType: _reduce_bytecode,
     ModuleType: _reduce_module,
     cached_property: StateProperty.__reduce__,
+    itertools.count: reduce_iterator,
     io.TextIOWrapper: _reduce_text_file,
     SystemRandom: _reduce_system_random,
 }

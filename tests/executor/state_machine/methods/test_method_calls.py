@@ -23,6 +23,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.runtime import stack_and_memory_limits
 from concoord_ray.runtime.methods import method_flags, readonly
+from concoord_ray.runtime.pickling.python_types.corrections import shared_dict
 from concoord_ray.runtime.pickling.values import caller_classes
 from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
@@ -300,3 +301,17 @@ def test_a_deleted_object_that_is_still_stored_stays_a_handle() -> None:
         reply = machine.read(client.again(-1, calling(keeper, "get")))
         assert reply is not None
         assert caller_classes.decode(reply.payload, lambda _, info: info.object_id) == [deleted]
+
+
+def test_a_read_leaves_no_reference_that_makes_its_objects_dict_look_shared(log: Log, client: Client) -> None:
+    class Account:
+        def __init__(self) -> None:
+            self.balance = 100
+
+        @readonly
+        def get(self, currencies: list[str]) -> int:
+            return self.balance
+
+    account = client.create(Account)
+    assert result(client.read(account, "get", ["EUR"])) == 100
+    assert shared_dict(log.machines[0].objects[account].instance, vars) is None

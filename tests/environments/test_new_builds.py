@@ -1,0 +1,128 @@
+"""After a library's update, an upgrade loads unedited classes anew. ``library_updates.py`` has the real libraries."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+import concoord_ray as concoord
+from concoord_ray.testing import LocalEnsemble, local
+from tests.runtime.pickling.releases import Load
+
+LIBRARY = """
+class Schema:
+    def __init__(self):
+        self.FIELD = 1
+
+    def check(self):
+        return self.FIELD
+
+    def __getattr__(self, name):
+        return object.__getattribute__(self, name)
+"""
+SHOP = """
+import schemas
+
+class Order:
+    __schema__ = schemas.Schema()
+
+def make_error():
+    class Refused(Exception):
+        about = Order
+    return Refused
+
+ERRORS = [make_error()]
+
+class Shop:
+    def __init__(self):
+        self.orders = []
+
+    def add(self, order):
+        order.__schema__.check()
+        self.orders.append(order)
+        return [type(each) is Order for each in self.orders]
+
+    def refuse(self, error):
+        raise error if type(error) in ERRORS else TypeError
+
+    def misspell(self):
+        return Order.__schema__.chek()
+"""
+
+
+@pytest.fixture
+def ensemble() -> Iterator[LocalEnsemble]:
+    with local() as ensemble:
+        yield ensemble
+
+
+def deploy(load: Load) -> Any:
+    """Install the old version of the library, and import the shop with it."""
+    load(LIBRARY.replace("FIELD", "old"), "schemas", "/site-packages")
+    module = load(SHOP, "shop")
+    concoord.replicated(module.Shop)
+    return module
+
+
+def update(load: Load, ensemble: LocalEnsemble) -> Any:
+    """Let the stored schemas have the attribute of the old version, and the code of the new one."""
+    old = load("import schemas", "user").schemas.Schema
+    new = load(LIBRARY.replace("FIELD", "new"), "next_schemas").Schema
+    old.__init__, old.check.__code__ = new.__init__, new.check.__code__
+    ensemble.restart()
+    return load(SHOP, "shop")
+
+
+def test_a_forced_upgrade_mends_one_object_while_another_has_the_old_classes(
+    load: Load, ensemble: LocalEnsemble
+) -> None:
+    shop = deploy(load)
+    other, mended = shop.Shop.remote(), shop.Shop.remote()
+    mended.add(shop.Order())
+    shop = update(load, ensemble)
+    concoord.upgrade(mended, shop.Shop, force=True)
+    ensemble.restart()
+    assert mended.add(shop.Order()) == [True] * 2
+    with pytest.raises(shop.ERRORS[0]):  # A class without a name is known only by its version.
+        mended.refuse(shop.ERRORS[0]())
+    with pytest.raises(AttributeError, match=r"'new'\. If schemas was updated.*force=True"):
+        other.add(shop.Order())
+
+    shop = load(SHOP.replace("chek", "checked"), "shop")
+    concoord.upgrade(mended, shop.Shop)
+    assert mended.add(shop.Order()) == [True] * 3
+
+
+@pytest.mark.usefixtures("ensemble")
+def test_a_mistake_of_the_user_is_not_blamed_on_an_update(load: Load) -> None:
+    with pytest.raises(AttributeError, match=r"'chek'$"):
+        deploy(load).Shop.remote().misspell()
+
+
+GENERIC = """
+import typing, pydantic
+
+T = typing.TypeVar("T")
+
+class Page(pydantic.BaseModel, typing.Generic[T]):
+    items: list[T]
+
+class Book:
+    def __init__(self):
+        self.pages = []
+
+    def add(self, item):
+        self.pages.append(Page[int](items=[item]))
+        return [page.items for page in self.pages]
+"""
+
+
+def test_an_object_with_a_generic_model_can_be_upgraded(load: Load, ensemble: LocalEnsemble) -> None:
+    cls: Any = concoord.replicated(load(GENERIC, evaluates_annotations=True).Book)
+    book = cls.remote()
+    book.add("1")
+    concoord.upgrade(book, cls, force=True)
+    ensemble.restart()
+    assert book.add("2") == [[1], [2]]
