@@ -60,7 +60,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        section: [on-ray, without-ray, simulator]
+        section: [on-ray, without-ray, python-3.10, python-3.11, python-3.12, python-3.14, simulator, library-updates]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -70,4 +70,4 @@ jobs:
         with:
           python-version: "3.11"
       - uses: mamba-org/setup-micromamba@v2
-      - run: sudo --preserve-env env "PATH=$PATH" .ci/run setup packages ${{ matrix.section }} # Namespaces need root.
+      - run: sudo --preserve-env env "PATH=$PATH" .ci/run setup-3.11 packages ${{ matrix.section }} # Namespaces need root.

@@ -36,7 +36,9 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        section: [faults, programs, deploy, pythons, searches, libraries, examples, service]
+        section:
+          [faults, programs, deploy, searches, libraries, examples, service, exits,
+           all-3.10, all-3.11, all-3.12, all-3.14, all-3.12.2, all-3.13.0]
     steps:
       - uses: actions/checkout@v5
         with:
