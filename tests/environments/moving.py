@@ -5,7 +5,6 @@
 
 import asyncio
 import dataclasses
-import re
 import subprocess
 import sys
 import time
@@ -92,8 +91,8 @@ def new():
         concoord.upgrade("spare", Drawer, migrate=lambda drawer: drawer.add(1))
     with pytest.warns(concoord.EditedClassWarning, match="has cancelled"):
         till = concoord.upgrade("till", Till, migrate=restart_sweeper, force=True)
-    (drawer_id,) = re.findall(r"Drawer #(\d+) is quarantined", str(concoord.status()))
-    concoord.upgrade(int(drawer_id), Drawer)
+    (drawer,) = (each for each in concoord.status().quarantined if each.name is None)
+    shell("upgrade", str(drawer.object_id), "-o", "moving.Drawer")
     assert [till.pay.options(timeout=60)(10) for _ in range(5)] == [13, 23, 33, 43, 53]
 
     warnings.simplefilter("error", concoord.EditedClassWarning)
