@@ -53,7 +53,7 @@ examples:
 	$(LOOPBACK) HOME=$(abspath $(VENV))/examples $(VENV)/examples/bin/python -m pytest --noconftest tests/examples $(ARGS)
 
 # In an environment of their own too. The files are those that name one of the libraries, and here no test may be skipped.
-LIBRARIES := torch==2.13.0 pyarrow polars scipy scikit-learn grpcio
+LIBRARIES := torch==2.13.0 pyarrow polars scipy scikit-learn grpcio omegaconf
 libraries:
 	$(PYTHON) -m venv $(VENV)/libraries
 	$(PINNED) $(VENV)/libraries/bin/python -m pip install --quiet --disable-pip-version-check --editable '.[test]' $(LIBRARIES)

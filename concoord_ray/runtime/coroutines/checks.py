@@ -127,7 +127,8 @@ def edits(code: CodeType) -> Iterator[str]:
             yield (
                 f"The source text of {part.co_name} does not match the code that this process has: {part.co_filename}:"
                 f"{part.co_firstlineno}. The file was edited after it was imported, or an import hook has changed the "
-                f"code. Replicas compile the text, so reload the module or restart the program."
+                f"code. Replicas compile the text, so reload the module or restart the program. If Python was "
+                f"updated, first delete the folder __pycache__ beside that file, which has its old bytecode."
             )
 
 

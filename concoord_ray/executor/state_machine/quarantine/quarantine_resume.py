@@ -135,7 +135,7 @@ class Resumption:
             if unloaded is not None and not unloaded.data:  # Other replicas may still have the object in memory.
                 cause = f"failed: its data are missing. {unloaded.gap}"
                 raise cannot_execute(command.object_id, FaultKind.REPLAY, "unpickling", cause)
-        return upgrade_objects(self._state.objects, self._effects.own_context(), records, command, findings)
+        return upgrade_objects(self._state, self._effects.own_context(), records, command, findings)
 
     def _thaw(self, object_ids: Collection[int], blamed_id: int) -> None:
         """Thaw objects. A fault is blamed on the command's own object, so that it only refuses the command."""
@@ -333,12 +333,11 @@ class _IncidentReplay:
 
     def _upgrade(self, record: Record, upgrade: Upgrade, findings: Findings) -> Answer | None:
         """Upgrade an object, or a family with its keys, in the temporary state machine. Returns the upgrade's error."""
-        objects = self._state.objects
         # The objects for keys that stay frozen here are not needed: they have their own replay, or no kept calls.
         family = self._state.keyed_objects.with_members(upgrade.object_id)
         needed = [member for member in family if member is record or member.group.frozen is None]
         context = self._temporary.effects.own_context()
-        if (error := upgrade_objects(objects, context, needed, upgrade, findings)) is not None:
+        if (error := upgrade_objects(self._state, context, needed, upgrade, findings)) is not None:
             return error
         for group in dict.fromkeys(member.group for member in needed):  # The upgrade has loaded them.
             self._state.unreadable.forget(group)

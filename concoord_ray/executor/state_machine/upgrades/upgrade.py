@@ -27,6 +27,7 @@ from concoord_ray.executor.state_machine.inspection.older_tasks import OlderCoun
 from concoord_ray.executor.state_machine.methods.method_calls import loop_for_methods
 from concoord_ray.executor.state_machine.snapshots.group_data import Loaded
 from concoord_ray.executor.state_machine.snapshots.group_picklers import saving
+from concoord_ray.executor.state_machine.state import ReplicatedState
 from concoord_ray.executor.state_machine.tables.answers import Answer, run
 from concoord_ray.executor.state_machine.tables.family_records import Blueprint
 from concoord_ray.executor.state_machine.tables.groups import Record
@@ -86,13 +87,17 @@ def is_needed(record: Record, command: Upgrade, quarantines: QuarantineState) ->
     """
     if not is_known(record, command):
         return True
-    case = quarantines.cases.get(record.info.object_id)
-    is_unreadable = case is not None and case.fault.kind is FaultKind.UNPICKLING
     has_other_limit = _limit_after(record, command) != record.max_concurrency
-    if (has_other_limit or is_unreadable) and not has_later_classes(record, command):
+    if (has_other_limit or _is_unreadable(record, quarantines)) and not has_later_classes(record, command):
         return True
     is_present = command.about.class_id == record.info.about.class_id or _is_recompiled(record, command)
     return is_present and not all(code.is_runnable for code in record.group.codes)
+
+
+def _is_unreadable(record: Record, quarantines: QuarantineState) -> bool:
+    """Return whether the log says that an object cannot be loaded."""
+    case = quarantines.cases.get(record.info.object_id)
+    return case is not None and case.fault.kind is FaultKind.UNPICKLING
 
 
 def _limit_after(record: Record, command: Upgrade) -> int:
@@ -130,17 +135,18 @@ def next_version(record: Record, command: Upgrade) -> int:
 
 
 def upgrade_objects(
-    objects: ObjectTable, context: CallContext, records: Sequence[Record], command: Upgrade, findings: Findings
+    state: ReplicatedState, context: CallContext, records: Sequence[Record], command: Upgrade, findings: Findings
 ) -> Answer | None:
     """Give objects another class. If that fails for one of them, nothing changes and the error is returned."""
-    error: Answer | None = run(context, _upgrade, (objects, records, command, findings))
+    error: Answer | None = run(context, _upgrade, (state, records, command, findings))
     return error
 
 
-def _upgrade(objects: ObjectTable, records: Sequence[Record], command: Upgrade, findings: Findings) -> None:
+def _upgrade(state: ReplicatedState, records: Sequence[Record], command: Upgrade, findings: Findings) -> None:
     """Give objects a new class. If user code raises, or a check refuses, nothing has changed."""
     for record in records:
         _refuse_if_shared(record)
+    objects = state.objects
     library = objects.library
     codes: list[Code] = []
     copies: list[_Migrating] = []
@@ -150,7 +156,7 @@ def _upgrade(objects: ObjectTable, records: Sequence[Record], command: Upgrade, 
         # The objects' new class comes first.
         pickled_classes = {command.about.class_id: command.cls, **command.classes, **command.spares}
         build = records[0].code.id[ID_BYTES:]
-        if any(_loads_anew(record, command) for record in records):
+        if any(_loads_anew(record, command, state.quarantines) for record in records):
             # Objects that get the same pickles share their classes again.
             build = hashlib.blake2b(b"".join(pickled_classes.values()), digest_size=8).digest()
         for code_id, pickled in pickled_classes.items():
@@ -181,14 +187,14 @@ def _upgrade(objects: ObjectTable, records: Sequence[Record], command: Upgrade, 
             library.release(code)
 
 
-def _loads_anew(record: Record, command: Upgrade) -> bool:
+def _loads_anew(record: Record, command: Upgrade, quarantines: QuarantineState) -> bool:
     """Return whether an upgrade needs a new build of its classes, since a library's update may have broken them.
 
     The installed versions cannot decide that, because they are not in the log. Code that uses no library's classes is
     reused, so that it keeps its variables.
     """
     by_value = [code.stored for code in record.group.codes if code.stored.python == PYTHON]
-    if record.group.frozen is not None:
+    if _is_unreadable(record, quarantines):
         return bool(by_value)
     return command.force and not command.is_routine and any(stored.installed for stored in by_value)
 

@@ -290,6 +290,7 @@ def test_every_field_of_a_record_is_restored(owner: Any, changed: slice) -> None
         assert values_in(restored(machine.snapshot()), name) == values_in(machine, name), name
 
 
+@pytest.mark.skipif((3, 12) <= sys.version_info < (3, 12, 3), reason="these patches have a lower limit of their own")
 def test_a_deep_object_comes_back_and_the_others_are_still_packed(log: Log, client: Client) -> None:
     machine, _ = log.machines
     deep_id = create_all(client, Account)[2]
