@@ -28,6 +28,7 @@ MAP_MODULE = "concoord_durable_map"
 
 _KEY_PREFIX = "concoord-ref|"
 _KEY = re.compile(rb"concoord-ref\|[\w/.:-]*\|\w*\|[\w.]+;")
+NOT_BY_RAY_CLIENT = "Through Ray Client, an actor's handle cannot be stored, nor a stored one called. Use a task."
 
 
 class RefKey(NamedTuple):

@@ -62,7 +62,7 @@ def asyncio_hash_patches(asyncio: Any) -> Iterator[Patch]:
     """Yield the patches of asyncio's classes. ``Future`` gets none in a Python with an unusual layout."""
     for name in _CLASSES:
         cls = getattr(asyncio, name, None)
-        if not isinstance(cls, type) or cls.__hash__ is not object.__hash__:
+        if not isinstance(cls, type) or tp_hash(cls).value != _BY_ADDRESS:
             continue
         if not is_immutable(cls):
             yield Assignment(cls, "__hash__", _hash)

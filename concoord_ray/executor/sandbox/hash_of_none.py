@@ -31,14 +31,14 @@ def tp_hash(cls: type) -> ctypes.c_void_p:
 def can_set_hashes() -> bool:
     """Return whether ``tp_hash`` is the word that decides a hash in this Python. It is tried on a class of our own."""
 
-    class Probe:
+    class HashProbe:
         pass
 
     # A debug build has a longer header, and a slot there that all classes share.
-    if not tp_hash(Probe).value == tp_hash(object).value != tp_hash(HashedInPython).value:
+    if not tp_hash(HashProbe).value == tp_hash(object).value != tp_hash(HashedInPython).value:
         return False
-    _give_constant_hash(Probe)
-    return hash(Probe()) == hash(HashedInPython())
+    _give_constant_hash(HashProbe)
+    return hash(HashProbe()) == hash(HashedInPython())
 
 
 def _give_constant_hash(cls: type) -> None:

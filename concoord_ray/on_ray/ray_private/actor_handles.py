@@ -10,7 +10,7 @@ import ray
 from concoord_ray.on_ray.ray_private import find, signs_of_change
 from concoord_ray.on_ray.ray_private.worker import is_ray_client, own_job
 from concoord_ray.protocol.callers import cluster_of
-from concoord_ray.runtime.pickling.ray_types.actor_handles import NOT_BY_RAY_CLIENT
+from concoord_ray.protocol.outgoing import NOT_BY_RAY_CLIENT
 
 logger = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ def is_type_definition(kind: type) -> bool:
 
 def reduce_definition(definition: Any) -> Any:
     """Reduce a type alias, a ``NewType``, a ``ParamSpec`` or a ``TypeVarTuple`` to a copy."""
-    kind = type(definition)
+    kind: Any = type(definition)
     name = definition.__name__
     if kind.__name__ == "NewType":
         return kind, (name, definition.__supertype__), vars(definition)

@@ -19,7 +19,6 @@ from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import AlwaysPicklable, current, executing
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import WithOptions
 
-NOT_BY_RAY_CLIENT = "Through Ray Client, an actor's handle cannot be stored, nor a stored one called. Use a task."
 #: The beginnings of the names that libraries look up to learn what a value is, and of Ray's own attributes.
 _NOT_METHODS = ("__", "_ray_", "_ipython_", "_repr_", "_asyncio_")
 #: Python looks up these methods only in a class, so code that asks a handle for one wants to call the actor.

@@ -42,6 +42,7 @@ from typing_extensions import override
 from concoord_ray.advice import ADVICE_ON_HELPERS
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import PLAIN_TYPES
+from concoord_ray.protocol.outgoing import NOT_BY_RAY_CLIENT
 from concoord_ray.protocol.payloads import PAYLOAD_FIELDS, Closed
 from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
 from concoord_ray.runtime.begun_iterators import reduce_iterator
@@ -321,7 +322,7 @@ def _reducer_of_rays_type(kind: type) -> Callable[[Any], Any] | None:
     if ray_tasks.is_task_of_ray(kind):
         return ray_tasks.reduce_task
     if kind.__name__ == "ClientActorHandle" and kind.__module__.startswith("ray."):
-        raise TypeError(actor_handles.NOT_BY_RAY_CLIENT)
+        raise TypeError(NOT_BY_RAY_CLIENT)
     if kind.__name__ in ("ActorHandle", "ActorMethod") and kind.__module__ == "ray.actor":
         return actor_handles.reduce_of_ray
     return None
