@@ -58,6 +58,10 @@ _LOG_IN = {
 }
 #: Matches a URL that may contain credentials: one with a user and a password, or with a query.
 _CREDENTIALS = re.compile(r"^[^/]*:.*@|\?")
+#: Finds the innermost cause in the dump of an error of the HTTP client, which has no response of the store in it.
+_INNERMOST_CAUSE = re.compile(r"reqwest::Error \{\n.*\n *(?:source|error|message): (.*)", re.DOTALL)
+#: Matches the dump's punctuation, and URLs, which may contain credentials.
+_NOT_SHOWN = re.compile(r'[(){}",]|\w+://\S*')
 
 
 def is_url(text: object) -> bool:
@@ -87,7 +91,10 @@ def _reason_of(error: Exception) -> str:
 
     Most of the store's response is left out, because it may quote the request's token or signature.
     """
-    text, *body = re.split(r"<\?xml|<Error", str(error).partition("Debug source:")[0], maxsplit=1)
+    summary, _, dump = str(error).partition("Debug source:")
+    text, *body = re.split(r"<\?xml|<Error", summary, maxsplit=1)
+    if cause := _INNERMOST_CAUSE.search(dump):  # The summary then says only "builder error", or the like.
+        text = f"{text.rstrip()}: {_NOT_SHOWN.sub('', cause[1])}"
     details = re.findall(r"<(?:Code|Message|Details)>([^<]*)", "".join(body))
     return " ".join(f"{text} {': '.join(details)}".split()).rstrip(".")
 
@@ -248,6 +255,8 @@ class Bucket:
         else:
             reason = f"no answer in time ({reason})"
         advice = "the directory" if self.directory else "the URL, the credentials, the region and the network"
+        if re.search("CA certificates|UnknownIssuer", reason):
+            advice = "this machine's CA certificates: install the package ca-certificates, or set SSL_CERT_FILE"
         raise ArchiveUnavailable(f"Cannot {verb} {self.url_of(key)}: {reason}. Check {advice}.")
 
     def _means_missing_object(self, error: Exception, verb: str) -> bool:

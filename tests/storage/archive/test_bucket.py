@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import socket
 import subprocess
 import sys
 import threading
@@ -102,6 +103,33 @@ def test_an_error_has_the_stores_reason_and_no_credentials(monkeypatch: pytest.M
         ) as raised:
             Bucket("s3://team/state").get("key")
     assert token not in "".join(traceback.format_exception(raised.value))
+
+
+def error_of_request(monkeypatch: pytest.MonkeyPatch, endpoint: str) -> str:
+    """Return the error of a request that has a secret in its URL, and check that the secret is not in it."""
+    monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+    monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_NAME", "team")
+    monkeypatch.setenv("AZURE_STORAGE_ENDPOINT", endpoint)
+    monkeypatch.setenv("AZURE_STORAGE_SAS_KEY", "sig=hidden")
+    with pytest.raises(ArchiveUnavailable) as raised:
+        Bucket("az://team/state").get("key")
+    assert "hidden" not in "".join(traceback.format_exception(raised.value))
+    return str(raised.value)
+
+
+def test_an_error_says_why_there_was_no_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as closed:
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+    assert "request: Connection refused. Check the URL" in error_of_request(monkeypatch, f"https://{address}")
+    assert "builder error: BadScheme. Check the URL" in error_of_request(monkeypatch, f"ftp://{address}")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems do not keep their CA certificates in files")
+def test_an_error_says_that_ca_certificates_are_missing(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path / "none"))
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
+    error = error_of_request(monkeypatch, "https://127.0.0.1")
+    assert "No CA certificates were loaded from the system. Check this machine's CA certificates" in error
 
 
 class Store(ThreadingHTTPServer):
