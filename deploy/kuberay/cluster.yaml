@@ -1,4 +1,4 @@
-# A Ray cluster for KubeRay 1.6 or later, with one ensemble on three pods. README.md says how to use it.
+# A Ray cluster for KubeRay 1.7 or later, with one ensemble on three pods. README.md says how to use it.
 apiVersion: ray.io/v1
 kind: RayCluster
 metadata:
@@ -7,8 +7,11 @@ spec:
   rayVersion: "2.61.0"
   authOptions: {mode: token, secretName: concoord-token}
   enableInTreeAutoscaling: true
-  # KubeRay then replaces a pod whose Ray has died. Otherwise the kubelet restarts it, only for the autoscaler to delete it.
-  autoscalerOptions: {version: v2}
+  autoscalerOptions:
+    # KubeRay then replaces a pod whose Ray has died. Otherwise the kubelet restarts it, only for the autoscaler to delete it.
+    version: v2
+    # Ends the autoscaler's container at SIGTERM, since the next head has to wait for that. It needs KubeRay 1.7.
+    args: ['trap exit TERM; $KUBERAY_GEN_AUTOSCALER_START_CMD & wait $!']
   headGroupSpec:
     rayStartParams:
       num-cpus: "0"

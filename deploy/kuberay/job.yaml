@@ -11,8 +11,11 @@ spec:
     rayVersion: "2.61.0"
     authOptions: {mode: token, secretName: concoord-token}
     enableInTreeAutoscaling: true
-    # KubeRay then replaces a pod whose Ray has died. Otherwise the kubelet restarts it, only for the autoscaler to delete it.
-    autoscalerOptions: {version: v2}
+    autoscalerOptions:
+      # KubeRay then replaces a pod whose Ray has died. Otherwise the kubelet restarts it, only for the autoscaler to delete it.
+      version: v2
+      # Ends the autoscaler's container at SIGTERM, since the next head has to wait for that. It needs KubeRay 1.7.
+      args: ['trap exit TERM; $KUBERAY_GEN_AUTOSCALER_START_CMD & wait $!']
     headGroupSpec:
       # The members run on the head, since the cluster ends with that anyway.
       labels: {concoord: member}

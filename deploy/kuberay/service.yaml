@@ -11,8 +11,11 @@ spec:
     rayVersion: "2.61.0"
     authOptions: {mode: token, secretName: concoord-token}
     enableInTreeAutoscaling: true
-    # KubeRay then replaces a pod whose Ray has died. Otherwise the kubelet restarts it, only for the autoscaler to delete it.
-    autoscalerOptions: {version: v2}
+    autoscalerOptions:
+      # KubeRay then replaces a pod whose Ray has died. Otherwise the kubelet restarts it, only for the autoscaler to delete it.
+      version: v2
+      # Ends the autoscaler's container at SIGTERM, since the next head has to wait for that. It needs KubeRay 1.7.
+      args: ['trap exit TERM; $KUBERAY_GEN_AUTOSCALER_START_CMD & wait $!']
     headGroupSpec:
       # The members run on the head, since the cluster ends with that anyway.
       labels: {concoord: member}
@@ -35,6 +38,8 @@ spec:
               env: &settings
                 - {name: CONCOORD_ARCHIVE, value: "s3://your-bucket/concoord"}
                 - {name: CONCOORD_LABEL_SELECTOR, value: concoord=member}
+                # Serve goes on trying a constructor while the bucket is away. visits/service.py raises its other limit.
+                - {name: RAY_SERVE_MAX_PER_REPLICA_RETRY_COUNT, value: "1000"}
               # The bucket's variables, such as AWS_ACCESS_KEY_ID. Pods with a role for the bucket need none.
               envFrom: &bucket
                 - secretRef: {name: concoord-bucket, optional: true}
