@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import copy
 import itertools
+import json
 import os
 import re
 import shlex
 import shutil
+import signal
 import socket
 import subprocess
 from collections.abc import Callable
@@ -23,7 +25,7 @@ import jsonschema
 import pytest
 import yaml
 
-from tests.deploy.hosts import OWN, PATIENCE_S, ROOT, Host, run_behind_filters
+from tests.deploy.hosts import OWN, PATIENCE_S, ROOT, Host, require, run_behind_filters
 from tests.deploy.kubectl import printed
 from tests.integration.waiting import until
 
@@ -69,14 +71,18 @@ def strict(schema: Any) -> Any:
     return closed | {key: strict(value) for key, value in schema.items()}
 
 
-@pytest.mark.parametrize("manifest", [CLUSTER, SERVICE, JOB], ids=lambda manifest: manifest["kind"])
-def test_a_manifest_fits_the_schema_of_kuberay(manifest: dict[str, Any]) -> None:
+def validator_of(manifest: dict[str, Any]) -> Any:
     path = Path(os.environ.get("KUBERAY_SCHEMA", ""))
     if not path.is_file():
         pytest.skip("set KUBERAY_SCHEMA to the path of KubeRay's ray.io_rayclusters.yaml")
     schema = yaml.safe_load(path.with_name(f"ray.io_{manifest['kind'].lower()}s.yaml").read_text())
     versions = {f"ray.io/{each['name']}": each for each in schema["spec"]["versions"]}
-    validator = jsonschema.Draft4Validator(strict(versions[manifest["apiVersion"]]["schema"]["openAPIV3Schema"]))
+    return jsonschema.Draft4Validator(strict(versions[manifest["apiVersion"]]["schema"]["openAPIV3Schema"]))
+
+
+@pytest.mark.parametrize("manifest", [CLUSTER, SERVICE, JOB], ids=lambda manifest: manifest["kind"])
+def test_a_manifest_fits_the_schema_of_kuberay(manifest: dict[str, Any]) -> None:
+    validator = validator_of(manifest)
     validator.validate(manifest)
     misspelled = copy.deepcopy(manifest)
     cluster_of(misspelled)["headGroupSpec"]["template"]["spec"]["containers"][0]["lifecycle"]["prestop"] = {}
@@ -88,6 +94,54 @@ def cluster_of(manifest: dict[str, Any]) -> Any:
     return spec.get("rayClusterConfig") or spec.get("rayClusterSpec") or spec
 
 
+def groups_of(manifest: dict[str, Any]) -> list[Any]:
+    return [cluster_of(manifest)["headGroupSpec"], *cluster_of(manifest)["workerGroupSpecs"]]
+
+
+def kustomized() -> dict[str, Any]:
+    """Return the objects that ``kubectl apply -k`` would apply, by their kinds."""
+    require("kubectl")
+    text = subprocess.check_output(["kubectl", "kustomize", FILES], timeout=60)
+    return {manifest["kind"]: manifest for manifest in yaml.safe_load_all(text)}
+
+
+def test_the_overlay_gives_the_cluster_the_archive_and_makes_the_service_a_client() -> None:
+    cluster, service = json.loads(json.dumps([CLUSTER, SERVICE]))  # In this copy, the groups share nothing.
+    head = groups_of(service)[0]
+    (original,) = head["template"]["spec"]["containers"]
+    archive, _selector, retries = original["env"]
+    for group in groups_of(cluster):
+        (container,) = group["template"]["spec"]["containers"]
+        container["env"].append(archive)
+        container["envFrom"] = original["envFrom"]
+    for group in groups_of(service):
+        (container,) = group["template"]["spec"]["containers"]
+        container["env"] = [archive, {"name": "CONCOORD_TAKEOVER", "value": "0"}, retries]
+    del head["labels"], original["lifecycle"]
+    assert kustomized() == {"RayCluster": cluster, "RayService": service, "PodDisruptionBudget": BUDGET}
+    for manifest in (cluster, service):
+        validator_of(manifest).validate(manifest)
+
+
+@pytest.mark.parametrize("manifest", [CLUSTER, SERVICE, JOB], ids=lambda manifest: manifest["kind"])
+def test_the_autoscalers_container_ends_at_sigterm(manifest: dict[str, Any], tmp_path: Path) -> None:
+    """The first process of a container gets only the signals for which it has a handler."""
+    if subprocess.call("unshare --pid --fork true", shell=True, timeout=60):
+        pytest.skip("this machine allows no namespace for processes")
+    (tmp_path / "autoscaler").write_text("touch started; exec sleep 600")
+    arguments = cluster_of(manifest)["autoscalerOptions"]["args"]
+    command = ["unshare", "--pid", "--kill-child", "bash", "-c", "--", *arguments]
+    variables = {**os.environ, "KUBERAY_GEN_AUTOSCALER_START_CMD": "bash autoscaler"}
+    with subprocess.Popen(command, cwd=tmp_path, env=variables) as container:
+        try:
+            until((tmp_path / "started").exists)
+            first = Path(f"/proc/{container.pid}/task/{container.pid}/children").read_text()
+            os.kill(int(first), signal.SIGTERM)
+            container.wait(60)
+        finally:
+            container.kill()
+
+
 def selects(selector: dict[str, Any], group: dict[str, Any]) -> bool:
     return bool(selector["matchLabels"].items() <= group["template"]["metadata"]["labels"].items())
 
@@ -96,8 +150,8 @@ def test_the_network_policy_selects_every_pod_and_opens_its_ports() -> None:
     among_pods, _ = POLICY["ingress"]
     assert among_pods["from"] == [{"podSelector": POLICY["podSelector"]}]
     opened = {port for each in among_pods["ports"] for port in range(each["port"], each["endPort"] + 1)}
-    for cluster in map(cluster_of, (CLUSTER, SERVICE, JOB)):
-        for group in (cluster["headGroupSpec"], *cluster["workerGroupSpecs"]):
+    for manifest in (CLUSTER, SERVICE, JOB):
+        for group in groups_of(manifest):
             assert selects(POLICY["podSelector"], group)
             assert len(opened & {int(port) for name, port in group["rayStartParams"].items() if "port" in name}) == 4
 
@@ -178,7 +232,8 @@ class Pod(Host):
 
     _numbers = itertools.count(2)
 
-    def __init__(self, group: dict[str, Any], head: Pod | None = None, *, archive: str = "") -> None:
+    def __init__(self, group: dict[str, Any], head: Pod | None = None, *, archive: str = "", redis: str = "") -> None:
+        """``redis`` is the ``redisAddress`` in the cluster's ``gcsFaultToleranceOptions``."""
         (self._container,) = group["template"]["spec"]["containers"]
         address = f"{head.address if head else '127.0.0.1'}:6379"
         variables = {each["name"]: each["value"] for each in self._container["env"]} | {"RAY_ADDRESS": address}
@@ -187,6 +242,10 @@ class Pod(Host):
             variables["CONCOORD_ARCHIVE"] = archive
         elif "CONCOORD_ARCHIVE" in variables:  # A shared directory stands in for the bucket.
             mounts["/srv/bucket"], variables["CONCOORD_ARCHIVE"] = "bucket", "file:///srv/bucket"
+        if redis and head:
+            variables["RAY_gcs_rpc_server_reconnect_timeout_s"] = "600"
+        elif redis:
+            variables["RAY_REDIS_ADDRESS"] = redis
         variables["PYTHONPATH"] = f"{FILES}:{ROOT}"
         setup = "mount -t tmpfs none /srv"
         for path, name in mounts.items():

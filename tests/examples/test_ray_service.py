@@ -145,15 +145,22 @@ def test_requests_notice_only_a_sudden_loss(tmp_path: Path) -> None:
     run_behind_filters(lose_roll_back_and_update, tmp_path)
 
 
-def lose_roll_back_and_update() -> None:
+def prepare_pods() -> S3Server:
+    """Set the variables that all pods inherit, and return their S3 server, which has yet to be started."""
     (OWN / "s3").mkdir()
-    s3, traffic, started_s = S3Server(OWN / "s3", FIRST), Traffic(), time.monotonic()
+    s3 = S3Server(OWN / "s3", FIRST)
     os.environ.update(s3.environment, RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S="1", CONCOORD_ARCHIVE_TAKEOVER_S="10")
     # Serve kills a proxy that needs 15 s to start, as it does beside two other clusters on two cores.
     os.environ.update(RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S="120", RAY_SERVE_PROXY_HEALTH_CHECK_TIMEOUT_S="120")
+    return s3
 
-    def tell(text: str) -> None:
-        print(f"{time.monotonic() - started_s:5.0f} s: {text}", file=sys.stderr)  # noqa: T201
+
+def tell(text: str) -> None:
+    print(f"{time.strftime('%X')} {text}", file=sys.stderr)  # noqa: T201
+
+
+def lose_roll_back_and_update() -> None:
+    s3, traffic = prepare_pods(), Traffic()
 
     def service_head() -> Pod:
         head = Pod(cluster_of(SERVICE)["headGroupSpec"], archive=s3.url)
