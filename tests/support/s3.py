@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import secrets
 import shutil
 import socket
 import subprocess
@@ -23,7 +24,9 @@ _SERVICES = ("master", "volume", "filer", "s3")
 
 def _free_ports(count: int) -> list[int]:
     """Return ports below the ephemeral ones, which any connection could take while the server is down."""
-    return list(itertools.islice(filter(_is_free, range(20_000 + os.getpid() % 1000 * 10, 32_000)), count))
+    # Servers in different namespaces need different ports too, since those name their sockets in /tmp.
+    first = 20_000 + secrets.randbelow(1000) * 10
+    return list(itertools.islice(filter(_is_free, range(first, 32_000)), count))
 
 
 def _is_free(port: int) -> bool:
