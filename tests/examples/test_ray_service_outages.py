@@ -91,6 +91,9 @@ def start_without_the_bucket() -> None:
 class Overlay:
     """The two clusters of ``kustomization.yaml``, and a visitor."""
 
+    _head: Pod
+    _members: list[Pod]
+
     def __init__(self, redis: str = "") -> None:
         self._s3 = prepare_pods()
         del os.environ["RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S"]  # A head without a hook needs that time.
