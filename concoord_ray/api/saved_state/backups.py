@@ -83,10 +83,14 @@ def _take_snapshot(name: str, until_s: float) -> tuple[bytes, str]:
 
 
 def _try_snapshot(name: str, until_s: float) -> tuple[bytes, str]:
-    with_refs = read_summary(connection_to(name)).with_refs  # After a read, the leader has applied all earlier calls.
+    connection = connection_to(name)
     gcs.check_is_owner(name, "backup()")
+    before = status(name).leader
+    with_refs = read_summary(connection).with_refs  # After a read, the leader has applied all earlier calls.
     members = status(name)
-    if members.leader is None:
+    after = members.leader
+    # A leader that has died since the read may have applied calls that no other replica has applied yet.
+    if before is None or after is None or (before.index, before.pid) != (after.index, after.pid):
         raise QuorumLost(f"There is no leader in the ensemble {name!r} at the moment. Try again a little later.")
     asked = replicas_to_ask(members)
     # A deposed leader may still report that it leads, and lack the latest slots. So the snapshot must include

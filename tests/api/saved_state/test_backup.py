@@ -89,7 +89,7 @@ def test_backup_waits_for_a_leader_that_is_too_late_for_one_status(
     asked: list[tuple[int, int]], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     leader = replica(0, 10, is_leader=True)
-    statuses = (EnsembleStatus("here", "e", 0, reported, (leader,), (), (), ()) for reported in (None, leader))
+    statuses = (EnsembleStatus("here", "e", 0, reported, (leader,), (), (), ()) for reported in (None, *[leader] * 3))
     monkeypatch.setattr(backups, "status", lambda _: next(statuses))
     backups.backup(tmp_path / "backup", "here")
     assert asked == [(0, 10)]
@@ -130,3 +130,21 @@ def test_backup_tries_again_while_members_die(monkeypatch: pytest.MonkeyPatch, t
     monkeypatch.setattr(member_requests, "snapshot_of", Mock(side_effect=snapshots))
     backups.backup(tmp_path / "backup", "here")
     assert (tmp_path / "backup").exists()
+
+
+def test_backup_reads_again_if_the_leader_dies_after_its_read(
+    asked: list[tuple[int, int]], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    leaders = [replica(0, 20, is_leader=True)]
+    successors = (replica(1, slot, is_leader=True) for slot in (10, 20))
+
+    def read(_: Any) -> OutgoingSummary:
+        leaders[0] = next(successors)
+        return OutgoingSummary()
+
+    monkeypatch.setattr(backups, "read_summary", read)
+    monkeypatch.setattr(
+        backups, "status", lambda _: EnsembleStatus("here", "e", 0, leaders[0], (*leaders,), (), (), ())
+    )
+    backups.backup(tmp_path / "backup", "here")
+    assert asked == [(1, 20)]
