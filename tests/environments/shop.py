@@ -130,7 +130,7 @@ def follow_advice(name, cls, add):
     for words, force in (f"concoord.upgrade({name!r}, NewClass)", False), ("upgrade(..., force=True)", True):
         if words in advice:
             try:
-                concoord.upgrade(name, cls, force=force)
+                concoord.upgrade(name, cls, force=force, classes=[Line, Draft] if force and cls is concoord.Map else [])
             except ModuleNotFoundError as error:
                 assert "go back to the earlier version" in str(error)  # noqa: PT017
             else:

@@ -126,3 +126,68 @@ def test_an_object_with_a_generic_model_can_be_upgraded(load: Load, ensemble: Lo
     concoord.upgrade(book, cls, force=True)
     ensemble.restart()
     assert book.add("2") == [[1], [2]]
+
+
+IDS = """
+import itertools, typing, pydantic
+
+numbers = itertools.count()
+
+class Order(pydantic.BaseModel):
+    id: int = pydantic.Field(default_factory=FACTORY)
+
+class Stamp(pydantic.BaseModel):
+    last: typing.ClassVar[int] = -1
+
+    def draw(self):
+        Stamp.last += 1
+        return Stamp.last
+
+class Shop:
+    revision = 1
+
+    def __init__(self, stamp):
+        self.stamp = stamp
+
+    def next_id(self):
+        return Order().id if self.stamp is None else self.stamp.draw()
+"""
+
+
+@pytest.mark.parametrize("factory", ["lambda: next(numbers)", "numbers.__next__", "int"])
+def test_no_forced_upgrade_gives_an_id_twice(factory: str, load: Load, ensemble: LocalEnsemble) -> None:
+    def release(revision: int) -> Any:
+        source = IDS.replace("FACTORY", factory).replace("revision = 1", f"revision = {revision}")
+        module = load(source, evaluates_annotations=True)
+        concoord.replicated(determinism="ignore")(module.Shop)
+        return module
+
+    first = release(1)
+    shop = first.Shop.remote(first.Stamp() if factory == "int" else None)
+    assert shop.next_id() == 0
+    assert concoord.upgrade(shop, release(2).Shop).next_id() == 1
+    assert concoord.upgrade(shop, release(1).Shop, force=True).next_id() == 2
+    assert concoord.upgrade(shop, release(1).Shop, migrate=repr, force=True).next_id() == 3
+    ensemble.restart()
+    with pytest.raises(concoord.UpgradeRefused, match="would start anew"):
+        concoord.upgrade(shop, release(1).Shop, force=True)
+    assert shop.next_id() == 4
+
+
+SAVING = """
+class Saving:
+    revision = 1
+
+    def __init__(self):
+        self.kept = self.connection = 1
+
+    def __getstate__(self):
+        return {"kept": self.kept}
+"""
+
+
+@pytest.mark.usefixtures("ensemble")
+def test_an_attribute_that_pickles_leave_out_is_not_missed(load: Load) -> None:
+    stock: Any = concoord.Map.remote({"a": load(SAVING).Saving()})
+    concoord.upgrade(stock, concoord.Map, classes=[load(SAVING.replace("revision", "edition")).Saving])
+    assert stock["a"].kept == 1

@@ -329,6 +329,8 @@ def _is_more_than(value: Any, builtin: Any) -> bool:
         return False
     if _is_a(value, "omegaconf", "Container"):  # It is not resolved, since "${now:%H}" would differ in each run.
         return "${" in repr(builtin)
+    if isinstance(value, Mapping) and not isinstance(value, dict) and type(builtin) is dict:
+        return len(builtin) < len(getattr(value, "__dict__", ()))
     if inspect.isroutine(value):
         return builtin == "<lambda>" or _has_state(value)
     return hasattr(type(value), "model_extra") and bool(value.model_extra)
@@ -360,7 +362,9 @@ def _as_data(value: Any) -> Any:
         return dict(value)
     if isinstance(value, Mapping) and type(value).__module__ not in _OF_PROCESS:
         # Its items are not asked for: they may be the files of a store, to which the function writes.
-        return getattr(value, "__dict__", None) or _NOT_PLAIN
+        # Nor do attributes count that cannot hold items, such as the time at which a configuration was loaded.
+        attributes = getattr(value, "__dict__", {})
+        return {name: part for name, part in attributes.items() if isinstance(part, (Mapping, list))} or _NOT_PLAIN
     return _NOT_PLAIN
 
 

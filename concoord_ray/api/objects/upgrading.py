@@ -141,9 +141,9 @@ def upgrade(
     Safe to repeat: if the object has this version already, ``migrate`` does not run again; EditedClassWarning says so
     if the object got this version without that function. If the object had this version earlier and has been upgraded
     since, it keeps the later version, with the same warning. That happens when a worker with old code restarts.
-    ``force=True`` upgrades and migrates in both cases, for example to roll back. It loads unedited classes anew, as
-    they may need after a library's update. And it lets the kept calls of a quarantined object return other results
-    than their callers got.
+    ``force=True`` upgrades and migrates in both cases, for example to roll back. With the present class and no
+    ``migrate``, it loads the classes anew, as they may need after a library's update. It also lets the kept calls of a
+    quarantined object return other results than their callers got.
 
     An object without a name may be given by its id. ``ensemble`` defaults to that of ``cls``.
     """
@@ -350,15 +350,15 @@ def _send_upgrade(handle: Handle[Any], command: Upgrade) -> _UpgradeAnswer:
 def _send_with_spares(handle: Handle[Any], command: Upgrade) -> Any:
     """Send an upgrade, together with this process's versions of other classes that the object's state contains.
 
-    Classes of the new class's package are always sent, and with ``force`` all are. If the ensemble answers that another
-    class was stored by a different version of Python, the upgrade is sent again with that class too.
+    Classes of the new class's package are always sent. If the ensemble answers that another class was stored by a
+    different version of Python, the upgrade is sent again with that class too.
     """
     client = handle.concoord_connection().client
     package = package_of(command.about.module)
     stored = client.call(
         Lookup("", command.object_id, stored_classes=True), readonly=True, about=handle.concoord_info()
     )
-    spares = _encode_own_versions(place for place in stored if command.force or package_of(place) == package)
+    spares = _encode_own_versions(place for place in stored if package_of(place) == package)
     while True:
         try:
             return client.call(replace(command, spares=spares))

@@ -428,6 +428,16 @@ def test_a_map_that_resumes_names_the_arguments_that_it_has_not_compared(caplog:
     assert BoundData(partial(score, bare=model(), extended=model(rate=1))).uncompared == {"extended"}
 
 
+def test_a_mapping_is_not_compared_by_the_time_at_which_it_was_loaded() -> None:
+    def loaded_at(time_s: float) -> BoundData:
+        settings = UserDict(a=1)
+        vars(settings)["loaded_at"] = time_s
+        return BoundData(partial(score, weights=settings))
+
+    assert loaded_at(1.0).hashes == loaded_at(2.0).hashes != {}
+    assert loaded_at(1.0).uncompared == {"weights"}
+
+
 def test_a_map_resumes_after_a_run_of_a_release_that_hashed_no_data(caplog: pytest.LogCaptureFixture) -> None:
     ones, zeros = partial(score, weights=np.ones(2)), partial(score, weights=np.zeros(2))
     concoord.durable_map(ones, [1], name="map")

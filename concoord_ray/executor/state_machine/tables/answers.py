@@ -44,8 +44,9 @@ from concoord_ray.runtime.safe_repr import text_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 
 AFTER_UPDATE = (
-    "If {library} was updated, give the object its unchanged class again, with concoord.upgrade(..., force=True) "
-    "(--force). If that does not help, go back to the earlier version of the library: the object's data are kept."
+    "If {library} was updated, give each object and family that uses it its present class again: call "
+    "concoord.upgrade(..., force=True) (--force) without migrate, and name in classes= those that it only stores. If "
+    "that does not help, go back to the earlier version of the library: the data are kept."
 )
 _CALLABLES = FunctionType, MethodType, type
 _OF_HANDLES = "remote", "aio", "options", "keyed"

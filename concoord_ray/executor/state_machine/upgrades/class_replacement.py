@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import io
 from collections import defaultdict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import cached_property, partial
 from types import CellType, CodeType, NoneType
 from typing import Any
@@ -38,6 +38,7 @@ from concoord_ray.runtime.coroutines.source import OLDER
 from concoord_ray.runtime.hash_numbers import numbering
 from concoord_ray.runtime.pickling.class_versions.bytecode import assigns_to_global, changed_by
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
+    ID_BYTES,
     OtherPython,
     behaviour_of,
     behaviour_of_globals,
@@ -221,15 +222,25 @@ class Rebuild(Reader):
         self._stored = {code.id: writer.with_copies(code, group, drops=drops) for code in group.codes}
         return data
 
-    def changed_variables(self) -> list[str]:
-        """Return the names of the variables that methods have changed in the replaced code, except for caches."""
-        return [name for name in self._stored[self._replaced].changed if not is_of_cache(name)]
+    def replaced_codes(self) -> Iterator[tuple[bytes, Code]]:
+        """Yield (old id, new code) for the objects' class if it changes, and for each other that gets a new build."""
+        own, *others = self._codes
+        old_ids = {code_id[:ID_BYTES]: code_id for code_id in self._stored}
+        if own.id != self._replaced:
+            yield self._replaced, own
+        for code in others:
+            if code.id not in self._stored and code.id[:ID_BYTES] in old_ids:
+                yield old_ids[code.id[:ID_BYTES]], code
 
-    def old_value(self, name: str) -> Any:
+    def changed_variables(self, code_id: bytes) -> list[str]:
+        """Return the names of the variables that methods have changed in a replaced code, except for caches."""
+        return [name for name in self._stored[code_id].changed if not is_of_cache(name)]
+
+    def old_value(self, code_id: bytes, name: str) -> Any:
         """Return a copy of one of those variables, or ``NO_PART`` if that cannot be loaded with the new code."""
         with loading(self._effects, self._object_id), numbering(f"{self._object_id}/{name}"):
             try:
-                return self._copy(self._replaced, name)
+                return self._copy(code_id, name)
             except Exception as error:  # Whatever unpickling raises. The upgrade does not need the value.
                 if is_out_of_memory(error):
                     raise
@@ -276,7 +287,7 @@ class Rebuild(Reader):
         new = sent_version(cls)
         classes = []
         for class_id, code in self._old_versions[cls].items():
-            if new is not None and class_id != new.id:
+            if new is not None and class_id[:ID_BYTES] != new.id[:ID_BYTES]:
                 loaded = code and or_nothing(self._library.load, code)
                 classes.append(loaded.classes[class_id] if loaded else object)
         return classes

@@ -155,10 +155,7 @@ def _upgrade(state: ReplicatedState, records: Sequence[Record], command: Upgrade
     try:
         # The objects' new class comes first.
         pickled_classes = {command.about.class_id: command.cls, **command.classes, **command.spares}
-        build = records[0].code.id[ID_BYTES:]
-        if any(_loads_anew(record, command, state.quarantines) for record in records):
-            # Objects that get the same pickles share their classes again.
-            build = hashlib.blake2b(b"".join(pickled_classes.values()), digest_size=8).digest()
+        build = _build_for(records, command, state.quarantines)
         for code_id, pickled in pickled_classes.items():
             # Retain each code at once, because a later code may use its classes.
             codes.append(library.retain(library.code_for(code_id, pickled, build)))
@@ -166,13 +163,14 @@ def _upgrade(state: ReplicatedState, records: Sequence[Record], command: Upgrade
             copies.append(copy)
             _migrate(copy, command, library, checks, findings)
         # Only now, since ``migrate`` may have given a variable its old value.
-        replaced = {copy.records[0].code: copy.rebuild for copy in copies if copy.records[0].code is not codes[0]}
+        replaced = {pair: copy.rebuild for copy in copies for pair in copy.rebuild.replaced_codes()}
         with saving(objects.effects):
-            preserved = [name for old in replaced.values() for name in checks.check_variables(old, codes[0])]
+            preserved = [(new, checks.check_variables(old, old_id, new)) for (old_id, new), old in replaced.items()]
         if not command.skips_checks:
             _refuse_for(checks.reasons(), records[0], command)
         if not command.is_trial:
-            codes[0].count_as_changed(preserved)
+            for code, names in preserved:
+                code.count_as_changed(names)
             for record in records:
                 _describe_anew(record, command, codes[0])
             for copy in copies:
@@ -187,16 +185,26 @@ def _upgrade(state: ReplicatedState, records: Sequence[Record], command: Upgrade
             library.release(code)
 
 
+def _build_for(records: Sequence[Record], command: Upgrade, quarantines: QuarantineState) -> bytes:
+    """Return the suffix for the ids of an upgrade's classes; see ``class_resolution``."""
+    if not any(_loads_anew(record, command, quarantines) for record in records):
+        return records[0].code.id[ID_BYTES:]
+    # Objects that get the same pickles share their classes again.
+    pickles = command.cls, *command.classes.values(), *command.spares.values()
+    return hashlib.blake2b(b"".join(pickles), digest_size=8).digest()
+
+
 def _loads_anew(record: Record, command: Upgrade, quarantines: QuarantineState) -> bool:
     """Return whether an upgrade needs a new build of its classes, since a library's update may have broken them.
 
-    The installed versions cannot decide that, because they are not in the log. Code that uses no library's classes is
-    reused, so that it keeps its variables.
+    The installed versions cannot decide that, because they are not in the log. A new build has new variables, so a
+    running object gets one only from a forced upgrade that has no other purpose, such as to roll back or to migrate.
     """
     by_value = [code.stored for code in record.group.codes if code.stored.python == PYTHON]
     if _is_unreadable(record, quarantines):
         return bool(by_value)
-    return command.force and not command.is_routine and any(stored.installed for stored in by_value)
+    is_only_reload = command.force and not command.migrate and command.about.class_id == record.info.about.class_id
+    return is_only_reload and any(stored.installed for stored in by_value)
 
 
 def _refuse_if_shared(record: Record) -> None:

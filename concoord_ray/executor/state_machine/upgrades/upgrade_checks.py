@@ -169,6 +169,9 @@ class Checks:
         for cls in filter(inspect.isclass, rebuild.old_fields):
             fields = constructor_fields(cls)
             for old in rebuild.old_classes(cls):
+                # Without the old class, an attribute that pickles leave out on purpose would look new.
+                if old is object and inspect.isfunction(getattr(cls, "__getstate__", None)):
+                    continue
                 change = _EditedFields(cls, self._constructed_by(old) + fields, self._constructed_by(cls) + fields)
                 if change.added:
                     yield change
@@ -205,14 +208,14 @@ class Checks:
                     f"timers have run, or let migrate cancel the timer and start another."
                 )
 
-    def check_variables(self, old: Rebuild, new: Code) -> list[str]:
+    def check_variables(self, old: Rebuild, old_id: bytes, new: Code) -> list[str]:
         """Note the variables that methods have changed in the old code, and that would start anew in the new code.
 
         Return the variables of the new code that have such a changed value too. That happens if both versions have the
         same helper class, or if ``migrate`` has assigned the value.
         """
         # A replica may have only the stored form of the old code, and must decide as the others do.
-        changed = old.changed_variables()
+        changed = old.changed_variables(old_id)
         if not changed:
             return []
         new_parts = DeepParts(new.classes.values())
@@ -225,7 +228,7 @@ class Checks:
             # ``migrate`` has moved the value into ``self``, where it hides the class's.
             if last_name(name) in self._added and all(_is_default(new.cls, other) for other in namesakes):
                 continue
-            value = old.old_value(name)
+            value = old.old_value(old_id, name)
             if type(value) is decimal.Context:  # Each rounding sets one of its flags.
                 continue
             now = ""

@@ -33,6 +33,7 @@ from concoord_ray.runtime.coroutines.source import is_imported
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 from concoord_ray.runtime.pickling.class_versions.code_digests import digest
 from concoord_ray.runtime.pickling.class_versions.code_versions import fields_of, is_dispatcher
+from concoord_ray.runtime.pickling.class_versions.pydantic_models import default_factories, has_schema
 from concoord_ray.runtime.pickling.class_versions.schema_evolution import constructor_fields
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.function_caches import CommandCache, StateProperty
@@ -270,8 +271,25 @@ class DeepParts(Parts):
     """Also finds the functions anywhere else in a variable, such as a router's handlers, and all that they use."""
 
     def __init__(self, classes: Iterable[Any]) -> None:
+        classes = list(classes)
         super().__init__(classes)
-        n_searched = 0
+        self._search_from(0)
+        # These come last, since saved data have the names that the other parts get without them.
+        n_searched = len(self.values)
+        for cls in filter(has_schema, classes):
+            for field, factory in default_factories(cls).items():
+                name = f"{cls.__module__}:{cls.__qualname__}.{field}(default_factory)"
+                if type(factory) is FunctionType:
+                    self.values[_unused_name(name, self.values)] = factory
+                elif is_iterator(type(getattr(factory, "__self__", None))):  # As in ``itertools.count().__next__``.
+                    self._note_if_changeable(self._add(name, factory.__self__))
+        self._search_from(n_searched)
+        #: The parts that only default factories use, except for counters and other iterators.
+        self.of_factories = {
+            name for name, value in islice(self.values.items(), n_searched, None) if not is_iterator(type(value))
+        }
+
+    def _search_from(self, n_searched: int) -> None:
         while new_names := list(islice(self.values, n_searched, None)):
             n_searched += len(new_names)
             n_known_functions = len(self._functions)

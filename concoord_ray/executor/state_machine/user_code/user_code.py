@@ -77,7 +77,9 @@ class StoredCode(msgspec.Struct, frozen=True):
     def find_changed(self, parts: DeepParts) -> tuple[str, ...]:
         """Return the names of the variables that have changed since the code arrived. ``parts`` are those of now."""
         initial = self.initial_whole
-        return tuple(name for name in parts.changeable if whole_digest(parts.values[name]) != initial.get(name))
+        # 1.0.0rc1 has no first digests of what factories use, which is mostly constants.
+        names = (name for name in parts.changeable if name in initial or name not in parts.of_factories)
+        return tuple(name for name in names if whole_digest(parts.values[name]) != initial.get(name))
 
 
 class Code:

@@ -91,6 +91,12 @@ def declarations_of(cls: Any) -> list[Any]:
     ]
 
 
+def default_factories(cls: type) -> dict[str, Any]:
+    """Return the ``default_factory`` of each field and private attribute, or None for one that has none."""
+    fields = {**vars(cls).get("__pydantic_fields__", {}), **vars(cls).get("__private_attributes__", {})}
+    return {name: getattr(field, "default_factory", None) for name, field in fields.items()}
+
+
 def as_written(value: Any) -> list[Any] | None:
     """Return the values to hash in place of a part of a model or of an adapter, or None to hash the value itself."""
     kind = type(value)
