@@ -33,6 +33,7 @@ not_in_nav: /examples/
 nav:
   - Home: README.md
   - docs/tutorial.md
+  - docs/service.md
   - How to build with it:
       - docs/objects.md
       - docs/ready-made.md

@@ -69,7 +69,7 @@ def too_old_error(origin: object) -> OtherVersion:
     """Return the error for saved state of a release before ``OLDEST_RELEASE``."""
     return OtherVersion(
         f"{origin} was written by a release before {OLDEST_RELEASE}, whose state concoord_ray {RELEASE} does not read. "
-        f"Nothing was changed. First take the state over with {OLDEST_RELEASE}, as the manual's page Upgrading says."
+        f"Nothing was changed. First take the state over with {OLDEST_RELEASE}: see the page 'Updating the package'."
     )
 
 
