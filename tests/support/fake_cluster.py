@@ -17,6 +17,7 @@ import ray
 from concoord_ray.api.ensembles import ensemble, starting
 from concoord_ray.api.saved_state import recovery, recovery_state
 from concoord_ray.executor.state_machine.state_machine import StateMachine
+from concoord_ray.on_ray.caller import ensemble_connection
 from concoord_ray.on_ray.cluster import apply_layout, dispatchers, environment, member_requests, members, named_actors
 from concoord_ray.on_ray.cluster.member_requests import Described
 from concoord_ray.on_ray.cluster.named_actors import Key
@@ -142,7 +143,8 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(gcs_notes, "records", lambda: fake.store)
     monkeypatch.setattr(gcs_register, "records", lambda: fake.store)
     monkeypatch.setattr(dispatchers, "records", lambda: fake.store)
-    monkeypatch.setattr(ensemble, "last_saved_in", {})
+    monkeypatch.setattr(ensemble_connection, "last_saved_in", {})
+    monkeypatch.setattr(ensemble, "last_saved_in", ensemble_connection.last_saved_in)
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(apply_layout, "realize", fake.realize)
     monkeypatch.setattr(ray_nodes, "find_nodes", lambda *_: {"n": Node("n")})

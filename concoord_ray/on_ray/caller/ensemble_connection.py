@@ -57,7 +57,7 @@ from concoord_ray.on_ray.cluster.discovery import RayDiscovery
 from concoord_ray.on_ray.cluster.member_requests import describe
 from concoord_ray.on_ray.cluster.named_actors import find_actor
 from concoord_ray.on_ray.cluster.records import gcs
-from concoord_ray.on_ray.cluster.records.gcs_notes import explain_waiting_start
+from concoord_ray.on_ray.cluster.records.gcs_notes import explain_waiting_start, find_saved_in
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.ray_private.local_processes import is_client_server
 from concoord_ray.on_ray.ray_private.refs_without_tasks import OwnRefs, own_refs
@@ -498,10 +498,12 @@ def connection_to(name: str, ensemble: str | None = None, clients_id: str | None
 
 def explain_missing(name: str) -> ConcoordError:
     """Return the error that says why this process finds no ensemble with this name."""
+    saved_in = last_saved_in.get(name, {})  # An ``init`` without these would start an empty ensemble.
     if not ray.is_initialized():
+        start = advise("init", name, **saved_in) if saved_in else "ray.init() or concoord.init()"
         return ConfigurationError(
-            "Ray is not initialized here: call ray.init() or concoord.init() first. To join a cluster that another "
-            "program has started, call ray.init('auto')."
+            f"Ray is not initialized here: call {start} first. To join a cluster that another program has started, "
+            f"call ray.init('auto')."
         )
     if gcs.find_record(name).is_ending:
         known = _connections.get(name)
@@ -513,7 +515,8 @@ def explain_missing(name: str) -> ConcoordError:
             f"it had."
         )
     others = ", ".join(other for other in gcs.plan_names() if other != name) or "none"
-    advice = explain_waiting_start(name) or f"Start it with {advise('init', name)}; those that exist: {others}."
+    start = advise("init", name, **(find_saved_in(name) or saved_in))
+    advice = explain_waiting_start(name) or f"Start it with {start}; those that exist: {others}."
     return NoEnsemble(f"There is no ensemble called {name!r} on this Ray cluster. {advice}")
 
 

@@ -133,6 +133,19 @@ def test_a_first_use_starts_no_empty_ensemble_in_place_of_a_saved_one(
     assert start.call_count == 3
 
 
+def test_the_advice_for_a_stopped_ensemble_starts_it_with_its_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    def check_advice(storage: str) -> None:
+        with pytest.raises(ConfigurationError, match=rf"^[^(]*concoord.init\('here', storage='{storage}'\)"):
+            raise ensemble_connection.explain_missing("here")
+
+    ensemble_connection.last_saved_in["here"] = {"storage": "/of-the-last-cluster"}
+    check_advice("/of-the-last-cluster")
+    members.destroy(begun(Plan("here", "e" * 32, b"s" * 32, Config(storage="/data"))))
+    check_advice("/data")
+    monkeypatch.setattr("ray.is_initialized", lambda: False)
+    check_advice("/of-the-last-cluster")
+
+
 @pytest.mark.parametrize("use", [status, attach_or_init, existing_plan])
 def test_errors_tell_of_a_start_that_waits_for_nodes(
     use: Callable[[str], Any], monkeypatch: pytest.MonkeyPatch
