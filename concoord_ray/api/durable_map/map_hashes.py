@@ -332,14 +332,16 @@ def _is_more_than(value: Any, builtin: Any) -> bool:
     if isinstance(value, Mapping) and not isinstance(value, dict) and type(builtin) is dict:
         return len(builtin) < len(getattr(value, "__dict__", ()))
     if inspect.isroutine(value):
-        return builtin == "<lambda>" or _has_state(value)
+        is_closure = bool(getattr(value, "__closure__", None)) and "<locals>" in value.__qualname__
+        return builtin == "<lambda>" or is_closure or _has_state(value)
     return hasattr(type(value), "model_extra") and bool(value.model_extra)
 
 
 def _has_state(function: Any) -> bool:
-    """Return whether a function is an instance with attributes, or a method of one, such as ``model.predict``."""
-    owner = function.__self__ if inspect.ismethod(function) else function
-    return not (inspect.isroutine(owner) or inspect.isclass(owner)) and bool(getattr(owner, "__dict__", None))
+    """Return whether a function is an instance with contents, or a method of one, such as ``model.predict``."""
+    owner = getattr(function, "__self__", function)
+    # Functions, classes and modules have names. An instance without a ``__dict__``, such as an array, has contents.
+    return owner is not None and not hasattr(owner, "__name__") and getattr(owner, "__dict__", None) != {}
 
 
 def _as_data(value: Any) -> Any:

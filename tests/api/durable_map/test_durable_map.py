@@ -13,7 +13,7 @@ from collections import Counter, UserDict
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, wraps
 from operator import itemgetter
 from pathlib import Path
 from types import MappingProxyType
@@ -426,6 +426,22 @@ def test_a_map_that_resumes_names_the_arguments_that_it_has_not_compared(caplog:
     assert BoundData(partial(UserDict(a=1).get, default=UserDict(a=1).get)).uncompared == {"self", "default"}
     model = pydantic.create_model("Open", __config__=pydantic.ConfigDict(extra="allow"))
     assert BoundData(partial(score, bare=model(), extended=model(rate=1))).uncompared == {"extended"}
+
+
+def test_a_function_that_carries_values_is_named_as_not_compared() -> None:
+    def scaling_by(factor: int) -> Any:
+        def scale(item: int) -> int:
+            return factor * item
+
+        return scale
+
+    carriers = {"closure": scaling_by(2), "lookup": {"a": 1}.get, "product": np.ones(2).dot}
+    others = {"function": score, "builtin": len, "wrapped": wraps(score)(scaling_by(2)), "of_class": dict.fromkeys}
+    assert BoundData(partial(score, **carriers, **others)).uncompared == set(carriers)
+    for function in np.ones(2).dot, itemgetter(0):
+        assert BoundData(function).uncompared == {"self"}
+    for function in np.sqrt, np.mean, str.upper, math.sqrt, int:
+        assert not BoundData(function).uncompared
 
 
 def test_a_mapping_is_not_compared_by_the_time_at_which_it_was_loaded() -> None:
