@@ -26,8 +26,8 @@ def check_keys(container: object, keys: Iterable[Any]) -> None:
             if key not in copies:
                 raise TypeError(
                     f"This {type(key).__name__} does not equal a copy of itself, so no call could find it in the "
-                    f"{type(container).__name__}. Nothing has changed. Use its id instead; or give each class in it "
-                    f"__eq__ and __hash__, as @dataclass(frozen=True) does, and use None in place of a NaN."
+                    f"{type(container).__name__}. Nothing has changed. Use a string or a number in its place; or give "
+                    f"each class in it __eq__ and __hash__, as @dataclass(frozen=True) does, and write None for a NaN."
                 )
 
 

@@ -44,7 +44,7 @@ def test_a_key_that_no_call_could_find_is_refused(key: Any) -> None:
     takes_many: list[Any] = [items.update, members.update, concoord.Map.remote, concoord.Set.remote]
     writes = [partial(write, key, str) for write in takes_key] + [partial(each, {0: 0, key: 1}) for each in takes_many]
     for write in (*writes, partial(members.add, key)):
-        with pytest.raises(TypeError, match="no call could find it"):
+        with pytest.raises(TypeError, match=r"no call could find it.*a string or a number"):
             write()
     assert len(items) == len(members) == 0
 
