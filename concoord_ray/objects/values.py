@@ -121,7 +121,9 @@ class AtomicReference(Watchable[None, V]):
 
         Raises TypeError if ``expect`` does not equal a copy of itself, as with a NaN, an array, or no ``__eq__``.
         """
-        if opened(self._value) != comparable(self, expect):
+        value = opened(self._value)
+        differs = value is not None if expect is None else value != comparable(self, expect)  # Arrays do not say.
+        if differs:
             return False
         self._swap(update)
         return True

@@ -63,6 +63,12 @@ def test_a_comparison_that_could_never_hold_is_refused(value: Any) -> None:
     assert items.alter_and_get("a", lambda _: 1) == 1
 
 
+@pytest.mark.parametrize("value", [np.ones(2), pd.DataFrame({"a": [1]})])
+def test_only_the_first_caller_sets_an_empty_reference_to_an_array(value: Any) -> None:
+    reference = concoord.AtomicReference.remote()
+    assert [reference.compare_and_set(None, value) for _ in range(2)] == [True, False]
+
+
 def test_all_that_equals_its_copy_is_found(concoord_local: LocalEnsemble) -> None:
     @dataclass(frozen=True)
     class Local:
