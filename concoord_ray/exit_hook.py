@@ -7,13 +7,14 @@ the hook is installed as soon as both are imported, and loads the rest of the pa
 from __future__ import annotations
 
 import atexit
+import os
 import sys
 import time
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
 from typing import Any
 
-from concoord_ray.exit_steps import ExitStep, at_exit
+from concoord_ray.exit_steps import ExitStep, at_exit, run_steps
 
 #: At exit, Ray gives the last lines of its tasks this long to reach the driver.
 _LAST_LINES_S = 0.5
@@ -25,6 +26,22 @@ def install() -> None:
         _hook_into_ray()
     else:
         sys.meta_path.insert(0, _RayFinder())
+    os.register_at_fork(after_in_child=_after_fork)
+
+
+def _after_fork() -> None:
+    """Have ``multiprocessing`` register our hook again. It is about to drop all hooks, and runs only later ones."""
+    if (util := sys.modules.get("multiprocessing.util")) is not None:
+        util.register_after_fork(run_steps, _register_unless_connected)
+
+
+def _register_unless_connected(hook: Any) -> None:
+    if "ray" in sys.modules:
+        from concoord_ray.on_ray.ray_private.worker import worker_id  # noqa: PLC0415
+
+        if worker_id():  # The steps would end the parent's Ray.
+            return
+    atexit.register(hook)
 
 
 class _RayFinder:

@@ -29,7 +29,7 @@ at_exit: dict[ExitStep, Callable[[], None]] = {}
 
 
 @atexit.register
-def _run_steps() -> None:
+def run_steps() -> None:
     """Run each step, even if an earlier one has raised or was interrupted."""
     with contextlib.ExitStack() as stack:
         for step in reversed(ExitStep):

@@ -271,6 +271,27 @@ def test_the_interpreter_exits_by_the_programs_hook_then_our_steps_then_ray(
     assert drivers.run(source, connect=False, folder=str(tmp_path)) == ["program", "save", "close", "ray"]
 
 
+@pytest.mark.skipif(sys.version_info < (3, 13), reason="multiprocessing runs no exit hooks in a forked child")
+def test_the_interpreter_exits_by_our_steps_in_a_child_that_has_not_inherited_a_connection(drivers: Drivers) -> None:
+    source = """
+        import atexit, multiprocessing
+        from concoord_ray.exit_steps import ExitStep, at_exit
+        def in_child(function):
+            child = multiprocessing.get_context("fork").Process(target=function)
+            child.start()
+            child.join()
+        def job():
+            from concoord_ray.on_ray.ray_private import worker
+            worker.worker_id = lambda: b"as after ray.init"
+            at_exit.clear()
+            at_exit[ExitStep.SAVE_STATE] = lambda: print("save", flush=True)
+            atexit.register(print, "program")
+            in_child(int)  # This one must not end its parent's Ray.
+        in_child(job)
+    """
+    assert drivers.run(source, connect=False) == ["program", "save"]
+
+
 @pytest.mark.parametrize("second", [signal.SIGTERM, signal.SIGINT], ids=["terminated", "interrupted"])
 def test_only_rays_alarm_is_put_off_while_the_interpreter_exits(drivers: Drivers, second: signal.Signals) -> None:
     source = """
