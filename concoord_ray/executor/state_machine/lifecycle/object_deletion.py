@@ -16,7 +16,6 @@ from concoord_ray.config import Config
 from concoord_ray.errors import NoSuchObject, ObjectHeld
 from concoord_ray.executor.outgoing.actors import ActorLife
 from concoord_ray.executor.state_machine.cancellation import Cancellation
-from concoord_ray.executor.state_machine.effects.call_sender import find_mailbox
 from concoord_ray.executor.state_machine.effects.effects import LogEffects
 from concoord_ray.executor.state_machine.lifecycle.garbage_collection import find_dropped, find_garbage
 from concoord_ray.executor.state_machine.quarantine.quarantine import Quarantines
@@ -383,19 +382,16 @@ def _describe_unfinished(state: ReplicatedState, record: Record) -> str:
     """Name an object's suspended and queued methods, the calls that it has made, and its timers; or return ""."""
     if not record.is_usable:
         return ""
-    object_id = record.info.object_id
-    # Nobody misses the background work of an object that calls nothing, such as a cache that sweeps itself.
-    may_call = record.group.has_had_handles or object_id in state.dispatchers.job_of or find_mailbox(record) is not None
     names: list[str] = []
     if (tasks := record.tasks) is not None:
-        # A task that a call has started may be the shielded rest of that call.
-        names += (f"its method {task.method}" for task in tasks.pending.values() if task.starter or may_call)
+        # Any background task may be a payment, since it can look up its payee by name.
+        names += (f"its method {task.method}" for task in tasks.pending.values())
         if tasks.call_queue is not None:
             names += (f"a queued call of {call.command.method}" for call in tasks.call_queue.calls)
         if tasks.mailbox is not None:
             names += (f"its call of {call.ref.name}" for call in tasks.mailbox.calls.values())
         names += (f"its call of {call.label}" for call in tasks.outbox or () if type(call) is not ActorLife)
-    if may_call and (callbacks := state.timers.callbacks_of(object_id)):
+    if callbacks := state.timers.callbacks_of(record.info.object_id):
         names += sorted(callback._name for callback in callbacks if type(callback) is Timer)
         # Beside a task, a timer of the loop is usually that task's sleep.
         names = names or ["a timer of its event loop"]

@@ -122,7 +122,6 @@ class _StoredGroup(msgspec.Struct, array_like=True):
     #: If this is the first group of a pack: the objects of the others. The data are then those of the whole pack.
     pack: list[Member] | None = None
     next_search_ns: int = 0
-    has_had_handles: bool = False
 
 
 class _Interface(NamedTuple):
@@ -425,7 +424,6 @@ class _Draft:
             until_search=group.until_search,
             unreached=tuple(sorted(group.unreached)),
             next_search_ns=group.next_search_ns,
-            has_had_handles=group.has_had_handles,
             gap=str(self._faults[group]) if group in self._with_gaps else gap,
         )
 
@@ -540,7 +538,6 @@ def _restore_group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_I
         until_search=stored.until_search,
         unreached=frozenset(stored.unreached) or NO_IDS,
         next_search_ns=stored.next_search_ns,
-        has_had_handles=stored.has_had_handles,
     )
     for member in stored.objects:
         record = Record(

@@ -236,8 +236,6 @@ class Group:
     unreached: frozenset[int] = NO_IDS
     #: The ensemble time before which there is no further search for handles.
     next_search_ns: int = 0
-    #: Whether it has ever received the handle of an object, and so may call one.
-    has_had_handles: bool = False
     #: False if the group has only shipped classes, even among its stored values. Every call asks.
     has_user_code: bool = field(init=False)
 
@@ -327,7 +325,6 @@ class Group:
 
     def note_handle(self, object_id: int) -> None:
         """Record that the group has received a handle. If the last search has missed it, that no longer counts."""
-        self.has_had_handles = True
         if object_id in self.unreached:
             self.unreached -= {object_id}
 

@@ -234,19 +234,17 @@ def test_the_status_names_what_another_cluster_has_left(log: Log, store: int, en
         ("finished", ""),
     ],
 )
-def test_the_log_names_background_work_that_is_cut_short_if_it_can_reach_others(
-    kind: type[Log], how: str, named: str
-) -> None:
+def test_the_log_names_background_work_that_is_cut_short(kind: type[Log], how: str, named: str) -> None:
     log = kind()
     driver = log.open()
     store = driver.create(Store, name="store")
     make(driver, Payment, Handle(store), how)
     driver.call(make(driver, Payment, Handle(store), ""), "start", how)
-    make(driver, Payment, None, how)
+    make(driver, Payment, None, how)  # It could still look up its payee.
     log.pass_time(2)
     assert left_after(log, JOB) == [store]
     texts = [event.text for event in log.applied.events_of(EndedUnfinished)]
-    assert [f"calls: {named}. Its job" in text for text in texts] == ([True, True] if named else [])
+    assert [f"calls: {named}. Its job" in text for text in texts] == ([True] * 3 if named else [])
 
 
 @pytest.mark.parametrize("ended", [JOB, driver_of(JOB)])

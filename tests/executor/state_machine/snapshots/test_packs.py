@@ -256,7 +256,6 @@ OTHER_VALUES: dict[type, dict[str, Any]] = {
         "until_search": 1,
         "unreached": frozenset({99}),
         "next_search_ns": 5,
-        "has_had_handles": True,
     },
 }
 #: The fields that tie these three together, that are in the pickled data, or that no snapshot has.
