@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 
 #: For a class that is refused because of a helper, such as its project's ``get_logger()``.
@@ -26,6 +27,11 @@ def advise(function: str, ensemble: str, **options: object) -> str:
         if value is not True:
             words.append("..." if value is ... else str(value))
     return f"concoord.{function}({', '.join(arguments)}) (or: {shlex.join(words)})"
+
+
+def with_ensemble(text: str, ensemble: str) -> str:
+    """Fill in the word ENSEMBLE, which the state machine writes for lack of a name. A shell takes the quotes too."""
+    return re.sub(r"\bENSEMBLE\b", lambda _: repr(ensemble), text)
 
 
 def advise_take_over(ensemble: str, archive: str) -> str:

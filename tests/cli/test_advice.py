@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.advice import advise, advise_take_over
+from concoord_ray.advice import advise, advise_take_over, with_ensemble
 from concoord_ray.cli.main import main, make_parser
 
 SOURCE = "".join(path.read_text(encoding="utf-8") for path in Path(concoord.__file__).parent.rglob("*.py"))
@@ -39,6 +39,14 @@ def test_the_advice_to_take_over_names_the_ensemble_and_its_archive() -> None:
     assert call == "concoord.take_over('shop', archive='s3://team')"
     options = make_parser().parse_args(shlex.split(command))
     assert (options.name, options.archive) == ("shop", "s3://team")
+
+
+def test_advice_of_the_state_machine_can_be_pasted_once_it_has_its_ensemble() -> None:
+    text = with_ensemble("concoord.delete(7, ensemble=ENSEMBLE) (or: concoord delete 7 --ensemble ENSEMBLE)", "shop")
+    call, _, command = text.removesuffix(")").partition(" (or: concoord ")
+    assert call == "concoord.delete(7, ensemble='shop')"
+    assert make_parser().parse_args(shlex.split(command)).name == "shop"
+    assert with_ensemble("Set CONCOORD_ENSEMBLE.", "shop") == "Set CONCOORD_ENSEMBLE."
 
 
 def test_an_error_in_the_shell_begins_with_its_ensemble(capsys: pytest.CaptureFixture[str]) -> None:

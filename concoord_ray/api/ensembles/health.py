@@ -6,6 +6,7 @@ import dataclasses
 import time
 from dataclasses import dataclass
 
+from concoord_ray.advice import with_ensemble
 from concoord_ray.api.ensembles.closed_ports import closed_port_warnings, find_unreached
 from concoord_ray.api.ensembles.status_warnings import (
     member_notes,
@@ -181,7 +182,8 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     if run is not None and run.is_guest:
         status = _status_of_guest(run, status)
     last_notes = (*run_notes(run), *restart_notes(plan.name), *starved, *notes_on_versions())
-    return dataclasses.replace(status, notes=status.notes + last_notes)
+    notes = [with_ensemble(note, plan.name) for note in (*status.notes, *last_notes)]
+    return dataclasses.replace(status, notes=tuple(notes))
 
 
 def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from concoord_ray import errors
+from concoord_ray.advice import with_ensemble
 
 #: The maximum number of observations that a histogram keeps between two exports.
 _MAX_OBSERVATIONS = 50_000
@@ -104,7 +105,7 @@ def log_event(kind: EventKind, ensemble: str, text: str, *, is_routine: bool = F
 
     A ``traceback`` follows in further lines.
     """
-    text = " ".join(text.split())
+    text = with_ensemble(" ".join(text.split()), ensemble)
     lines = f"\n{traceback.rstrip()}" if traceback else ""
     level = logging.INFO if is_routine else logging.WARNING
     event_logger.log(level, "%s in %r: %s%s", kind.value, ensemble, text, lines, extra={"event": (kind, text)})
