@@ -19,6 +19,10 @@ class Schema:
     def check(self):
         return self.FIELD
 
+    @property
+    def text(self):
+        raise AttributeError("Only a schema for strings has a text")
+
     def __getattr__(self, name):
         return object.__getattribute__(self, name)
 """
@@ -49,6 +53,9 @@ class Shop:
 
     def misspell(self):
         return Order.__schema__.chek()
+
+    def misuse(self):
+        return Order.__schema__.text
 """
 
 
@@ -97,8 +104,11 @@ def test_a_forced_upgrade_mends_one_object_while_another_has_the_old_classes(
 
 @pytest.mark.usefixtures("ensemble")
 def test_a_mistake_of_the_user_is_not_blamed_on_an_update(load: Load) -> None:
+    shop = deploy(load).Shop.remote()
     with pytest.raises(AttributeError, match=r"'chek'$"):
-        deploy(load).Shop.remote().misspell()
+        shop.misspell()
+    with pytest.raises(AttributeError, match=r"has a text$"):  # As pandas says of ``.str`` on a column of numbers.
+        shop.misuse()
 
 
 GENERIC = """

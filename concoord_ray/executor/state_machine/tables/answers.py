@@ -142,6 +142,8 @@ def _library_at_fault(error: AttributeError) -> str:
 
     That is how an object fails which an earlier version of the library has pickled.
     """
+    if f"has no attribute {error.name!r}" not in text_of(error):  # The library has raised it on purpose.
+        return ""
     library = package_of(str(type(error.obj).__module__))
     askers = [frame for frame, _ in walk_tb(error.__traceback__) if frame.f_code.co_name != "__getattr__"]
     if not askers or package_of(askers[-1].f_globals.get("__name__", "")) != library:
