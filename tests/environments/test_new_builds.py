@@ -201,3 +201,36 @@ def test_an_attribute_that_pickles_leave_out_is_not_missed(load: Load) -> None:
     stock: Any = concoord.Map.remote({"a": load(SAVING).Saving()})
     concoord.upgrade(stock, concoord.Map, classes=[load(SAVING.replace("revision", "edition")).Saving])
     assert stock["a"].kept == 1
+
+
+UNNAMED = """
+import dataclasses, pydantic
+
+class Line(pydantic.BaseModel):
+    n: int = 1
+
+def make_key():
+    @dataclasses.dataclass(frozen=True)
+    class Key:
+        about = Line
+    return Key
+
+class Tally:
+    def __init__(self):
+        self.counts = {}
+
+    def add(self, key):
+        self.counts[key] = self.counts.get(key, 0) + Line().n
+        return list(self.counts.values())
+"""
+
+
+@pytest.mark.usefixtures("ensemble")
+def test_a_key_whose_class_has_no_name_is_found_in_every_build(load: Load) -> None:
+    module = load(UNNAMED, evaluates_annotations=True)
+    cls: Any = concoord.replicated(module.Tally)
+    key = module.make_key()()
+    tally = cls.remote()
+    assert tally.add(key) == [1]
+    assert concoord.upgrade(tally, cls, force=True).add(key) == [2]
+    assert concoord.upgrade(tally, cls, force=True, classes=[module.Line]).add(key) == [3]

@@ -220,10 +220,11 @@ class ClassTable:
         if not other_ids:
             return version
         builds = {id_[ID_BYTES:] for id_ in other_ids}
-        if len(builds) == 1 and all((full_name, id_[:ID_BYTES]) in version.uses for full_name, id_ in uses):
-            id_ = version.id + builds.pop()  # The code is the same, so callers must still know the class by its id.
+        own_id = version.id[:ID_BYTES]  # It may come from another build, and must get the id that a caller's gets.
+        if len(builds) == 1 and _without_builds(uses) == _without_builds(version.uses):
+            id_ = own_id + builds.pop()  # The code is the same, so callers must still know the class by its id.
         else:
-            id_ = hashlib.blake2b(b"".join([version.id, *other_ids]), digest_size=ID_BYTES).digest()
+            id_ = hashlib.blake2b(b"".join([own_id, *other_ids]), digest_size=ID_BYTES).digest()
         return version._replace(id=id_, uses=uses)
 
     def _id_in_object(self, full_name: str, sent_id: bytes) -> bytes:
@@ -282,6 +283,10 @@ class ClassTable:
                 f"object first, with concoord.upgrade."
             )
         return value
+
+
+def _without_builds(uses: Sequence[tuple[str, bytes]]) -> list[bytes]:
+    return [id_[:ID_BYTES] for _, id_ in uses]
 
 
 def _function_with_ordered_sets(code: CodeType, *arguments: Any) -> FunctionType:
