@@ -234,3 +234,33 @@ def test_a_key_whose_class_has_no_name_is_found_in_every_build(load: Load) -> No
     assert tally.add(key) == [1]
     assert concoord.upgrade(tally, cls, force=True).add(key) == [2]
     assert concoord.upgrade(tally, cls, force=True, classes=[module.Line]).add(key) == [3]
+
+
+ADAPTER = """
+import pydantic
+
+class Line(pydantic.BaseModel):
+    n: int = 1
+
+class Order(pydantic.BaseModel):
+    lines: list[Line] = []
+
+class Rush(Order):
+    pass
+
+LINES = pydantic.TypeAdapter(list[Line])
+
+class Shop:
+    def add(self, order):
+        self.order = order
+        return isinstance(order, Order) and len(LINES.validate_python([{}]))
+"""
+
+
+def test_a_global_adapter_does_not_count_as_changed(load: Load, ensemble: LocalEnsemble) -> None:
+    module = load(ADAPTER, evaluates_annotations=True)
+    cls: Any = concoord.replicated(module.Shop)
+    shop = cls.remote()
+    shop.add(module.Rush())
+    ensemble.restart()
+    assert concoord.upgrade(shop, cls, force=True).add(module.Rush()) == 1

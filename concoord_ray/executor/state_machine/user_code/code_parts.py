@@ -33,7 +33,7 @@ from concoord_ray.runtime.coroutines.source import is_imported
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 from concoord_ray.runtime.pickling.class_versions.code_digests import digest
 from concoord_ray.runtime.pickling.class_versions.code_versions import fields_of, is_dispatcher
-from concoord_ray.runtime.pickling.class_versions.pydantic_models import default_factories, has_schema
+from concoord_ray.runtime.pickling.class_versions.pydantic_models import default_factories, has_schema, is_adapter
 from concoord_ray.runtime.pickling.class_versions.schema_evolution import constructor_fields
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.function_caches import CommandCache, StateProperty
@@ -70,7 +70,7 @@ class Parts:
         #: The names of those, and of all else in which code can keep values: the variables of closures, the defaults
         #: and attributes of functions, and caches.
         self.changeable: dict[str, None] = {}
-        #: Those of them in which a library's decorator keeps its own records, as tenacity does its statistics.
+        #: Those of them in which a library keeps its own records, as tenacity does its statistics.
         self.of_libraries: set[str] = set()
         #: For the variables of caches: the cache, and the name of its attribute.
         self.caches: dict[str, tuple[CommandCache, str]] = {}
@@ -152,6 +152,8 @@ class Parts:
         is_variable = not issubclass(type(self.values[name]), _NO_VARIABLES)
         if is_variable:
             self.changeable[name] = None
+        if is_adapter(type(self.values[name])):  # pydantic adds to its schema whenever another model uses that.
+            self.of_libraries.add(name)
         return is_variable
 
     def _add(self, name: str, value: Any, levels: int = _LEVELS) -> str:
