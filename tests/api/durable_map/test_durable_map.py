@@ -437,7 +437,9 @@ def test_a_function_that_carries_values_is_named_as_not_compared() -> None:
 
     carriers = {"closure": scaling_by(2), "lookup": {"a": 1}.get, "product": np.ones(2).dot}
     others = {"function": score, "builtin": len, "wrapped": wraps(score)(scaling_by(2)), "of_class": dict.fromkeys}
-    assert BoundData(partial(score, **carriers, **others)).uncompared == set(carriers)
+    arguments: dict[str, Any] = {**carriers, **others}
+    assert BoundData(partial(score, **arguments)).uncompared == set(carriers)
+    function: Any
     for function in np.ones(2).dot, itemgetter(0):
         assert BoundData(function).uncompared == {"self"}
     for function in np.sqrt, np.mean, str.upper, math.sqrt, int:
