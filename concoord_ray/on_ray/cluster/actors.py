@@ -16,9 +16,11 @@ import functools
 import gc
 import logging
 import os
+import sys
 import threading
 import warnings
 from collections.abc import Callable, Sequence
+from types import CoroutineType
 from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
@@ -431,6 +433,7 @@ class GatewayActor(RoleActor):
         await super().__init__(boot)
         self._context = ray.get_runtime_context()
         self._retiring = asyncio.get_running_loop().create_task(self._retire())
+        start_rays_tasks_at_once()
 
     async def collect(self) -> Any:
         """Return the result of one call, as the value of this task's ObjectRef.
@@ -477,6 +480,22 @@ class GatewayActor(RoleActor):
     async def _gateway(self) -> GatewayRole:
         await self._has_started.wait()
         return cast("GatewayRole", self._role)
+
+
+def start_rays_tasks_at_once() -> None:
+    """Let each method that Ray gives to the running loop take its first step before ``ray.cancel`` can reach it.
+
+    Ray resolves a ref in a ``finally`` block of the method's task. Later patches of Python 3.13 and 3.14 can cancel a
+    task before it has entered that block. The ref then never resolves, so nobody gives back what its call has acquired.
+    """
+    if sys.version_info >= (3, 13):
+
+        def make_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+            # Ray's coroutines are compiled by Cython. Our own expect that ``create_task`` returns before they run.
+            options["eager_start"] = not isinstance(coroutine, CoroutineType)
+            return asyncio.Task(coroutine, loop=loop, **options)
+
+        asyncio.get_running_loop().set_task_factory(make_task)
 
 
 # Creating the actors.

@@ -16,6 +16,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
+from concoord_ray.on_ray.cluster.actors import start_rays_tasks_at_once
 from concoord_ray.on_ray.ray_private.worker import ReadyRef
 from tests.integration.drivers import Drivers
 from tests.integration.samples import Call, every_path
@@ -77,6 +78,30 @@ def test_every_permit_is_accounted_for_when_releases_race_cancels() -> None:
         with contextlib.suppress(ray.exceptions.TaskCancelledError):
             kept += ray.get(ref, timeout=30)
     until(lambda: semaphore.value() == 150 - kept)
+
+
+def test_a_ref_resolves_if_it_is_cancelled_before_its_task_has_begun() -> None:
+    """The gateway's loop is kept busy, so that Ray cancels the task first."""
+
+    @ray.remote(num_cpus=0)
+    class LikeGateway:
+        async def __init__(self) -> None:  # type: ignore[misc]
+            start_rays_tasks_at_once()
+
+        async def stall(self) -> None:
+            asyncio.get_running_loop().call_later(0.1, time.sleep, 2)
+
+        async def collect(self) -> None:
+            await asyncio.sleep(5)
+
+    gateway: Any = LikeGateway.remote()  # type: ignore[attr-defined]
+    ray.get(gateway.stall.remote(), timeout=120)
+    time.sleep(0.3)
+    ref = gateway.collect.remote()
+    time.sleep(0.5)
+    ray.cancel(ref)
+    with pytest.raises(ray.exceptions.TaskCancelledError):
+        ray.get(ref, timeout=30)
 
 
 def test_a_cancelled_release_still_releases(ensemble: concoord.Ensemble) -> None:
