@@ -43,6 +43,9 @@ vars(providers)["_get_local_constants"] = vars(providers)["Constants"]
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # As in a background job of a shell. All processes that the tests start would ignore Ctrl-C and ray.cancel too.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+    # As under nohup. A handler ignores the signal too, but is not inherited.
+    signal.signal(signal.SIGHUP, lambda *_: None)
 
 # By default, a worker that Ray starts gets a thirtieth of the CPU time of any other process, such as a simulator.
 os.environ.setdefault("RAY_worker_niceness", "0")

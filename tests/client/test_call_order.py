@@ -411,7 +411,7 @@ def test_calls_pass_by_default_only_in_objects_that_make_callers_wait(cls: type,
     assert allows_out_of_order(info) == is_allowed
 
 
-def test_a_process_that_ends_gives_up_its_waiting_terminate_and_says_so(
+async def test_a_process_that_ends_gives_up_its_waiting_terminate_and_says_so(
     caller: Caller, caplog: pytest.LogCaptureFixture
 ) -> None:
     named = replace(FIRST, name="writer")

@@ -146,15 +146,15 @@ def is_immutable(cls: type) -> bool:
 def check_effects() -> None:
     """Raise RuntimeError unless patches reach code that the interpreter has specialized, and can be undone."""
 
-    class Probe:
+    class Patched:
         answer = "real"
 
     function = "real".strip
     redirect = Redirect(function, lambda _real: "patched")
-    assignment = Assignment(Probe, "answer", "patched")
+    assignment = Assignment(Patched, "answer", "patched")
 
     def answers() -> set[str]:
-        return {answer for _ in range(_WARM_RUNS) for answer in (function(), Probe.answer, Probe().answer)}
+        return {answer for _ in range(_WARM_RUNS) for answer in (function(), Patched.answer, Patched().answer)}
 
     for expected, step in ("real", redirect.undo), ("patched", redirect.apply), ("real", redirect.undo):
         step()
