@@ -26,7 +26,8 @@ def install() -> None:
         _hook_into_ray()
     else:
         sys.meta_path.insert(0, _RayFinder())
-    os.register_at_fork(after_in_child=_after_fork)
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=_after_fork)
 
 
 def _after_fork() -> None:

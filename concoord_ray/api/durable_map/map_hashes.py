@@ -294,7 +294,7 @@ def signature_of(function: Any) -> tuple[str, dict[str, bytes]]:
 
 
 class BoundData:
-    """What a signature leaves out of a function's bound arguments. Arrays, models and mappings are their **data**."""
+    """Hashes of the arrays, models and mappings in a function's bound arguments: their **data**, for short."""
 
     def __init__(self, function: Any) -> None:
         function, arguments = _unbound(function)
