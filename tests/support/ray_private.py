@@ -9,9 +9,10 @@ import contextlib
 import json
 import os
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import ray
 from ray.cluster_utils import Cluster
@@ -22,6 +23,7 @@ __all__ = [
     "QUICK_HEALTH_CHECKS",
     "Cluster",
     "autoscaling_head",
+    "before_loading_a_class",
     "count_keys",
     "fail_calls",
     "id_of_actor",
@@ -69,6 +71,20 @@ def is_actor_dead(actor: Any) -> Callable[[], bool]:
     """Return a function that tells whether an actor, given by handle or id, is dead. It keeps no actor alive."""
     actor_id = actor if isinstance(actor, str) else id_of_actor(actor)
     return lambda: bool(ray._private.state.actors(actor_id)["State"] == "DEAD")
+
+
+@contextlib.contextmanager
+def before_loading_a_class(action: Callable[[], object]) -> Iterator[None]:
+    """Run ``action`` whenever ``ray.get_actor`` has found an actor, and has yet to load its class."""
+    worker: Any = ray._private.worker.global_worker
+    load = worker.function_actor_manager.load_actor_class
+
+    def load_late(*arguments: Any) -> Any:
+        action()
+        return load(*arguments)
+
+    with mock.patch.object(worker.function_actor_manager, "load_actor_class", load_late):
+        yield
 
 
 def is_in_object_store(ref: ray.ObjectRef[Any]) -> bool:

@@ -15,8 +15,8 @@ import msgspec
 import ray
 
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.on_ray.cluster.named_actors import Key, find_actor, find_members, running_members
-from concoord_ray.on_ray.cluster.records.run_plan import NAMESPACE, Plan
+from concoord_ray.on_ray.cluster.named_actors import Key, find_actor, find_members, get_actor, running_members
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.messaging.member_directory import (
@@ -96,9 +96,7 @@ def seed(plan: Plan, size: Size, snapshot: bytes, timeout_s: float) -> None:
     snapshot_ref = ray.put(snapshot)
     names = [plan.actor_name(Role.REPLICA, index) for index in range(size.replicas)]
     try:
-        ray.get(
-            [ray.get_actor(name, namespace=NAMESPACE).seed.remote(snapshot_ref) for name in names], timeout=timeout_s
-        )
+        ray.get([get_actor(name).seed.remote(snapshot_ref) for name in names], timeout=timeout_s)
     except (ValueError, ray.exceptions.RayError) as error:  # A replica is gone, dies, is too slow, or has no room.
         raise ConfigurationError(
             f"Not every replica of {plan.name!r} loaded the initial state within {timeout_s:.0f} s: {error}"
@@ -121,7 +119,7 @@ def send_log(plan: Plan, member: Key, receiver: str, level: str) -> None:
 
     Raises ``RayError`` if the member does not answer, ValueError if there is no such member.
     """
-    actor = ray.get_actor(plan.actor_name(*member), namespace=NAMESPACE)
+    actor = get_actor(plan.actor_name(*member))
     ray.get(actor.log_to.remote(receiver, level), timeout=_LOG_TIMEOUT_S)
 
 
@@ -130,7 +128,7 @@ def read_log(plan: Plan, member: Key, after: LogPosition, level: str) -> LogExce
 
     Raises ``RayError`` if the member does not answer, ValueError if there is no such member.
     """
-    actor = ray.get_actor(plan.actor_name(*member), namespace=NAMESPACE)
+    actor = get_actor(plan.actor_name(*member))
     excerpt: LogExcerpt = ray.get(actor.read_log.remote(after, level), timeout=_LOG_TIMEOUT_S)
     return excerpt
 

@@ -4,25 +4,33 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, TypeVar, Union
+from typing import Any, TypeVar, Union
 
 import ray
 
 from concoord_ray.on_ray.cluster.records.run_plan import NAMESPACE, Plan
 from concoord_ray.paxos.messages import Role
 
-if TYPE_CHECKING:
-    pass
-
 #: A member as Ray knows it: its role and index; for a gateway, its role and node id.
 Key = tuple[Role, Union[int, str]]
 _K = TypeVar("_K", bound=Key)
 
 
+def get_actor(actor_name: str) -> Any:
+    """Return the handle of an actor. Raises ValueError if there is none."""
+    try:
+        return ray.get_actor(actor_name, namespace=NAMESPACE)
+    except AssertionError as error:
+        # Ray finds the actor, and then loads its class. But an ended job's classes go with its last actor.
+        if actor_name in _names_in_namespace():
+            raise
+        raise ValueError(f"The actor {actor_name!r} has just died.") from error
+
+
 def find_actor(actor_name: str) -> Any:
     """Return the handle of an actor, None if there is none."""
     try:
-        return ray.get_actor(actor_name, namespace=NAMESPACE)
+        return get_actor(actor_name)
     except ValueError:
         return None
 
@@ -52,9 +60,12 @@ def actor_names(plan: Plan) -> list[str]:
 
 def all_names(name: str) -> list[str]:
     """Return the actor names of every run of every ensemble with this name."""
+    return [actor_name for actor_name in _names_in_namespace() if actor_name.startswith(f"{name}:")]
+
+
+def _names_in_namespace() -> list[str]:
     actors = ray.util.list_named_actors(all_namespaces=True)
-    names = [actor["name"] for actor in actors if actor["namespace"] == NAMESPACE]
-    return [actor_name for actor_name in names if actor_name.startswith(f"{name}:")]
+    return [actor["name"] for actor in actors if actor["namespace"] == NAMESPACE]
 
 
 #: The names of the actors that ``kill`` skips in this process.
@@ -71,4 +82,4 @@ def kill(actor_name: str) -> None:
     if actor_name in _spared:
         return
     with contextlib.suppress(ValueError):  # It is gone.
-        ray.kill(ray.get_actor(actor_name, namespace=NAMESPACE), no_restart=True)
+        ray.kill(get_actor(actor_name), no_restart=True)

@@ -36,7 +36,7 @@ from concoord_ray.on_ray.cluster.metrics_export import Exporter
 from concoord_ray.on_ray.cluster.node_disks.return_to_data import find_homes
 from concoord_ray.on_ray.cluster.placement import placement, placement_groups, ray_nodes
 from concoord_ray.on_ray.cluster.placement.placement import HandOver, NewLayout, Observed, Step
-from concoord_ray.on_ray.cluster.records import gcs, run_plan
+from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.gcs import Phase
 from concoord_ray.on_ray.cluster.records.gcs_reports import EventRecorder
 from concoord_ray.on_ray.cluster.records.layout import Layout, PendingResize
@@ -243,7 +243,7 @@ class Reconciler:
             if gcs.change_layout(plan, layout, step.layout):
                 log_event(EventKind.MOVE, plan.name, step.text)
         elif isinstance(step, HandOver):
-            leader = ray.get_actor(plan.actor_name(Role.REPLICA, step.leader), namespace=run_plan.NAMESPACE)
+            leader = named_actors.get_actor(plan.actor_name(Role.REPLICA, step.leader))
             if not ray.get(leader.hand_over.remote(step.to), timeout=_CALL_TIMEOUT_S):
                 return
             log_event(EventKind.MOVE, plan.name, f"replica {step.leader} hands its leadership to replica {step.to}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -17,6 +18,7 @@ from tests.integration.drivers import Drivers
 from tests.integration.members import await_all_alive
 from tests.integration.samples import Tally
 from tests.integration.waiting import until
+from tests.support.ray_private import before_loading_a_class
 
 pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.usefixtures("cluster")]
 
@@ -46,6 +48,16 @@ def test_init_at_once_from_several_processes_gives_one_ensemble(drivers: Drivers
         assert all(member.alive and member.in_view for member in (*status.acceptors, *status.replicas))
     finally:
         concoord.shutdown("raced")
+
+
+@pytest.mark.parametrize("look_up", [named_actors.find_actor, named_actors.kill])
+def test_an_actor_of_an_ended_job_may_die_while_it_is_looked_up(drivers: Drivers, look_up: Any) -> None:
+    """A reconciler does so when it sees that ``shutdown`` has begun."""
+    create = "ray.remote(type('Last', (), {})).options(name='last', namespace=namespace, lifetime='detached').remote()"
+    kill = "ray.kill(ray.get_actor('last', namespace=namespace))"
+    drivers.start(f"ray.get({create}.__ray_ready__.remote())", namespace=run_plan.NAMESPACE).finish()
+    with before_loading_a_class(lambda: drivers.start(kill, namespace=run_plan.NAMESPACE).finish()):
+        assert look_up("last") is None
 
 
 def test_shutdown_leaves_nothing_behind_and_nothing_old_reaches_the_next_ensemble(own_ensemble: MakeEnsemble) -> None:
