@@ -7,13 +7,10 @@ import itertools
 import threading
 import weakref
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 from weakref import WeakKeyDictionary
 
 from concoord_ray.protocol.callers import IN_TASK
-
-if TYPE_CHECKING:
-    pass
 
 
 class _ThreadNames(threading.local):

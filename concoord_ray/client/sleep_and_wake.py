@@ -8,14 +8,10 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from concoord_ray.client import caller_names
 from concoord_ray.client.caller_names import Bell
-
-if TYPE_CHECKING:
-    pass
 
 #: A Ray task gives its CPU back once it has waited this long. It keeps the CPU during shorter waits, because Ray may
 #: start a whole worker process to use a CPU that is given back.

@@ -7,7 +7,7 @@ their processes there; only the reconciler (``cluster.reconciler``) takes them t
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import ray
 
@@ -25,9 +25,6 @@ from concoord_ray.on_ray.cluster.records.layout import Layout
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.net.sockets import CLOSE_TIMEOUT_S
-
-if TYPE_CHECKING:
-    pass
 
 
 class _WantedGroup(NamedTuple):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from typing import TYPE_CHECKING
 
 import ray
 from typing_extensions import override
@@ -22,9 +21,6 @@ from concoord_ray.roles.messaging.member_directory import (
     MemberReport,
     MembersChanged,
 )
-
-if TYPE_CHECKING:
-    pass
 
 logger = logging.getLogger(__name__)
 

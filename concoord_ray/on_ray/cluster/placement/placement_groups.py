@@ -6,7 +6,7 @@ A group of one bundle keeps members on their node. A group that no node can sati
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import ray
 from ray.util.placement_group import PlacementGroup, placement_group
@@ -16,9 +16,6 @@ from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.ray_private.cluster import (
     NODE_LABEL,
 )
-
-if TYPE_CHECKING:
-    pass
 
 #: The memory request of a role. Ray refuses empty bundles. Even a small share of a CPU would make the last whole CPU of
 #: a node unavailable to tasks.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import ray
 
@@ -22,9 +22,6 @@ from concoord_ray.on_ray.ray_private.cluster import (
 )
 from concoord_ray.on_ray.ray_private.local_processes import MonitorMode, monitor_mode
 from concoord_ray.on_ray.ray_private.worker import is_ray_client
-
-if TYPE_CHECKING:
-    pass
 
 
 def check_is_in_cluster(operation: str = "This") -> None:

@@ -10,7 +10,6 @@ one.
 
 import hashlib
 import secrets
-from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import force_setattr
@@ -18,9 +17,6 @@ from msgspec.structs import force_setattr
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.messaging.member_directory import Boot
-
-if TYPE_CHECKING:
-    pass
 
 #: Ray's namespace for every actor and record of every ensemble of a cluster.
 NAMESPACE = "concoord"
