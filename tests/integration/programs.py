@@ -20,7 +20,8 @@ import ray
 import concoord_ray as concoord
 
 _STEPS = 40
-_PATIENCE_S = 120.0
+#: Ray can leave one caller's ``_same`` queued for as long as the other callers keep all CPUs taken.
+_PATIENCE_S = 600.0
 #: On both sides of the 100 kB above which Ray keeps a value in its object store.
 _SIZES = (0, 10, 10, 1000, 90_000, 110_000, 300_000)
 
