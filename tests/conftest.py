@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import importlib
 import inspect
 import logging
@@ -165,6 +166,16 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 def run_coroutine() -> Callable[..., object]:
     """Runs a test that is a coroutine function."""
     return lambda main: asyncio.run(asyncio.wait_for(main, 60))
+
+
+@pytest.fixture(autouse=True, scope="module")
+def small_heap() -> None:
+    """Hide all objects so far from the garbage collector, whose searches would take a fifth of a long run.
+
+    ``gc.get_referrers`` does not find them either. A test of ``clocks.bound_clocks`` has to bind its clock itself.
+    """
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)

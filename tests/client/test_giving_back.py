@@ -126,11 +126,7 @@ def test_an_interrupted_exit_stack_releases_its_lock(ensemble: LocalEnsemble) ->
         with contextlib.ExitStack() as stack:
             stack.enter_context(lock)
 
-    gc.freeze()
-    try:
-        assert find_leaks(ensemble, lock, use, gc.collect) == []
-    finally:
-        gc.unfreeze()
+    assert find_leaks(ensemble, lock, use, gc.collect) == []
 
 
 # An interrupt may come between the making of a coroutine and its await.
