@@ -99,6 +99,8 @@ def pytest_configure(config: pytest.Config) -> None:
     """Give the tests and all their processes a home directory of their own, since tokens are kept there."""
     if sys.version_info < (3, 11):  # Its asyncio leaves this behind after a failed TLS handshake.
         config.addinivalue_line("filterwarnings", "ignore:unclosed transport <asyncio.sslproto:ResourceWarning")
+    # Hypothesis keeps its generators in globals, and then does not find those, since ``small_heap`` hides them.
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
     if SEED:
         config.option.hypothesis_seed = str(SEED)
     home = tempfile.TemporaryDirectory(prefix="concoord-home-")
