@@ -26,10 +26,11 @@ from concoord_ray.protocol.family_keys import CONTAINS
 from concoord_ray.protocol.outgoing import CallNews
 from concoord_ray.protocol.snapshots import STATE_FORMAT
 from concoord_ray.runtime.methods import method_flags
+from concoord_ray.runtime.pickling.class_versions.code_versions import sent_functions
 from concoord_ray.runtime.signatures import with_declarations
 from concoord_ray.storage.disk.snapshot_format import read_file
 from tests.executor.state_machine.families.test_families import of_key
-from tests.executor.state_machine.log import Client, calling, error, refused, result
+from tests.executor.state_machine.log import Client, calling, error, refused, result, upgrading
 from tests.executor.state_machine.restored import RestoredLog
 from tests.formats import app
 from tests.formats.write import (
@@ -125,6 +126,11 @@ def check_families_and_queues(another: Client, ids: dict[str | None, int]) -> No
     assert another.call(ids["full"], "get_many", 2) == ["next"]
 
 
+def bytecode_of(cls: type) -> set[tuple[bytes, tuple[str, ...]]]:
+    """Return the instructions and closure variables of all the code that a class uses."""
+    return {(each.__code__.co_code, each.__code__.co_freevars) for each in sent_functions(cls)}
+
+
 @each_of(OURS)
 def test_snapshots_are_read(path: Path) -> None:
     holder, ids = resumed(path)
@@ -133,8 +139,14 @@ def test_snapshots_are_read(path: Path) -> None:
     assert holder.call(ids["jobs"], "check") == [[1, 2], 2, True, True, 9]
     assert holder.finish(calling(ids["boss"], "count_added")) == 2
     assert [holder.call(ids["keys"], "get", app.Key(n)) for n in (1, 2)] == [app.State.DONE, app.State.RUN]
-    holder.upgrade(ids["jobs"], type("Later", (app.Jobs,), {"__module__": __name__}))
-    assert holder.call(ids["jobs"], "check") == [[1, 2], 2, True, True, 9]
+    later = type("Later", (app.Jobs,), {"__module__": __name__})
+    if bytecode_of(type(holder.log.machines[0].objects[ids["jobs"]].instance)) == bytecode_of(app.Jobs):
+        holder.upgrade(ids["jobs"], later)
+        assert holder.call(ids["jobs"], "check") == [[1, 2], 2, True, True, 9]
+    else:  # Another patch of Python wrote the file. So our Jobs is a new version, whose counter starts anew.
+        assert "Jobs.added, which would start anew" in str(error(holder.ask(upgrading(ids["jobs"], later))))
+        holder.upgrade(ids["jobs"], later, check=False)
+        assert holder.call(ids["jobs"], "check") == [[1, 2], 0, True, True, 9]
     check_shipped_objects(holder, ids)
 
 
