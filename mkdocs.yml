@@ -32,9 +32,10 @@ plugins:
 not_in_nav: /examples/
 nav:
   - Home: README.md
+  - docs/README.md
   - docs/tutorial.md
   - docs/service.md
-  - How to build with it:
+  - Build an application:
       - docs/objects.md
       - docs/ready-made.md
       - docs/async-methods.md
@@ -51,7 +52,7 @@ nav:
       - docs/types.md
       - docs/changing-code.md
       - docs/tools.md
-  - How to run it:
+  - Deploy and operate:
       - docs/running.md
       - docs/keeping-state.md
       - docs/two-clusters.md

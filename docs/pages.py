@@ -40,14 +40,14 @@ REFERENCE = {
     ),
     "classes": (
         "Your own classes",
-        """[Objects](../docs/objects.md) and [Async methods](../docs/async-methods.md) show how to write a replicated
-        class, and [Changing code](../docs/changing-code.md) shows how to upgrade its objects.""",
+        """[Replicated objects](../docs/objects.md) and [Async methods](../docs/async-methods.md) show how to write a replicated
+        class, and [Upgrading a class](../docs/changing-code.md) shows how to upgrade its objects.""",
         """replicated readonly blocking takes gives_back Typed method now key random call_later Timer upgrade
         resume""",
     ),
     "locks": (
         "Locks and permits",
-        f"{CREATING.format('Lock')} [Waiting and locks](../docs/locks.md) has examples.",
+        f"{CREATING.format('Lock')} [Distributed locks](../docs/locks.md) has examples.",
         "Lock RLock RWLock MultiLock Semaphore BoundedSemaphore Grant FencedGrant RateLimiter Election lease",
     ),
     "events": ("Events and conditions", CREATING.format("Event"), "Event Condition Barrier CountDownLatch"),
@@ -63,17 +63,17 @@ REFERENCE = {
     ),
     "ensembles": (
         "Ensembles and settings",
-        "[Running it](../docs/running.md) shows how to start and stop an ensemble.",
+        "[Operating an ensemble](../docs/running.md) shows how to start and stop an ensemble.",
         "init shutdown Ensemble config.Config",
     ),
     "saved-state": (
         "Archives and backups",
-        "[Keeping state](../docs/keeping-state.md) shows these functions at work.",
+        "[Persistence](../docs/keeping-state.md) shows these functions at work.",
         "restart flush take_over backup restore recover",
     ),
     "status": (
         "Status and inspection",
-        "These functions give a program what [the command line](../docs/running.md#check-the-ensemble) shows.",
+        "These functions give a program what [the command line](../docs/running.md#check-health-and-status) shows.",
         """status ps inspect kill_session EnsembleStatus MemberStatus protocol.executor_results.ExecutorLoad
         protocol.executor_results.MethodTime protocol.reports.Uses protocol.reports.ObjectUse
         protocol.reports.ObjectReport
@@ -83,13 +83,13 @@ REFERENCE = {
     ),
     "testing": (
         "Fixtures for your tests",
-        "[Your tests](../docs/your-tests.md) shows how to use the fixtures.",
+        "[Test your code](../docs/your-tests.md) shows how to use the fixtures.",
         """pytest_plugin.concoord_local pytest_plugin.concoord_ensemble pytest_plugin.concoord_faults testing.local
         testing.LocalEnsemble testing.Faults""",
     ),
     "errors": (
         "Errors and warnings",
-        "[When something breaks](../docs/failures.md#errors) says what to do about an error.",
+        "[Errors and failures](../docs/failures.md#errors-and-safe-retries) says what to do about an error.",
         " ".join(ERRORS),
     ),
 }

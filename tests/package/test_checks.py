@@ -8,7 +8,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 
-#: The file with a scenario on Ray for each row of the README's "What survives what", by the row's first words.
+#: The file with a scenario on Ray for each row of the README's "Fault tolerance", by the row's first words.
 SCENARIOS = {
     "the leader": "integration/failures/test_failover.py",
     "the replicas that do not lead": "integration/failures/test_self_repair.py",
@@ -24,8 +24,8 @@ CONCOORDS_TUTORIAL = "integration/tools/test_tutorial.py"
 CHAOS = "integration/failures/test_chaos.py"
 
 
-def test_each_row_of_what_survives_what_has_a_scenario() -> None:
-    section = (ROOT / "README.md").read_text(encoding="utf-8").partition("## What survives what")[2].partition("## ")[0]
+def test_each_row_of_the_fault_tolerance_table_has_a_scenario() -> None:
+    section = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Fault tolerance")[2].partition("## ")[0]
     _heading, _rule, *rows = (line.removeprefix("| ") for line in section.splitlines() if line.startswith("|"))
     assert [row for row in rows if not row.startswith(tuple(SCENARIOS))] == []
     assert len(rows) == len(SCENARIOS)

@@ -70,7 +70,7 @@ def test_the_first_example_has_ten_lines() -> None:
     assert len([line for line in blocks("python", README)[0].splitlines() if line]) == 10
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_linked_files_and_sections_exist(page: Path) -> None:
     for link in re.findall(r"\]\((?!https?:)([^)]+)\)", TEXTS[page]):
         name, _, section = link.partition("#")
@@ -118,3 +118,21 @@ def test_documented_make_targets_exist() -> None:
 
 def test_the_documented_session_ttl_is_the_default() -> None:
     assert f"`session_ttl_s` ({Config().session_ttl_s:.0f} s)" in " ".join(TEXTS[ROOT / "docs" / "locks.md"].split())
+
+
+def test_the_index_links_to_every_page() -> None:
+    index = ROOT / "docs" / "README.md"
+    linked = set(re.findall(r"\]\(([\w-]+\.md)", TEXTS[index]))
+    assert {page.name for page in PAGES if page.parent == index.parent and page != index} - linked == set()
+
+
+def test_the_readme_and_the_manual_have_at_most_70_000_words() -> None:
+    manual = [README, *(text for page, text in TEXTS.items() if page.parent == ROOT / "docs")]
+    assert sum(len(text.split()) for text in manual) <= 70_000
+
+
+def test_pages_that_messages_name_have_those_titles() -> None:
+    sources = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "concoord_ray").rglob("*.py"))
+    named = set(re.findall(r"the page '([^']+)'", sources))
+    assert named
+    assert named <= {text.partition("\n")[0].removeprefix("# ") for text in TEXTS.values()}

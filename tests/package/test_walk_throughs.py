@@ -65,11 +65,11 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 
 
 def test_keeping_state_over_two_runs_and_then_in_two_terminals(reader: Reader) -> None:
-    (reader.home / "visits.py").write_text(printed("keeping-state.md", "Try it", "py")[0])
-    twice = printed("keeping-state.md", "Try it", "sh")[1]
+    (reader.home / "visits.py").write_text(printed("keeping-state.md", "Try an archive locally", "py")[0])
+    twice = printed("keeping-state.md", "Try an archive locally", "sh")[1]
     assert reader.type(twice).finish() == re.findall(r"# (.+)", twice) == ["visit 1", "visit 2"]
 
-    (reader.home / "both.py").write_text(printed("two-clusters.md", "Try it", "py")[0])
+    (reader.home / "both.py").write_text(printed("two-clusters.md", "Try a hand-over", "py")[0])
     command = f"{twice.splitlines()[0]}\npython both.py"
     find_line(first := reader.type(command), "as the owner")
     find_line(second := reader.type(command), "as a guest")
@@ -100,16 +100,16 @@ def test_concoords_tools_in_three_terminals_and_then_three_more(reader: Reader) 
 def test_running_it_and_changing_code_from_a_terminal(reader: Reader) -> None:
     create_token(reader.home / ".ray" / "auth_token")
     reader.type("ray start --head --port=0 --include-dashboard=false >ray.log 2>&1").finish()
-    reader.type(printed("running.md", "Start", "sh")[0]).finish()
+    reader.type(printed("running.md", "Start an ensemble", "sh")[0]).finish()
     old, new, *_ = blocks("python", page := TEXTS[ROOT / "docs" / "changing-code.md"])
     holding = "with concoord.Lock.options(name='books').remote():\n    print('holds')\n    time.sleep(900)"
     (reader.home / "old.py").write_text(f"import time\n{old}{holding}")
     (reader.home / "shop.py").write_text(f"import concoord_ray as concoord\n{new.partition('concoord.init')[0]}")
     find_line(reader.type("python old.py"), "holds")
-    reader.type(blocks("sh", page)[0] + printed("running.md", "Check the ensemble", "sh")[0]).finish()
+    reader.type(blocks("sh", page)[0] + printed("running.md", "Check health and status", "sh")[0]).finish()
 
     session = until(lambda: re.search(r"session (\d+)", "".join(reader.type("concoord ps").finish())))
-    reader.type(printed("running.md", "Find who blocks a job", "sh")[0].replace("42", session[1])).finish()
+    reader.type(printed("running.md", "Find who holds a lock", "sh")[0].replace("42", session[1])).finish()
     assert "books" not in "".join(reader.type("concoord ps").finish())
     reader.type(printed("running.md", "Resize, back up and stop", "sh")[0]).finish()
     assert (reader.home / "monday.backup").exists()
