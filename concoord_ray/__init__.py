@@ -12,8 +12,8 @@ from importlib import import_module
 from types import FunctionType
 from typing import Any
 
-from concoord_ray import exit_hook
-from concoord_ray.aliases import AliasFinder
+from concoord_ray.interpreter.aliases import AliasFinder
+from concoord_ray.on_ray import exit_hook
 
 #: The module of each public name. ``__init__.pyi`` repeats them for type checkers.
 _MODULES = {

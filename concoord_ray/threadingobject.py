@@ -7,7 +7,7 @@ method returns, as in ``return self.lock.acquire()``.
 from typing import TYPE_CHECKING
 
 from concoord_ray import objects
-from concoord_ray.aliases import name_modules_by_class
+from concoord_ray.interpreter.aliases import name_modules_by_class
 from concoord_ray.objects.locks import DMultiLock
 
 __all__ = [

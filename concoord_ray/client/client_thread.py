@@ -39,6 +39,7 @@ from concoord_ray.client.printed_text_display import Printer
 from concoord_ray.client.request_retries import Failed
 from concoord_ray.client.sleep_and_wake import KEEP_CPU_S, PausingTimeout, Sleeper
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, QuorumLost
+from concoord_ray.interpreter.thread_pool import ThreadPool
 from concoord_ray.paxos.messages import View
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Call, Command, ObjectInfo, SetLease
@@ -48,7 +49,6 @@ from concoord_ray.protocol.net.loop_logs import LoopLogs
 from concoord_ray.protocol.net.sockets import CLOSE_TIMEOUT_S, new_event_loop
 from concoord_ray.protocol.outgoing import MAP_MODULE
 from concoord_ray.roles.messaging.member_directory import Boot, Directory, Discovery
-from concoord_ray.thread_pool import ThreadPool
 
 logger = logging.getLogger(__name__)
 

@@ -26,6 +26,7 @@ from concoord_ray.client.pending_call import MAY_SAVE, PARKS, PendingCall
 from concoord_ray.client.sleep_and_wake import KEEP_CPU_S
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError
+from concoord_ray.interpreter.thread_pool import is_exit_error
 from concoord_ray.paxos.messages import Member
 from concoord_ray.protocol.client_messages import Burst, Busy, NotLeader, Read, Reply, Request
 from concoord_ray.protocol.commands import REFUSED, Entry
@@ -34,7 +35,6 @@ from concoord_ray.protocol.net.connection import HANDSHAKE_TIMEOUT_S
 from concoord_ray.protocol.net.frames import pack_length
 from concoord_ray.protocol.net.handshake import Address, ConnectorHandshake, PeerIdentity
 from concoord_ray.roles.messaging.wire import decode, encode
-from concoord_ray.thread_pool import is_exit_error
 
 logger = logging.getLogger(__name__)
 

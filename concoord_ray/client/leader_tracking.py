@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from concoord_ray.advice import advise
 from concoord_ray.config import Config
+from concoord_ray.errors.advice import advise
 
 #: Number of probes before a leader counts as silent.
 _PROBES = 10

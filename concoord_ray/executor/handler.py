@@ -9,12 +9,12 @@ import traceback
 import warnings
 from collections.abc import Callable
 
-from concoord_ray.allocator import Trimmer
 from concoord_ray.config import Config
 from concoord_ray.executor.outgoing.refs import watched
 from concoord_ray.executor.sandbox.sandbox import SANDBOX
 from concoord_ray.executor.state_machine.quarantine.quarantine import CannotExecute
 from concoord_ray.executor.state_machine.state_machine import StateMachine
+from concoord_ray.interpreter.allocator import Trimmer
 from concoord_ray.protocol.applied import TurnTaken
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.chunks import ChunkedBytes

@@ -25,11 +25,11 @@ from typing import Any
 
 import msgspec
 
-from concoord_ray.allocator import keep_until_trimmed
 from concoord_ray.executor.handler import RequestHandler
 from concoord_ray.executor.sandbox.captured_stdout import capture_output
 from concoord_ray.executor.sandbox.sandbox import SANDBOX
 from concoord_ray.executor.sandbox.side_effects import warn_of_side_effects
+from concoord_ray.interpreter.allocator import keep_until_trimmed
 from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.execution_marker import MARKER, SIZE_BYTES
 from concoord_ray.protocol.executor_messages import (

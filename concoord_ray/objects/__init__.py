@@ -15,7 +15,7 @@ covers the module of each class that it uses, so an unchanged class would count 
 Executors load these modules, so they must not import Ray: that takes half a second and starts threads.
 """
 
-from concoord_ray.aliases import name_modules_by_class
+from concoord_ray.interpreter.aliases import name_modules_by_class
 from concoord_ray.objects.events import Barrier, CountDownLatch, Event
 from concoord_ray.objects.locks import Condition, Election, Lock, RLock
 from concoord_ray.objects.queues import LifoQueue, PriorityQueue, Queue

@@ -4,5 +4,6 @@
 - ``caller``: handles and their ``ObjectRef``s, in a driver, a task or an actor.
 - ``dispatcher``: the actor that calls Ray for replicated methods.
 - ``handover``: the actor that passes an archive from one cluster to the next.
+- ``exit_hook``: saves the state when a driver exits or calls ``ray.shutdown``.
 - ``ray_private``: all that we assume about Ray's internals.
 """

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.advice import advise, advise_take_over, with_ensemble
 from concoord_ray.cli.main import main, make_parser
+from concoord_ray.errors.advice import advise, advise_take_over, with_ensemble
 
 SOURCE = "".join(path.read_text(encoding="utf-8") for path in Path(concoord.__file__).parent.rglob("*.py"))
 

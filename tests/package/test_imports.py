@@ -42,9 +42,12 @@ def loaded_by(*modules: str) -> set[str]:
 
 
 def folders_of(loaded: set[str]) -> set[str]:
-    """Return the last names of the package's folders among loaded modules, down to the second level."""
+    """Return the last names of the package's folders among loaded modules, down to the second level.
+
+    The folders that every process loads are left out.
+    """
     paths = [Path(*name.split(".")[:3]) for name in loaded if name.startswith("concoord_ray.")]
-    return {path.name for path in paths if (ROOT / path).is_dir()}
+    return {path.name for path in paths if (ROOT / path).is_dir()} - {"errors", "interpreter"}
 
 
 def test_a_caller_loads_nothing_that_only_members_need() -> None:
@@ -152,6 +155,7 @@ def test_an_executor_loads_neither_ray_nor_connections() -> None:
         "coroutines",
         "executor",
         "net",
+        "on_ray",
         "outgoing",
         "paxos",
         "pickling",
@@ -160,6 +164,7 @@ def test_an_executor_loads_neither_ray_nor_connections() -> None:
         "sandbox",
         "state_machine",
     }
+    assert {name for name in loaded if ".on_ray." in name} == {"concoord_ray.on_ray.exit_hook"}
     assert not loaded & {"ray", "asyncio", "ssl", "sqlite3", "concoord_ray.protocol.net.connection"}
 
 
@@ -190,7 +195,7 @@ def test_the_import_hook_of_a_tracing_agent_runs_beside_ours(position: int, tmp_
     (tmp_path / "ray.py").write_text("shutdown = is_initialized = bool")  # The real one takes a second to import.
     loaded_after(
         f"{_AGENT}\nsys.path.insert(0, {str(tmp_path)!r})\n"
-        f"from concoord_ray import exit_hook\n"
+        f"from concoord_ray.on_ray import exit_hook\n"
         f"exit_hook._hook_into_ray = lambda: calls.append('ours')\n"
         f"sys.meta_path.insert({position}, Agent())\n"
         f"import ray\n"

@@ -23,10 +23,10 @@ from typing import Literal
 
 import ray.util.metrics  # noqa: F401  # The check knows only imported modules, and a method may import this one itself.
 
-from concoord_ray.advice import ADVICE_ON_HELPERS
 from concoord_ray.api.class_checks.determinism_rules import RAYS_METRICS
 from concoord_ray.api.class_checks.determinism_scan import findings
 from concoord_ray.errors import ConfigurationError, NotDeterministic
+from concoord_ray.errors.advice import ADVICE_ON_HELPERS
 from concoord_ray.runtime.class_members import is_shipped
 
 #: The modes of the check: "refuse" raises for certain errors and warns of possible ones, "warn" warns of both, and

@@ -17,13 +17,13 @@ from typing import Any
 
 import ray
 
-from concoord_ray.advice import advise_take_over
 from concoord_ray.api.ensembles.health import EnsembleStatus, gather_status
 from concoord_ray.api.ensembles.resizing import resize, shut_down_error
 from concoord_ray.api.ensembles.starting import check_hides_no_state, start_and_await_leader
 from concoord_ray.api.names import check_name, ensemble_or_name
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.errors.advice import advise_take_over
 from concoord_ray.on_ray.caller.ensemble_connection import (
     EnsembleConnection,
     check_has_members,

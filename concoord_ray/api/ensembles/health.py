@@ -6,7 +6,6 @@ import dataclasses
 import time
 from dataclasses import dataclass
 
-from concoord_ray.advice import with_ensemble
 from concoord_ray.api.ensembles.closed_ports import closed_port_warnings, find_unreached
 from concoord_ray.api.ensembles.status_warnings import (
     member_notes,
@@ -19,6 +18,7 @@ from concoord_ray.api.ensembles.status_warnings import (
 from concoord_ray.api.outgoing_calls import dispatcher_warnings, outgoing_notes
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import CallTimeout, NoSuchObject, QuorumLost, SessionExpired
+from concoord_ray.errors.advice import with_ensemble
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to, find_relay
 from concoord_ray.on_ray.cluster import archive_requests, member_requests, named_actors
 from concoord_ray.on_ray.cluster.placement import placement, ray_nodes

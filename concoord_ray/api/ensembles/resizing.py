@@ -10,13 +10,13 @@ import time
 
 import msgspec
 
-from concoord_ray.advice import advise
 from concoord_ray.api.ensembles.health import EnsembleStatus, await_answer, gather_status
 from concoord_ray.config import MAX_MEMBERS
 from concoord_ray.errors import (
     CallTimeout,
     ConfigurationError,
 )
+from concoord_ray.errors.advice import advise
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from concoord_ray.on_ray.cluster import environment, named_actors
 from concoord_ray.on_ray.cluster.members import await_nodes

@@ -15,7 +15,6 @@ import uuid
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from concoord_ray.advice import advise
 from concoord_ray.api.ensembles.closed_ports import find_closed_ports
 from concoord_ray.api.ensembles.health import await_answer
 from concoord_ray.api.ensembles.status_warnings import notes_on_versions, refuse_untested_python
@@ -23,6 +22,7 @@ from concoord_ray.api.ensembles.update_from_disks import UpdateFromDisks
 from concoord_ray.api.outgoing_calls import adopt_calls
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, NoSuchObject, QuorumLost, SessionExpired
+from concoord_ray.errors.advice import advise
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from concoord_ray.on_ray.cluster import environment, member_requests, named_actors
 from concoord_ray.on_ray.cluster.dispatchers import has_starter

@@ -11,8 +11,8 @@ import sys
 import sysconfig
 from collections.abc import Collection, Iterable
 
-from concoord_ray.advice import advise
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.errors.advice import advise
 from concoord_ray.on_ray.cluster import named_actors
 from concoord_ray.on_ray.cluster.placement import placement_warnings
 from concoord_ray.on_ray.cluster.placement.placement import Observed

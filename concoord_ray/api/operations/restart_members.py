@@ -30,13 +30,13 @@ from typing import Any
 import ray
 from msgspec.structs import asdict, replace
 
-from concoord_ray.advice import advise_new_setting
 from concoord_ray.api.ensembles.ensemble import Ensemble
 from concoord_ray.api.ensembles.health import await_answer
 from concoord_ray.api.ensembles.replica_snapshots import snapshot_of_any
 from concoord_ray.api.names import ensemble_or_name
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, OtherVersion, QuorumLost
+from concoord_ray.errors.advice import advise_new_setting
 from concoord_ray.on_ray.caller.ensemble_connection import check_has_members, connection_to
 from concoord_ray.on_ray.cluster import archive_requests, discovery, environment, member_requests, members, named_actors
 from concoord_ray.on_ray.cluster.initial_snapshot import (

@@ -10,11 +10,11 @@ from typing import NamedTuple
 import msgspec
 import ray
 
-from concoord_ray.advice import advise
 from concoord_ray.api.ensembles.health import EnsembleStatus, gather_status
 from concoord_ray.api.ensembles.replica_snapshots import live_replicas, snapshot_of_any
 from concoord_ray.api.saved_state.restore_sources import checked_source, flush_if_recent, read_source
 from concoord_ray.errors import ConcoordError, ConfigurationError
+from concoord_ray.errors.advice import advise
 from concoord_ray.on_ray.cluster import member_requests
 from concoord_ray.on_ray.cluster.node_disks.state_on_disks import find_in_temp_dirs, find_saved
 from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress

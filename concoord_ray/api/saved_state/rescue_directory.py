@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from concoord_ray.advice import advise
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.errors.advice import advise
 from concoord_ray.on_ray.cluster.records.run_plan import Plan, Rescued
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.log_segments import Segment

@@ -11,7 +11,6 @@ from typing import Any
 
 import msgspec
 
-from concoord_ray.advice import advise
 from concoord_ray.api.ensembles.ensemble import current_run, status
 from concoord_ray.api.ensembles.replica_snapshots import live_replicas
 from concoord_ray.api.names import full_name, or_default
@@ -21,6 +20,7 @@ from concoord_ray.api.saved_state.restore_sources import checked_time, flush_if_
 from concoord_ray.client.call_sites import own_site
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import ConfigurationError, FrameTooLarge, NoSuchObject, ObjectExists, Quarantined
+from concoord_ray.errors.advice import advise
 from concoord_ray.on_ray.caller.ensemble_connection import check_has_members, connection_to
 from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.on_ray.cluster.initial_snapshot import open_snapshot, replay_log

@@ -17,7 +17,7 @@ from concoord_ray.cli.classic.join_ticket import DEFAULT_TIMEOUT_S, Ticket, Toke
 from concoord_ray.client.caller_names import name_callers_by
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import ConcoordError
-from concoord_ray.exit_steps import ExitStep, at_exit
+from concoord_ray.interpreter.exit_steps import ExitStep, at_exit
 from concoord_ray.protocol.commands import OWN
 from concoord_ray.roles.messaging.member_directory import Directory
 

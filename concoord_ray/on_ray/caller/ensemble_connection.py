@@ -34,7 +34,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 import ray
 from typing_extensions import override
 
-from concoord_ray.advice import advise
 from concoord_ray.client import calls
 from concoord_ray.client.caller_names import name_callers_by
 from concoord_ray.client.client_thread import Client
@@ -50,7 +49,8 @@ from concoord_ray.errors import (
     QuorumLost,
     UnknownName,
 )
-from concoord_ray.exit_steps import ExitStep, at_exit
+from concoord_ray.errors.advice import advise
+from concoord_ray.interpreter.exit_steps import ExitStep, at_exit
 from concoord_ray.on_ray.caller.job_logs import job_logs
 from concoord_ray.on_ray.caller.spawned_children import join_parents_cluster, pass_address_to_children
 from concoord_ray.on_ray.cluster.discovery import RayDiscovery

@@ -21,14 +21,14 @@ from concoord_ray.client.fast_path import in_background
 from concoord_ray.client.pending_call import GIVES_BACK, PendingCall
 from concoord_ray.client.sleep_and_wake import PausingTimeout
 from concoord_ray.errors import QuorumLost
-from concoord_ray.exit_steps import ExitStep, at_exit
+from concoord_ray.interpreter.exit_steps import ExitStep, at_exit
+from concoord_ray.interpreter.thread_pool import ThreadPool
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connections
 from concoord_ray.on_ray.cluster.records import gcs_notes
 from concoord_ray.on_ray.ray_private.ref_counts import counts_references, new_token, stays_in_job
 from concoord_ray.on_ray.ray_private.worker import before_disconnect, own_job
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import OWN, HandleRef, Keep, Keeping
-from concoord_ray.thread_pool import ThreadPool
 
 logger = logging.getLogger(__name__)
 

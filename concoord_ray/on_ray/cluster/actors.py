@@ -332,7 +332,7 @@ def _try_ray() -> None:
 
 async def _keep_trimming() -> None:
     """Keep the memory of dropped slots and snapshots for the next ones, and regularly return it to the system."""
-    from concoord_ray import allocator  # noqa: PLC0415  # It would slow every first call.
+    from concoord_ray.interpreter import allocator  # noqa: PLC0415  # It would slow every first call.
 
     allocator.keep_until_trimmed()
     trimmer = allocator.Trimmer()

@@ -24,8 +24,8 @@ from typing import Any
 import msgspec
 import ray
 
-from concoord_ray.advice import advise_new_start
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.errors.advice import advise_new_start
 from concoord_ray.on_ray.cluster import actors, named_actors
 from concoord_ray.on_ray.cluster.placement import ray_nodes
 from concoord_ray.on_ray.cluster.reconciler import create_reconciler, versions_of

@@ -14,9 +14,9 @@ from typing import Any
 
 import ray
 
-from concoord_ray.advice import advise, advise_new_start
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.errors.advice import advise, advise_new_start
 from concoord_ray.on_ray.cluster import apply_layout, archive_requests, environment, member_requests, named_actors
 from concoord_ray.on_ray.cluster.dispatchers import dismiss_dispatchers
 from concoord_ray.on_ray.cluster.initial_snapshot import Restored, restore_state

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import as_completed
 
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.interpreter.thread_pool import ThreadPool
 from concoord_ray.on_ray.cluster.archive_requests import chain_of, tell_replicas
 from concoord_ray.on_ray.cluster.initial_snapshot import Restored, check_kept_calls
 from concoord_ray.on_ray.cluster.records import gcs
@@ -22,7 +23,6 @@ from concoord_ray.roles.messaging.member_directory import MemberReport
 from concoord_ray.roles.persistence.archiver import contacts, run_info
 from concoord_ray.storage.archive.chain import Chain, time_text
 from concoord_ray.storage.archive.manifest import Contact, Manifest, ManifestKind
-from concoord_ray.thread_pool import ThreadPool
 
 logger = logging.getLogger(__name__)
 

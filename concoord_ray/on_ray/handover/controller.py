@@ -21,8 +21,8 @@ import msgspec
 import ray
 from msgspec.structs import replace
 
-from concoord_ray.advice import advise
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.errors.advice import advise
 from concoord_ray.logs import ProcessLog
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from concoord_ray.on_ray.cluster import archive_requests, environment, members, named_actors

@@ -10,8 +10,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from concoord_ray.advice import advise
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, QuorumLost
+from concoord_ray.errors.advice import advise
 from concoord_ray.on_ray.caller.ensemble_connection import detach
 from concoord_ray.on_ray.cluster import archive_requests, members, named_actors
 from concoord_ray.on_ray.cluster.records import gcs

@@ -4,8 +4,8 @@ A driver whose one-node Ray ends with it stops the ensembles that have ``storage
 That releases the archives, and leaves a final snapshot, without which a later release could not start. Any other driver
 waits until the archives have a snapshot that includes its calls, and leaves the ensembles running.
 
-``exit_hook`` runs ``leave`` at exit, and in ``ray.shutdown``. At exit Python may refuse new threads, so nothing
-here may attach to an ensemble, or use another pool than ``thread_pool``.
+``on_ray.exit_hook`` runs ``leave`` at exit, and in ``ray.shutdown``. At exit Python may refuse new threads, so nothing
+here may attach to an ensemble, or use another pool than ``interpreter.thread_pool``.
 """
 
 from __future__ import annotations

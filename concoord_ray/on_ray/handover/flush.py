@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import time
 
-from concoord_ray.advice import advise_new_setting
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.sleep_and_wake import Sleeper
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, OutcomeUnknown
+from concoord_ray.errors.advice import advise_new_setting
 from concoord_ray.on_ray.cluster import archive_requests
 from concoord_ray.protocol.commands import Flush
 

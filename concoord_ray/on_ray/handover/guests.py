@@ -12,6 +12,7 @@ import time
 from typing import TYPE_CHECKING, NamedTuple
 
 from concoord_ray.errors import ArchiveUnavailable
+from concoord_ray.interpreter.thread_pool import ThreadPool
 from concoord_ray.on_ray.cluster import archive_requests, members
 from concoord_ray.on_ray.cluster.initial_snapshot import open_snapshot
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
@@ -23,7 +24,6 @@ from concoord_ray.storage.archive.manifest import Manifest, ManifestKind, Succes
 from concoord_ray.storage.archive.ownership import (
     Begin,
 )
-from concoord_ray.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
     from concoord_ray.storage.archive.join_requests import JoinHandler

@@ -13,9 +13,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from concoord_ray.advice import advise
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.errors.advice import advise
 from concoord_ray.on_ray.cluster import members
 from concoord_ray.on_ray.cluster.node_disks.state_on_disks import find_replaced
 from concoord_ray.on_ray.cluster.records import gcs, run_plan

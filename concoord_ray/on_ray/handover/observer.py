@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
-from concoord_ray.advice import advise, advise_take_over
 from concoord_ray.client.pagination import all_uses
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, ConfigurationError
+from concoord_ray.errors.advice import advise, advise_take_over
+from concoord_ray.interpreter.thread_pool import ThreadPool
 from concoord_ray.on_ray.caller.ensemble_connection import cluster_label, connection_to
 from concoord_ray.on_ray.cluster import archive_requests
 from concoord_ray.on_ray.cluster.members import await_nodes, is_cluster_ending, missing_nodes
@@ -33,7 +34,6 @@ from concoord_ray.roles.messaging.member_directory import ArchiveReport
 from concoord_ray.storage.archive.chain import Chain, time_text
 from concoord_ray.storage.archive.manifest import Manifest, Successor
 from concoord_ray.storage.archive.ownership import DesiredState, Facts, Reason, Writing
-from concoord_ray.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
     from concoord_ray.on_ray.cluster.directory_watch import DirectoryWatch

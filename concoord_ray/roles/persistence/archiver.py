@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from concoord_ray.advice import advise
+from concoord_ray.errors.advice import advise
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address

@@ -11,8 +11,8 @@ import contextlib
 import time
 from functools import cached_property
 
-from concoord_ray.advice import advise
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
+from concoord_ray.errors.advice import advise
 from concoord_ray.paxos.messages import Member
 from concoord_ray.protocol.applied import Applied
 from concoord_ray.protocol.client_messages import HandingOver, KeepAlive

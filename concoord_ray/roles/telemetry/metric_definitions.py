@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from concoord_ray import errors
-from concoord_ray.advice import with_ensemble
+from concoord_ray.errors.advice import with_ensemble
 
 #: The maximum number of observations that a histogram keeps between two exports.
 _MAX_OBSERVATIONS = 50_000

@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
+from concoord_ray.interpreter.thread_pool import ThreadPool
 from concoord_ray.storage.disk.durable_writes import make_directory, sync, sync_directory
-from concoord_ray.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
     from obstore.store import ObjectStore

@@ -14,8 +14,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from concoord_ray.advice import advise
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, StorageCorrupt
+from concoord_ray.errors.advice import advise
+from concoord_ray.interpreter.thread_pool import ThreadPool
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.log_segments import Segment, encode_segment
 from concoord_ray.protocol.saved_state import SavedState
@@ -33,7 +34,6 @@ from concoord_ray.storage.archive.manifest import (
 )
 from concoord_ray.storage.archive.timeline import ClockReading
 from concoord_ray.storage.disk.snapshot_format import file_pieces, parse_file
-from concoord_ray.thread_pool import ThreadPool
 
 _LOG = "log"
 _SNAPSHOTS = "snapshots"

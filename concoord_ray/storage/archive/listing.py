@@ -7,10 +7,10 @@ from itertools import islice
 import msgspec
 
 from concoord_ray.errors import StorageCorrupt
+from concoord_ray.interpreter.thread_pool import ThreadPool
 from concoord_ray.storage.archive.bucket import Bucket
 from concoord_ray.storage.archive.chain import AT_ONCE, Chain, time_text
 from concoord_ray.storage.archive.manifest import NO_STATE, Manifest, ManifestKind
-from concoord_ray.thread_pool import ThreadPool
 
 #: A listing names at most this many missing objects that the latest state needs.
 _MOST_MISSING = 5

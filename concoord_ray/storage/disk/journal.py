@@ -34,6 +34,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from concoord_ray.errors import StorageError
+from concoord_ray.interpreter.thread_pool import ThreadPool
 from concoord_ray.paxos.messages import Joined, Record, Truncated
 from concoord_ray.storage.disk.acceptor_state import AcceptorState, Reach, Stored
 from concoord_ray.storage.disk.data_directories import refuse_stale_copy
@@ -53,7 +54,6 @@ from concoord_ray.storage.disk.vote_log import (
     segment_paths,
     size_of_votes,
 )
-from concoord_ray.thread_pool import ThreadPool
 
 logger = logging.getLogger(__name__)
 

@@ -261,7 +261,7 @@ def test_the_interpreter_exits_by_the_programs_hook_then_our_steps_then_ray(
         import atexit, sys
         sys.path.insert(0, folder)
         import {imports}
-        from concoord_ray.exit_steps import ExitStep, at_exit
+        from concoord_ray.interpreter.exit_steps import ExitStep, at_exit
         atexit.register(print, "program")
         import ray
         at_exit[ExitStep.CLOSE_SESSIONS] = lambda: print("close")
@@ -275,7 +275,7 @@ def test_the_interpreter_exits_by_the_programs_hook_then_our_steps_then_ray(
 def test_the_interpreter_exits_by_our_steps_in_a_child_that_has_not_inherited_a_connection(drivers: Drivers) -> None:
     source = """
         import atexit, multiprocessing
-        from concoord_ray.exit_steps import ExitStep, at_exit
+        from concoord_ray.interpreter.exit_steps import ExitStep, at_exit
         def in_child(function):
             child = multiprocessing.get_context("fork").Process(target=function)
             child.start()
@@ -347,6 +347,6 @@ def test_a_step_that_fails_does_not_keep_the_archive_from_being_released(
 
 
 def test_a_pool_works_while_the_interpreter_exits() -> None:
-    source = "import atexit; from concoord_ray.thread_pool import ThreadPool\n"
+    source = "import atexit; from concoord_ray.interpreter.thread_pool import ThreadPool\n"
     source += "atexit.register(lambda: print(*ThreadPool().map(abs, [-1])))"
     assert subprocess.check_output([sys.executable, "-c", source], text=True, timeout=PATIENCE_S) == "1\n"

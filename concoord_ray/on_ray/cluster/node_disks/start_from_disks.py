@@ -20,9 +20,9 @@ from pathlib import Path
 
 import msgspec
 
-from concoord_ray.advice import advise
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, OtherVersion
+from concoord_ray.errors.advice import advise
 from concoord_ray.on_ray.cluster.node_disks import disk_scan
 from concoord_ray.on_ray.cluster.node_disks.disk_scan import READING_PATIENCE_S, DiskScan, Finds
 from concoord_ray.on_ray.cluster.node_disks.layout_from_disks import plan_restart, views_of

@@ -34,9 +34,9 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from concoord_ray.advice import advise
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, OtherVersion
+from concoord_ray.errors.advice import advise
 from concoord_ray.on_ray.cluster.records.gcs_register import Register, register_names
 from concoord_ray.on_ray.cluster.records.layout import Layout
 from concoord_ray.on_ray.cluster.records.run_plan import Plan

@@ -18,9 +18,9 @@ from msgspec.structs import replace
 from ray.runtime_env import RuntimeEnv
 
 from concoord_ray import logs
-from concoord_ray.advice import advise
 from concoord_ray.config import USER_SETTINGS, Config
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.errors.advice import advise
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.gcs_notes import explain_waiting_start
 from concoord_ray.protocol.net.handshake import Address

@@ -39,7 +39,7 @@ from weakref import WeakKeyDictionary
 import cloudpickle
 from typing_extensions import override
 
-from concoord_ray.advice import ADVICE_ON_HELPERS
+from concoord_ray.errors.advice import ADVICE_ON_HELPERS
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.outgoing import NOT_BY_RAY_CLIENT

@@ -14,7 +14,7 @@ from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
 from typing import Any
 
-from concoord_ray.exit_steps import ExitStep, at_exit, run_steps
+from concoord_ray.interpreter.exit_steps import ExitStep, at_exit, run_steps
 
 #: At exit, Ray gives the last lines of its tasks this long to reach the driver.
 _LAST_LINES_S = 0.5

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only 
 #: It runs in a process of its own, since the settings cannot be taken back.
 _PROGRAM = """
 import os, resource, sys, threading
-from concoord_ray import allocator
+from concoord_ray.interpreter import allocator
 
 def resident_bytes():
     with open("/proc/self/statm") as file:

@@ -7,11 +7,11 @@ BrokenBarrierError, and a queue ``queue``'s own Empty, Full and ShutDown.
 from __future__ import annotations
 
 import sys
-from threading import BrokenBarrierError as BrokenBarrierError  # noqa: PLC0414  # Exported from here too.
+from threading import BrokenBarrierError as BrokenBarrierError  # Exported from here too.
 from typing import Any
 
 if sys.version_info >= (3, 13):
-    from queue import ShutDown as ShutDown  # noqa: PLC0414
+    from queue import ShutDown as ShutDown
 else:
 
     class ShutDown(Exception):

@@ -1,0 +1,6 @@
+"""Adapt the package to the Python interpreter that hosts it, in callers, members and executors alike.
+
+- At import, ``aliases`` gives modules the names that they had in ConCoord.
+- While the process runs, ``allocator`` decides when freed memory returns to the system.
+- At exit, ``exit_steps`` orders the cleanup, and ``thread_pool`` keeps working after Python has stopped its own pools.
+"""
