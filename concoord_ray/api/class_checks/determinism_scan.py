@@ -35,6 +35,7 @@ from concoord_ray.api.class_checks.determinism_rules import (
     Rule,
     find_bans,
 )
+from concoord_ray.api.class_checks.library_classes import authors_module
 from concoord_ray.protocol.commands import MethodFlag, any_has
 from concoord_ray.runtime.accepted_calls import instead_of_blocking
 from concoord_ray.runtime.class_members import find_definition, functions_in
@@ -157,7 +158,7 @@ class _ClassScan:
         #: The method that is being read, as "Class.method".
         self._method = ""
         self._is_in_helper = False
-        self._package = str(cls.__module__).partition(".")[0]
+        self._package = authors_module(cls).partition(".")[0]
         self._seen: set[CodeType] = set()
 
     def read_method(self, name: str) -> None:

@@ -7,6 +7,7 @@ import inspect
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from concoord_ray.api.class_checks.library_classes import authors_module
 from concoord_ray.api.class_checks.timed_reads import timed_reads
 from concoord_ray.api.objects.class_warnings import warn_of_settings
 from concoord_ray.errors import NotDeterministic
@@ -72,7 +73,7 @@ def encode_for_ensemble(cls: type) -> DescribedClass:
     last = _last_encoded.get(cls)
     if last is not None and is_shipped(cls):  # It is sent by name, so its pickle never changes.
         return last
-    pin(cls.__module__)
+    pin(authors_module(cls))
     pickled = encode_class(cls)
     if last is None or last.encoded != pickled:
         last = _last_encoded[cls] = _describe(cls, pickled)
@@ -111,7 +112,7 @@ def _describe(cls: type, pickled: bytes) -> DescribedClass:
             class_id=class_id,
             place=location,
             help=method_help(cls, methods) | {name: Help(reason, None) for name, reason in refused.items()},
-            module=cls.__module__,
+            module=authors_module(cls),
             source=_source_digest(cls),
             python=PYTHON[1],
         )

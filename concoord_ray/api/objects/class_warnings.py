@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
+from concoord_ray.api.class_checks.library_classes import LIBRARY, authors_module
 from concoord_ray.api.ensembles.ensemble import has_ray
 from concoord_ray.api.names import or_default
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
@@ -52,6 +53,10 @@ _compared: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 def warn_of_edit(cls: type, creation: Create, info: ObjectInfo, ensemble: str) -> None:
     """Warn, once for each class, if the object that ``creation`` has found runs another version of the class."""
     if info.about.class_id == creation.about.class_id or cls in _warned or is_shipped(cls):
+        return
+    # A library's class has no code of the user's. Up to 1.0.0rc2 its objects recorded the library's module.
+    is_of_library = info.about.module in (LIBRARY, cls.__module__) and info.class_name == cls.__name__
+    if is_of_library and authors_module(cls) == LIBRARY:
         return
     _warned.add(cls)
     theirs, ours = (

@@ -11,6 +11,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from types import FrameType, FunctionType
 from typing import (
     TYPE_CHECKING,
@@ -25,6 +26,12 @@ import ray
 
 from concoord_ray.api.class_checks.determinism import Determinism, check_determinism
 from concoord_ray.api.class_checks.determinism_scan import findings, unused_class_methods
+from concoord_ray.api.class_checks.library_classes import (
+    authors_module,
+    empty_subclass,
+    is_library_class,
+    is_users_base,
+)
 from concoord_ray.api.objects.class_encoding import attach_sources, keep_from_handles, needs_asyncio
 from concoord_ray.api.objects.creation import LocalClass, ReplicatedClass
 from concoord_ray.errors import (
@@ -200,15 +207,18 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
     warning (NondeterminismWarning); the page Objects of the manual has the rules. ``determinism="warn"`` only
     warns, and ``determinism="ignore"`` does not check.
     """
+    caller = sys._getframe(1).f_globals.get("__name__", "")
 
     def decorate(decorated: Any) -> type:
         if isinstance(decorated, ray.actor.ActorClass):
             raise ConfigurationError("@concoord.replicated takes the place of @ray.remote: remove that line.")
         if not isinstance(decorated, type):
             raise ConfigurationError(f"@replicated decorates a class, not {decorated!r}.")
+        if is_library_class(decorated, caller):
+            decorated = empty_subclass(decorated)
         ReplicatedClass(decorated, **options)  # Checks the options.
         if executing() is None:  # Otherwise an executor is importing the module as a library of some object.
-            pin(decorated.__module__)
+            pin(authors_module(decorated))
         chosen = _Attribute.inherited_options(decorated) | options
         check_class(decorated, determinism, concurrency_limit(decorated, chosen) or 0)
         for attribute, member in list(vars(decorated).items()):
@@ -233,7 +243,7 @@ def check_class(cls: type, determinism: Determinism, max_concurrency: int = 0) -
     refused = {name: reason for name in unused if (reason := _why_refused(cls, name, methods[name], determinism))}
     methods = {name: flags for name, flags in methods.items() if name not in refused}
     check_names(cls, methods)
-    check_methods(cls, methods)
+    check_methods(cls, methods, partial(is_users_base, cls))
     _check_async(cls, determinism, skipped=_functions_of(cls, refused))
     check_determinism(cls, methods, determinism)
     keep_from_handles(cls, refused)
@@ -243,7 +253,7 @@ def _why_refused(cls: type, name: str, flags: int, determinism: Determinism) -> 
     """Return why replicas cannot execute one method, or "" if they can."""
     try:
         check_names(cls, {name: flags})
-        check_methods(cls, (name,))
+        check_methods(cls, (name,), partial(is_users_base, cls))
     except ConfigurationError as error:
         return str(error)
     if determinism != "refuse":

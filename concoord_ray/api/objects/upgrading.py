@@ -9,6 +9,7 @@ from typing import Any, Literal, NamedTuple, overload
 
 from msgspec.structs import replace
 
+from concoord_ray.api.class_checks.library_classes import empty_subclass, is_library_class
 from concoord_ray.api.ensembles.ensemble import advising_take_over
 from concoord_ray.api.objects.class_encoding import encode_for_ensemble
 from concoord_ray.api.objects.class_warnings import EditedClassWarning, warn_caller
@@ -38,6 +39,7 @@ from concoord_ray.runtime.constructor_attributes import constructed_attributes
 from concoord_ray.runtime.pickling.class_versions.class_names import found_at
 from concoord_ray.runtime.pickling.class_versions.code_versions import OtherPython, function_version
 from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.state.state import named
 from concoord_ray.runtime.pickling.values.class_resolution import package_of
 from concoord_ray.runtime.pickling.values.values import encode
@@ -175,6 +177,8 @@ def _with_options(cls: Any) -> ClassWithOptions:
     """Return the class with the options of its decorator. One without a decorator gets the decorator's checks now."""
     decorated = find_options(cls)
     if decorated is None and isinstance(cls, type):
+        if is_library_class(cls, caller="") and not goes_by_value(cls):
+            cls = empty_subclass(cls)
         check_class(cls, "refuse")
     return decorated or ClassWithOptions(cls, {})
 

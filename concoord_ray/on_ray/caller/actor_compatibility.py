@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from types import FunctionType
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -172,8 +172,11 @@ def _has_async_methods(cls: type) -> bool:
     return any(type(member) is FunctionType and inspect.iscoroutinefunction(member) for member in members)
 
 
-def check_methods(cls: type, methods: Iterable[str]) -> None:
-    """Raise ConfigurationError if a class has methods that only a Ray actor can have."""
+def check_methods(cls: type, methods: Iterable[str], is_own: Callable[[Any], bool]) -> None:
+    """Raise ConfigurationError if a class has methods that only a Ray actor can have.
+
+    ``is_own`` tells the user's classes from a library's.
+    """
     if inspect.iscoroutinefunction(find_definition(cls.__mro__, "__init__")[1]):
         raise ConfigurationError(f"{cls.__name__}.__init__ cannot be async. Write def __init__(...).")
     if hasattr(cls, "__ray_shutdown__"):
@@ -182,11 +185,12 @@ def check_methods(cls: type, methods: Iterable[str]) -> None:
             f"concoord.delete(handle)."
         )
     for name in methods:
-        member = find_definition(cls.__mro__, name)[1]
+        owner, member = find_definition(cls.__mro__, name)
         where = f"{cls.__name__}.{name}"
         function = getattr(member, "__func__", member)
         yields = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
-        if yields and name not in ("__iter__", "__reversed__"):
+        # A library's generator is read to its end, since it cannot be rewritten. The user's may be meant as a stream.
+        if yields and name not in ("__iter__", "__reversed__") and is_own(owner):
             raise ConfigurationError(
                 f"{where} is a generator, and a call has one result. Return a list instead, and write: for item in "
                 f"handle.{name}(). For a stream use concoord.Queue. If only other methods call it, rename it _{name}."

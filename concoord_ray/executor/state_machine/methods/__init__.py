@@ -1,1 +1,4 @@
-"""Call user code: ``argument_decoding`` unpickles the arguments, for ``method_calls`` and ``constructors``."""
+"""Call user code: ``argument_decoding`` unpickles the arguments, for ``method_calls`` and ``constructors``.
+
+``generator_results`` turns a generator that a method has returned into a result.
+"""

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sized
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from operator import attrgetter
-from types import CoroutineType, FrameType
+from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
 from typing import Any
 
 from concoord_ray.executor.state_machine.methods.argument_decoding import ArgumentDecoder
+from concoord_ray.executor.state_machine.methods.generator_results import read_to_end
 from concoord_ray.executor.state_machine.tables.answers import Answer, run, value
 from concoord_ray.executor.state_machine.tables.groups import RUNNING, Record
 from concoord_ray.executor.state_machine.tables.keyed_objects import KeyedObjects
@@ -20,8 +22,10 @@ from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, text_of_key
 from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.accepted_calls import OPERATORS, no_method, only_for_callers
+from concoord_ray.runtime.class_members import find_definition
 from concoord_ray.runtime.context import CallContext
 from concoord_ray.runtime.methods import run_to_completion, with_command
+from concoord_ray.runtime.pickling.class_versions.code_versions import sent_version
 from concoord_ray.runtime.pickling.values import values
 from concoord_ray.runtime.pickling.values.arguments import plain_arguments
 from concoord_ray.runtime.safe_repr import identity
@@ -36,6 +40,9 @@ _NEEDS_TIME = int(MethodFlag.NEEDS_TIME)
 _ON_LOOP = int(MethodFlag.ON_LOOP)
 _IN_CALLER_OR_PROPERTY = _IN_CALLER | int(MethodFlag.PROPERTY)
 _WAYS_TO_WAIT = _PARKS | int(MethodFlag.SUSPENDS)
+
+_GENERATORS = (GeneratorType, AsyncGeneratorType)
+_ITERATING = ("__iter__", "__reversed__")
 
 #: The most common answers.
 _NONE = value(result=None)
@@ -107,7 +114,8 @@ class MethodCaller:
         """
         method = command.method
         flags = record.info.methods.get(method)
-        if flags is None or flags & _IN_CALLER_OR_PROPERTY:
+        # The arguments of a property, as in ``graph.degree("a")``, are for its value, which is called like a method.
+        if flags is None or flags & (_IN_CALLER if command.args else _IN_CALLER_OR_PROPERTY):
             return self._invoke_special(record, context, command, flags)
 
         positional: tuple[Any, ...] = ()
@@ -127,6 +135,8 @@ class MethodCaller:
         result = bound(*positional, **keywords)
         if type(result) is CoroutineType:
             result = _start_coroutine(result, flags, context)
+        elif type(result) in _GENERATORS and method not in _ITERATING:
+            result = read_to_end(result, f"{record.info.class_name}.{method}")
 
         if record.code.shared.unchanged and not flags & _READONLY:
             record.code.shared.check(context, method, self._objects.effects.time_ns)
@@ -156,7 +166,8 @@ class MethodCaller:
         if flags is None or flags & _IN_CALLER:
             raise no_method(record.info, method)
         # A property. ``getattr`` is avoided, because its use of the stack shrinks once Python 3.11 has specialized it.
-        return attrgetter(method)(record.instance)
+        found = attrgetter(method)(record.instance)
+        return read_to_end(found, f"{record.info.class_name}.{method}") if type(found) in _GENERATORS else found
 
     def _has_key(self, family: Record, command: Call) -> bool:
         """Run ``key in family``."""
@@ -200,7 +211,11 @@ def _make_sendable(instance: Any, operator: str, result: Any) -> Any:
     """Return an operator's result in a form that can be sent. An iterator is read to its end; ``self`` becomes None."""
     if result is instance:
         return None
-    return iter(list(result)) if operator in ("__iter__", "__reversed__") else result
+    if operator not in _ITERATING:
+        return result
+    owner, _ = find_definition(type(instance).__mro__, operator)
+    may_be_endless = not isinstance(instance, Sized) and sent_version(owner) is None  # It is a library's.
+    return read_to_end(result, f"{type(instance).__name__}.{operator}") if may_be_endless else iter(list(result))
 
 
 def _find_unfinished(cls: type) -> Any:

@@ -1,0 +1,51 @@
+"""Replicate an empty subclass in place of a library's class, as in ``replicated(InMemoryStorage)``.
+
+The library goes on creating plain objects, so its class must not change. It also stays a library: the replicas import
+it, and the checks of code do not read it.
+
+The subclass has the module and name of its base. So it has one version in all processes, and ``get_if_exists`` finds
+the objects of releases that replicated the library's class itself.
+"""
+
+from __future__ import annotations
+
+import sys
+from types import new_class
+
+from concoord_ray.protocol.tags import PACKAGE
+from concoord_ray.runtime.class_members import OnClass
+from concoord_ray.runtime.pickling.class_versions.class_names import found_at
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import is_installed
+
+#: Takes the place of such a subclass's module wherever the module's package would be sent by value.
+LIBRARY = "<library>"
+#: The class attribute that marks such a subclass, also in Ray's copies of it.
+_MARK = "__concoord_library_subclass__"
+
+
+def is_library_class(cls: type, caller: str) -> bool:
+    """Return whether a class belongs to Python or an installed package, and the module ``caller`` only uses it."""
+    package, callers_package = (str(module).partition(".")[0] for module in (cls.__module__, caller))
+    if package in (callers_package, PACKAGE, "__main__") or callers_package == PACKAGE:
+        return False
+    # A class that is being decorated is not in its module yet. Its author has chosen the decorator, or one around it.
+    if found_at(cls.__module__, cls.__qualname__) is not cls or isinstance(vars(cls).get("remote"), OnClass):
+        return False
+    file = getattr(sys.modules[cls.__module__], "__file__", None)
+    return package in sys.stdlib_module_names if file is None else is_installed(file)
+
+
+def empty_subclass(cls: type) -> type:
+    """Return a new subclass that stands for a library's class."""
+    members = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, "__doc__": cls.__doc__, _MARK: True}
+    return new_class(cls.__name__, (cls,), exec_body=lambda namespace: namespace.update(members))
+
+
+def authors_module(cls: type) -> str:
+    """Return the module in which the user has written a class, or ``LIBRARY`` for an ``empty_subclass``."""
+    return LIBRARY if _MARK in vars(cls) else str(cls.__module__)
+
+
+def is_users_base(cls: type, base: type) -> bool:
+    """Return whether the user has written ``base``, which is in the MRO of the replicated class ``cls``."""
+    return not is_library_class(base, caller=authors_module(cls))

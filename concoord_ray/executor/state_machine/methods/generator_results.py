@@ -1,0 +1,60 @@
+"""Read a generator that a method has returned to its end, since a call has one result and a generator has no pickle.
+
+An endless generator must end in an error before the watchdog quarantines its object. Every replica has to stop at the
+same item, so the limits are on the items, and not on time or memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from types import AsyncGeneratorType
+from typing import Any
+
+from concoord_ray.errors import ResultTooLarge
+
+MOST_ITEMS = 100_000
+#: The limit on the total length of the items that are texts, bytes, plain containers or arrays.
+_MOST_LENGTH = 64 << 20
+
+
+def read_to_end(items: Any, where: str) -> Iterator[Any]:
+    """Return an iterator that can be pickled, over the items of an iterator or of an async generator.
+
+    Raises ResultTooLarge beyond the limits. ``where`` names the method.
+    """
+    read = []
+    length = 0
+    for item in _without_waiting(items, where) if type(items) is AsyncGeneratorType else items:
+        read.append(item)
+        length += len(item) if type(item) in (str, bytes, list, tuple, dict) else _bytes_of_array(item)
+        if len(read) > MOST_ITEMS or length > _MOST_LENGTH:
+            raise ResultTooLarge(
+                f"{where} was stopped after yielding {len(read):,} items, and has run up to there. A call reads a "
+                f"generator to its end, for at most {MOST_ITEMS:,} items or {_MOST_LENGTH >> 20} MiB. In a subclass, "
+                f"add a method that returns a part of the items, as list(itertools.islice(..., n)) does."
+            )
+    return iter(read)
+
+
+def _bytes_of_array(item: Any) -> int:
+    return int(item.nbytes) if hasattr(type(item), "__array__") and hasattr(type(item), "nbytes") else 0
+
+
+def _without_waiting(generator: Any, where: str) -> Iterator[Any]:
+    """Yield the items of an async generator. No other call runs meanwhile, so only ``sleep(0)`` can end."""
+    while True:
+        step = generator.__anext__()
+        try:
+            for _ in range(MOST_ITEMS):
+                if step.send(None) is not None:  # It awaits a future.
+                    break
+        except StopIteration as yielded:
+            yield yielded.value
+            continue
+        except StopAsyncIteration:
+            return
+        step.close()
+        raise TypeError(
+            f"{where} awaits something that is not ready, and has run up to there. A call reads an async generator to "
+            f"its end at once, and cannot wait. Call a method that returns the present items instead."
+        )

@@ -1,0 +1,183 @@
+"""The class of an installed library can be replicated, and the library stays as it is."""
+
+from __future__ import annotations
+
+import collections
+import importlib
+import itertools
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from ray import cloudpickle
+
+import concoord_ray as concoord
+from concoord_ray.api.objects.class_encoding import encode_for_ensemble
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
+from concoord_ray.testing import local
+
+SOURCE = """
+import asyncio, itertools, os
+
+class Store:
+    "Keeps items."
+
+    def __init__(self, items=()):
+        self.items = list(items)
+
+    def __reduce__(self):
+        return type(self), (self.items,)
+
+    def add(self, item):
+        self.items.append(item)
+
+    def save(self, path):
+        with open(path, "w") as file:
+            file.write(str(os.getpid()))
+
+    def copy(self):
+        return type(self)(self.items)
+
+    @property
+    def count(self):
+        return self.items.count
+
+    @property
+    def size(self):
+        return len(self.items)
+
+    def each(self, start=0):
+        yield from self.items[start:]
+
+    def doubled(self):
+        return (2 * item for item in self.items)
+
+    async def each_async(self):
+        for item in self.items:
+            await asyncio.sleep(0)
+            yield item
+
+    async def waiting(self):
+        yield await asyncio.get_running_loop().create_future()
+
+    async def ping(self):
+        pass
+
+    def endless(self, item=0):
+        while True:
+            yield item
+
+    async def endless_async(self):
+        while True:
+            yield 0
+
+    def __iter__(self):
+        return itertools.count()
+"""
+
+_numbers = itertools.count()
+
+
+@pytest.fixture
+def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], Any]]:
+    """Return a function that installs and imports a module."""
+    folder = tmp_path / "site-packages"
+    folder.mkdir()
+    monkeypatch.syspath_prepend(folder)
+    names = []
+
+    def install(source: str) -> Any:
+        names.append(f"installed_{next(_numbers)}")
+        (folder / f"{names[-1]}.py").write_text(source)
+        importlib.invalidate_caches()
+        return importlib.import_module(names[-1])
+
+    yield install
+    for name in names:
+        sys.modules.pop(name, None)
+
+
+@pytest.fixture
+def library(install: Callable[[str], Any]) -> Iterator[Any]:
+    with local(restart_every_call=True):
+        yield install(SOURCE)
+
+
+def test_the_librarys_class_is_untouched_and_is_sent_by_name(library: Any) -> None:
+    before = dict(vars(library.Store))
+    replicated: Any = concoord.replicated(library.Store)
+    store = replicated.remote([1])
+    concoord.upgrade(store, library.Store, force=True)
+    store.add(2)
+    assert store.size() == 2
+    assert vars(library.Store) == before
+    assert library.Store([3]).items == [3]
+    assert not goes_by_value(library.Store)
+    assert replicated.__bases__ == (library.Store,)
+    assert replicated.__doc__ == "Keeps items."
+
+
+def test_a_class_of_the_standard_library_is_untouched() -> None:
+    with local(restart_every_call=True):
+        counts = concoord.replicated(collections.Counter).remote("aab")
+        assert counts.most_common(1) == [("a", 2)]
+        assert concoord.replicated(dict).remote(a=1)["a"] == 1
+    assert not hasattr(collections.Counter, "remote")
+
+
+def test_every_subclass_and_rays_copy_of_it_have_one_version(library: Any) -> None:
+    first: Any = concoord.replicated(library.Store)
+    second: Any = concoord.replicated(name="store", get_if_exists=True)(library.Store)
+    copied = cloudpickle.loads(cloudpickle.dumps(second))
+    assert len({encode_for_ensemble(cls).about.class_id for cls in (first, second, copied)}) == 1
+    assert first.options(name="store").remote() == copied.remote()
+
+
+def test_a_namesake_of_another_library_is_refused(library: Any, install: Callable[[str], Any]) -> None:
+    concoord.replicated(library.Store).options(name="store").remote()
+    with pytest.raises(concoord.ObjectExists, match=f"is a {library.__name__}.Store, not a"):
+        concoord.replicated(install(SOURCE).Store).options(name="store", get_if_exists=True).remote()
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "@concoord.replicated\nclass Own: pass",
+        "class Own: pass\nconcoord.replicated(Own)",
+        "@framework.service\nclass Own: pass",
+    ],
+)
+def test_an_installed_application_keeps_its_own_class(install: Callable[[str], Any], source: str) -> None:
+    framework = install("import concoord_ray as concoord\ndef service(cls): return concoord.replicated(cls)")
+    application = install(f"import concoord_ray as concoord, {framework.__name__} as framework\n{source}")
+    assert application.Own.__bases__ == (object,)
+    assert goes_by_value(application.Own)
+    assert concoord.replicated(application.Own) is application.Own
+
+
+def test_the_arguments_of_a_property_are_for_its_value(library: Any) -> None:
+    store = concoord.replicated(library.Store).remote("aab")
+    assert store.count("a") == 2
+    with pytest.raises(TypeError, match="'int' object is not callable"):
+        store.size(1)
+
+
+def test_an_inherited_generator_is_read_to_its_end(library: Any) -> None:
+    store = concoord.replicated(type("Own", (library.Store,), {"__module__": __name__})).remote([1, 2, 3])
+    assert next(store.each(1)) == 2
+    assert list(store.doubled()) == [2, 4, 6]
+    assert list(store.each_async()) == [1, 2, 3]
+    with pytest.raises(TypeError, match=r"Own\.waiting awaits something that is not ready"):
+        store.waiting()
+
+
+@pytest.mark.parametrize(
+    ("method", "args"), [("endless", ()), ("endless", (bytes(1 << 20),)), ("endless_async", ()), ("__iter__", ())]
+)
+def test_an_endless_generator_ends_in_an_error(library: Any, method: str, args: tuple[Any, ...]) -> None:
+    store = concoord.replicated(library.Store).remote([1])
+    with pytest.raises(concoord.ResultTooLarge, match=f"Store.{method} was stopped after yielding (65|100,001) items"):
+        getattr(store, method)(*args)
+    assert store.size() == 1
