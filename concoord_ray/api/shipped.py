@@ -76,23 +76,30 @@ def _lock_called(name: str, ensemble: str | None) -> Any:
 
 
 class MultiLock(ContextManager):
-    """Several locks used as one: ``with concoord.MultiLock([a, b]) as token:`` takes all of them at once.
+    """Several distributed locks that are acquired atomically, without risk of deadlock.
 
-    ```python
-    a, b = concoord.Lock.remote(), concoord.Lock.remote()
-    with concoord.MultiLock([a, b]):
-        print(a.locked(), b.locked())  # True True
-    ```
+    A MultiLock acquires none of its locks until all are free, so the order in which processes list them does not
+    matter. While it waits, other callers can still acquire the individual locks, so it can starve if they are in
+    constant use. All locks get the same fencing token, which ``with MultiLock([a, b]) as token:`` yields.
 
-    ``locks`` are handles of Locks and RLocks of one ensemble, or names. A name means the Lock of that name, which is
-    created if it does not exist. Looking up a name is a blocking call to the ensemble.
+    It is not reentrant: acquiring it raises RuntimeError if the caller already holds one of its RLocks. Call its
+    methods like those of a handle: ``acquire()``, ``await acquire.aio()`` or ``acquire.remote()``.
 
-    A MultiLock waits while anybody holds one of its locks, and others wait while it holds them. It takes no lock until
-    all are free, so there is no deadlock, in whichever order processes name their locks. While it waits, others can
-    still acquire the single locks, so it may wait long if the locks are in constant use. All locks have the same
-    fencing token. A MultiLock is not re-entrant, and raises RuntimeError if the caller already holds one of the RLocks.
+    Args:
+        locks: Handles of Locks or RLocks in one ensemble, or names. Each name is looked up with a blocking call, and a
+            ``Lock`` is created if the name does not exist.
+        ensemble: The name of the ensemble in which to look up names. None uses the default ensemble.
 
-    Methods are called like those of a handle: ``acquire()``, ``await acquire.aio()``, ``acquire.remote()``.
+    Raises:
+        TypeError: If an element of ``locks`` is neither a lock's handle nor a name.
+        ValueError: If ``locks`` is empty.
+
+    Examples:
+        ```python
+        a, b = concoord.Lock.remote(), concoord.Lock.remote()
+        with concoord.MultiLock([a, b]):
+            print(a.locked(), b.locked())  # True True
+        ```
     """
 
     def __init__(self, locks: Iterable[Handle[Any] | objects.Lock | str], *, ensemble: str | None = None) -> None:
@@ -119,29 +126,35 @@ class MultiLock(ContextManager):
 
     @property
     def acquire(self) -> _Given[bool]:
-        """Like ``Lock.acquire``, with ``blocking``, ``timeout``, ``name`` and ``ttl``."""
+        """Acquire all locks. Takes ``blocking``, ``timeout``, ``name`` and ``ttl``, like ``Lock.acquire``."""
         fenced = False
         return _Given(self._first.acquire_all, self._others, fenced)
 
     @property
     def acquire_fenced(self) -> _Given[int]:
-        """Like ``Lock.acquire_fenced``, with ``blocking``, ``timeout``, ``name`` and ``ttl``."""
+        """Acquire all locks, and return the fencing token, or 0 on timeout. Takes the arguments of ``acquire``."""
         fenced = True
         return _Given(self._first.acquire_all, self._others, fenced)
 
     @property
     def release(self) -> _Given[None]:
-        """Like ``Lock.release``, with ``token`` or ``name``. If a lock is not held, release the rest and raise."""
+        """Release all locks. Takes ``token`` or ``name``, like ``Lock.release``.
+
+        If some locks are no longer held, the others are released, and then GrantLost or RuntimeError is raised.
+        """
         return _Given(self._first.release_all, self._others)
 
     @property
     def extend(self) -> _Given[bool]:
-        """Like ``Lock.extend``, with ``seconds``, and ``token`` or ``name``. If any lock is lost, none is extended."""
+        """Renew the ``ttl`` of all locks. Takes ``seconds``, and ``token`` or ``name``, like ``Lock.extend``.
+
+        If any lock was lost, GrantLost is raised, and no lock is renewed.
+        """
         return _Given(self._first.extend_all, self._others)
 
     @property
     def holding(self) -> Callable[..., FencedGrant]:
-        """Like ``Lock.holding``, with ``timeout``, ``name`` and ``ttl``."""
+        """Return a context manager for all locks. Takes ``timeout``, ``name`` and ``ttl``, like ``Lock.holding``."""
         return ForWith(self, "holding", _ALL_LOCKS)
 
     @override

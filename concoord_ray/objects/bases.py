@@ -62,12 +62,12 @@ class ShippedContainer(Shipped):
 
         @classmethod
         async def aio(cls, /, *args: Any, **kwargs: Any) -> Self:
-            """Do the same as ``remote``, for asyncio."""
+            """Create an object without blocking the event loop, and return its handle."""
             ...
 
         @classmethod
         def options(cls, /, **options: Unpack[Options]) -> TypedCreator[..., Self]:  # type: ignore[override]
-            """Return the class with other ``Options``, such as a name."""
+            """Return a copy of the class that creates objects with these ``Options``, such as a name."""
             ...
 
 
@@ -136,7 +136,7 @@ class ShippedPrimitive(Primitive, Shipped):
     @method
     @readonly
     def inspect(self) -> Inspection:
-        """Return a report on the callers that hold a grant of this object, and on the calls that wait in it."""
+        """Return the object's current holders and waiting calls."""
         calls_of_lost = getattr(self, "_watchers", ())
         return inspect(self, calls_of_lost)
 

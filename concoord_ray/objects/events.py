@@ -28,14 +28,17 @@ from concoord_ray.runtime.waiting import Raised, WaitQueue
 
 @stored("Event")
 class Event(ShippedPrimitive):
-    """A flag that calls can wait for. It stays set when the process that set it ends.
+    """A distributed event, like ``threading.Event``: a flag that callers can wait for.
 
-    ```python
-    ready = concoord.Event.remote()
-    waiting = ready.wait.remote()
-    ready.set()
-    print(ray.get(waiting))  # True
-    ```
+    The flag stays set after the process that set it exits.
+
+    Examples:
+        ```python
+        ready = concoord.Event.remote()
+        waiting = ready.wait.remote()
+        ready.set()
+        print(ray.get(waiting))  # True
+        ```
     """
 
     def __init__(self) -> None:
@@ -68,7 +71,14 @@ class Event(ShippedPrimitive):
     @method
     @blocking
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait until the flag is set. Return True, or False after ``timeout`` seconds."""
+        """Wait until the flag is set.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. None waits forever.
+
+        Returns:
+            True if the flag was set, or False on timeout.
+        """
         timeout_s = wait_timeout_s(timeout)
         if self._is_set or timeout_s == 0:
             return self._is_set
@@ -81,14 +91,20 @@ class Event(ShippedPrimitive):
 
 @stored("CountDownLatch")
 class CountDownLatch(ShippedPrimitive):
-    """A latch that opens when its count reaches zero, and stays open until a new count is set.
+    """A distributed latch that opens when its count reaches zero.
 
-    ```python
-    loaded = concoord.CountDownLatch.remote(2)
-    loaded.count_down()
-    loaded.count_down()
-    print(loaded.wait(timeout=60))  # True
-    ```
+    It stays open until ``try_set_count`` sets a new count.
+
+    Args:
+        count: The initial count, zero or more.
+
+    Examples:
+        ```python
+        loaded = concoord.CountDownLatch.remote(2)
+        loaded.count_down()
+        loaded.count_down()
+        print(loaded.wait(timeout=60))  # True
+        ```
     """
 
     def __init__(self, count: int) -> None:
@@ -100,7 +116,14 @@ class CountDownLatch(ShippedPrimitive):
 
     @method
     def count_down(self, n: int = 1) -> int:
-        """Lower the count by ``n``, but not below zero, and return the new count."""
+        """Decrement the count, and wake all waiting calls if it reaches zero.
+
+        Args:
+            n: The amount to subtract, at least 1. The count never goes below zero.
+
+        Returns:
+            The new count.
+        """
         n = at_least_one(n)
         current().effects.changing()
         self._count = max(0, self._count - n)
@@ -110,9 +133,16 @@ class CountDownLatch(ShippedPrimitive):
 
     @method
     def try_set_count(self, count: int) -> bool:
-        """Set a new count if the present one is zero, and return True. Else change nothing, and return False.
+        """Set a new count, but only if the current count is zero.
 
-        Raises ValueError if ``count`` is below zero.
+        Args:
+            count: The new count.
+
+        Returns:
+            True if the count was set, or False if the latch is still counting down.
+
+        Raises:
+            ValueError: If ``count`` is negative.
         """
         count = _checked_count(count)
         if self._count > 0:
@@ -124,7 +154,14 @@ class CountDownLatch(ShippedPrimitive):
     @method
     @blocking
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait until the count is zero. Return True, or False after ``timeout`` seconds."""
+        """Wait until the count is zero.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. None waits forever.
+
+        Returns:
+            True if the count reached zero, or False on timeout.
+        """
         timeout_s = wait_timeout_s(timeout)
         if self._count == 0 or timeout_s == 0:
             return self._count == 0
@@ -132,7 +169,7 @@ class CountDownLatch(ShippedPrimitive):
 
     @attribute
     def count(self) -> int:
-        """Return the count."""
+        """Return the current count."""
         return self._count
 
 
@@ -145,16 +182,20 @@ def _checked_count(count: int) -> int:
 
 @stored("Barrier")
 class Barrier(ShippedPrimitive):
-    """A reusable barrier for ``parties`` callers. ``timeout`` is the default of ``wait``, in seconds.
+    """A reusable distributed barrier, like ``threading.Barrier``.
 
-    ```python
-    barrier = concoord.Barrier.remote(2)
-    arrivals = [barrier.wait.remote(), barrier.wait.remote()]  # Usually, each party is a task of its own.
-    print(sorted(ray.get(arrivals)))  # [0, 1]
-    ```
+    There is no ``action`` parameter. Instead, let the caller that gets 0 from ``wait`` run the action.
 
-    Unlike ``threading.Barrier``, it has no ``action``. Instead, the caller that gets 0 from ``wait`` can run the
-    action.
+    Args:
+        parties: The number of callers that must call ``wait`` before the barrier opens.
+        timeout: The default timeout of ``wait``, in seconds. None waits forever.
+
+    Examples:
+        ```python
+        barrier = concoord.Barrier.remote(2)
+        arrivals = [barrier.wait.remote(), barrier.wait.remote()]  # Usually, each party is a task of its own.
+        print(sorted(ray.get(arrivals)))  # [0, 1]
+        ```
     """
 
     def __init__(self, parties: int, timeout: float | None = None) -> None:
@@ -174,12 +215,20 @@ class Barrier(ShippedPrimitive):
     @method
     @blocking
     def wait(self, timeout: float | None = None) -> int:
-        """Wait until all parties have called. Return a different number to each, from 0 to ``parties`` - 1.
+        """Wait until all parties have called ``wait``.
 
-        Raises ``threading.BrokenBarrierError`` if the barrier is broken, or is broken or reset meanwhile. A wait that
-        times out breaks the barrier for all callers. A wait that is cancelled, or whose process ends, leaves the
-        barrier intact, with one waiter fewer. If the cancellation comes after all parties have called, the other calls
-        still return their numbers, and no caller gets the number of the cancelled wait.
+        A timeout breaks the barrier for all callers. A waiter that is cancelled, or whose process exits, does not break
+        it, and another caller can take its place. If a call is cancelled after all parties have arrived, the other
+        calls still return, and no caller gets the cancelled call's index.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. None uses the barrier's default timeout.
+
+        Returns:
+            The caller's arrival index, from 0 to ``parties - 1``.
+
+        Raises:
+            threading.BrokenBarrierError: If the barrier is broken, or if it breaks or is reset during the wait.
         """
         timeout_s = wait_timeout_s(self._timeout if timeout is None else timeout)
         if self._broken:
@@ -213,12 +262,12 @@ class Barrier(ShippedPrimitive):
 
     @attribute
     def n_waiting(self) -> int:
-        """Return how many callers wait now."""
+        """Return the number of callers that are currently waiting."""
         return len(self._queue)
 
     @attribute
     def broken(self) -> bool:
-        """Return whether the barrier is broken, and has to be reset."""
+        """Return whether the barrier is broken. It stays broken until ``reset`` is called."""
         return self._broken
 
     @override

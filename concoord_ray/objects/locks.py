@@ -103,18 +103,22 @@ class _LockGrant(NamedTuple):
 
 @stored("Lock")
 class Lock(ShippedPrimitive, Enterable[int]):
-    """A mutual exclusion lock, granted first come, first served. Any process may release it, as in ``threading``.
+    """A distributed lock, like ``threading.Lock``, that is granted in FIFO order.
 
-    ```python
-    lock = concoord.Lock.options(name="books", get_if_exists=True).remote()
-    with lock:
-        print(lock.locked())  # True
-    ```
+    If the holder's process or Ray task ends, the lock is released automatically: at once if the end is detected, and
+    otherwise within ``session_ttl_s``. As in ``threading``, any process may release the lock. The client's automatic
+    retries are deduplicated, so each call acquires or releases the lock once.
 
-    When a process ends, the locks that it holds are released: at once if its end is noticed, else within
-    ``session_ttl_s``. Retries are safe: a retried call takes or releases the lock once.
+    ``with lock as token:`` yields a fencing token, which is higher than that of every earlier grant. Pass it to the
+    resource that the lock protects, so that the resource can reject writes from a stale holder. To set a timeout or
+    other options, use ``with lock.holding(timeout=5) as token:``.
 
-    Use ``with lock as token:``, or with arguments ``with lock.holding(timeout=5, name="nightly build") as token:``.
+    Examples:
+        ```python
+        lock = concoord.Lock.options(name="books", get_if_exists=True).remote()
+        with lock:
+            print(lock.locked())  # True
+        ```
     """
 
     #: ``MultiLock`` and ``Condition`` need the locks themselves (``MethodFlag.SHARES_LOCKS``).
@@ -156,23 +160,27 @@ class Lock(ShippedPrimitive, Enterable[int]):
         ttl: float | None = None,
         detach: bool = False,
     ) -> bool:
-        """Acquire the lock and return True.
+        """Acquire the lock.
 
-        Return False if the lock does not become free within ``timeout`` seconds, or at once if ``blocking`` is False.
-        A ``timeout`` of -1 or None sets no limit.
+        Args:
+            blocking: Whether to wait. If False, return at once, and do not pass ``timeout``.
+            timeout: The maximum time to wait, in seconds. -1 or None waits forever.
+            name: A label for the holder, which ``inspect()`` shows.
+            linger: How long the lock stays reserved after the holder's process or Ray task has ended without releasing
+                it, in seconds. During that time only a caller with the same ``name`` can acquire it, immediately and
+                with a new token. This lets a restarted program reclaim its lock.
+            ttl: The grant's time to live, in seconds, or None for no limit. When it expires, the caller loses the lock
+                even if its process is alive: ``lost`` returns True, and its ``release`` raises GrantLost. ``extend``
+                renews it.
+            detach: Whether the grant outlives the caller's process or Ray task, so that another process or task can
+                release it. Without a ``ttl``, a crash then leaves the lock held. Prefer ``holding(detach=True)``, whose
+                late or repeated release cannot free the next holder's lock.
 
-        ``inspect()`` shows the caller by its ``name``. With ``linger``, the lock stays taken for that many seconds
-        after the caller's process or Ray task has ended without releasing it. During that time only a caller with the
-        same ``name`` can get the lock, at once and with a new token. This lets a restarted program take its lock back.
+        Returns:
+            True if the lock was acquired, or False if it did not become free in time.
 
-        With ``ttl``, the caller loses the lock that many seconds after the grant, even if its process lives, unless it
-        calls ``extend``. ``lost`` then returns True, and the caller's ``release`` raises GrantLost instead of freeing
-        another caller's lock.
-
-        With ``detach``, the grant outlives the caller's process or Ray task, so that another one can release it. It
-        ends only by a release or by its ``ttl``; without a ``ttl``, a crash leaves the lock held. Prefer
-        ``holding(detach=True)``, whose late or repeated release cannot free the next holder's lock. An RLock raises
-        ValueError.
+        Raises:
+            ValueError: If ``detach`` is combined with ``linger``, or is used on an ``RLock``.
         """
         request = self._checked(_REQUEST, linger, ttl, detach=detach)
         return cast("bool", self._ask(lock_timeout_s(timeout, blocking=blocking), request, name))
@@ -189,7 +197,21 @@ class Lock(ShippedPrimitive, Enterable[int]):
         ttl: float | None = None,
         detach: bool = False,
     ) -> int:
-        """Like ``acquire``, but return the grant's fencing token, or 0 if the lock was not granted."""
+        """Acquire the lock, and return its fencing token.
+
+        ``acquire`` describes the options in more detail.
+
+        Args:
+            blocking: Whether to wait. If False, return at once, and do not pass ``timeout``.
+            timeout: The maximum time to wait, in seconds. -1 or None waits forever.
+            name: A label for the holder, which ``inspect()`` shows.
+            linger: How long the lock stays reserved for ``name`` after its holder has died, in seconds.
+            ttl: The grant's time to live, in seconds, or None for no limit.
+            detach: Whether the grant outlives the caller's process or Ray task.
+
+        Returns:
+            The fencing token, a positive integer that increases with each grant, or 0 if the lock was not acquired.
+        """
         request = self._checked(_FENCED_REQUEST, linger, ttl, detach=detach)
         return self._ask(lock_timeout_s(timeout, blocking=blocking), request, name)
 
@@ -204,10 +226,24 @@ class Lock(ShippedPrimitive, Enterable[int]):
         ttl: float | None = None,
         detach: bool = False,
     ) -> FencedGrant:
-        """Return a ``Grant`` that is not acquired yet, for ``with lock.holding(...) as token:`` or ``grant.acquire()``.
+        """Return a context manager that acquires the lock with these options.
 
-        Raises CallTimeout, before the block, after ``timeout`` seconds of waiting; 0 does not wait. The other arguments
-        are those of ``acquire``. The end of the block raises GrantLost if the lock was taken away.
+        Use it as ``with lock.holding(...) as token:`` or with ``async with``, or call its ``acquire()`` and
+        ``release()``. ``Lock.acquire`` describes the options in more detail.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. None waits forever, and 0 does not wait.
+            name: A label for the holder, which ``inspect()`` shows.
+            linger: How long the lock stays reserved for ``name`` after its holder has died, in seconds.
+            ttl: The grant's time to live, in seconds, or None for no limit.
+            detach: Whether the grant outlives the caller's process or Ray task.
+
+        Returns:
+            A grant that is not acquired yet. Entering it yields the fencing token.
+
+        Raises:
+            CallTimeout: On entering the block, if the lock did not become free within ``timeout``.
+            GrantLost: On leaving the block, if the lock was lost in the meantime.
         """
         raise OnlyByHandle
 
@@ -216,9 +252,16 @@ class Lock(ShippedPrimitive, Enterable[int]):
     def release(self, token: int | None = None, *, name: str | None = None) -> None:
         """Release the lock.
 
-        With a ``token`` or ``name``, this releases only that grant, and raises GrantLost if it is over. Without, it
-        releases whichever is current, and raises RuntimeError if the lock is not held. But it raises GrantLost, and
-        releases nothing, if it could be the late release of a grant that this process has lost.
+        Without arguments, this releases the current grant, whoever holds it.
+
+        Args:
+            token: Release only the grant with this fencing token.
+            name: Release only the grant that was acquired with this ``name``. Do not combine it with ``token``.
+
+        Raises:
+            GrantLost: If the selected grant has already ended. Without arguments, if this process has lost a grant that
+                the call could be meant for. Nothing is released.
+            RuntimeError: If the lock is not held, or if it is an ``RLock`` that another caller holds.
         """
         is_detached = block_of(current().owner).names_detached_grant
         if is_detached and not self._select_grants(None, None, is_release=True):
@@ -228,12 +271,19 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     @method
     def extend(self, seconds: float, token: int | None = None, *, name: str | None = None) -> bool:
-        """Let the ``ttl`` of a grant end ``seconds`` from now, even if that shortens it, and return True.
+        """Renew a grant's time to live (``ttl``).
 
-        The grant is the one with this ``token``, or the one that was acquired with this ``name``. By default it is the
-        one of the ``with`` block that the code is in, or else the caller's own. Elsewhere, use the ``Grant`` that
-        ``holding`` returns. Raises GrantLost if the grant is over, and RuntimeError if it has no ``ttl`` or if there is
-        not exactly one candidate. A retry is safe.
+        Args:
+            seconds: The new time to live, counted from now. It may be shorter than the remaining time.
+            token: Selects the grant with this fencing token.
+            name: Selects the grant that was acquired with this ``name``.
+
+        Returns:
+            True.
+
+        Raises:
+            GrantLost: If the grant has already ended.
+            RuntimeError: If the grant has no ``ttl``, or if the call could refer to more than one grant.
         """
         return DMultiLock([self]).extend(seconds, token, name=name)
 
@@ -246,12 +296,18 @@ class Lock(ShippedPrimitive, Enterable[int]):
     @method
     @awaits_loss
     def lost(self, token: int | None = None, *, name: str | None = None) -> bool:
-        """Wait until a grant ends. ``extend`` says which grant that is.
+        """Wait until a grant ends, and return whether it was lost rather than released.
 
-        Return True if the lock was taken away (by its ``ttl``, the expiry of the holder's session, the end of its Ray
-        task, or ``force_release``), or if this process cannot renew its lease. Return False if the lock was released
-        normally. Raises RuntimeError if there is no such grant. If the grant was taken away already, return True
-        at once, but only until the former holder calls ``release`` or ends: then the lock forgets that grant.
+        Args:
+            token: Selects the grant with this fencing token.
+            name: Selects the grant that was acquired with this ``name``.
+
+        Returns:
+            False if the lock was released normally. True if its ``ttl`` expired, the holder's session or Ray task
+            ended, ``force_release`` was called, or this process cannot renew its lease.
+
+        Raises:
+            RuntimeError: If there is no such grant.
         """
         grants = self._select_grants(token, name)
         if not grants:
@@ -263,7 +319,11 @@ class Lock(ShippedPrimitive, Enterable[int]):
     @method
     @audited
     def force_release(self) -> bool:
-        """Take the lock away from its holder, whose ``release`` raises GrantLost. Return False if it is not held."""
+        """Revoke the lock from its current holder, whose own ``release`` then raises GrantLost.
+
+        Returns:
+            True if the lock was revoked, or False if it was not held.
+        """
         if self._holder is None:
             return False
         effects = current().effects
@@ -616,17 +676,20 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
 @stored("RLock")
 class RLock(Lock):
-    """A re-entrant lock: its holder may acquire it again, and must release it as often. Nobody else may release it.
+    """A reentrant distributed lock, like ``threading.RLock``.
 
-    ```python
-    lock = concoord.RLock.remote()
-    with lock as outer_token, lock as inner_token:
-        print(outer_token == inner_token)  # True
-    ```
+    The holder is the thread or asyncio task that acquired the lock. It may acquire the lock again, and must release it
+    the same number of times. No other caller may release it. A thread that moves on to another Ray task counts as a
+    different caller.
 
-    The holder is the thread or asyncio task that acquired the lock. If a thread works for one Ray task and then for
-    another, it is a new caller. Acquiring the lock again gives the same token. Only the ``ttl`` of the first
-    ``acquire`` counts.
+    Nested acquisitions return the same fencing token, and only the ``ttl`` of the outermost acquisition applies.
+
+    Examples:
+        ```python
+        lock = concoord.RLock.remote()
+        with lock as outer_token, lock as inner_token:
+            print(outer_token == inner_token)  # True
+        ```
     """
 
     def __init__(self) -> None:
@@ -815,24 +878,27 @@ def _checked_lock(lock: Any) -> Lock:
 
 @stored("Condition")
 class Condition(ShippedPrimitive, Enterable[bool]):
-    """A condition variable. ``lock`` is the handle of a Lock or RLock, which may be shared.
+    """A distributed condition variable, like ``threading.Condition``.
 
-    ```python
-    changed, orders = concoord.Condition.remote(), concoord.Counter.remote()
+    Waiting calls are notified in FIFO order.
 
-    with changed:  # In a producer.
-        orders.increment()
-        changed.notify_all()
+    Args:
+        lock: The handle of a ``Lock`` or ``RLock``, which several conditions may share. By default, the condition
+            creates its own ``RLock``.
 
-    with changed:  # In a consumer.
-        while orders.getvalue() == 0:
-            changed.wait()
-        print(orders.decrement())  # 0
-    ```
+    Examples:
+        ```python
+        changed, orders = concoord.Condition.remote(), concoord.Counter.remote()
 
-    By default the condition creates its own RLock.
+        with changed:  # In a producer.
+            orders.increment()
+            changed.notify_all()
 
-    Waiting calls are notified first come, first served.
+        with changed:  # In a consumer.
+            while orders.getvalue() == 0:
+                changed.wait()
+            print(orders.decrement())  # 0
+        ```
     """
 
     _SHARES_LOCKS = True
@@ -851,9 +917,15 @@ class Condition(ShippedPrimitive, Enterable[bool]):
     @method
     @takes
     def acquire(self, blocking: bool = True, timeout: float | None = -1, *, name: str | None = None) -> bool:
-        """Acquire the condition's lock. Return True, or False if it did not become free within ``timeout`` seconds.
+        """Acquire the condition's lock.
 
-        ``inspect()`` shows the caller by its ``name``.
+        Args:
+            blocking: Whether to wait. If False, return at once, and do not pass ``timeout``.
+            timeout: The maximum time to wait, in seconds. -1 or None waits forever.
+            name: A label for the holder, which ``inspect()`` shows.
+
+        Returns:
+            True if the lock was acquired, or False if it did not become free in time.
         """
         current().name_caller(name)
         return self._lock.acquire(blocking=blocking, timeout=timeout)
@@ -861,7 +933,11 @@ class Condition(ShippedPrimitive, Enterable[bool]):
     @method
     @gives_back
     def release(self) -> None:
-        """Release the condition's lock. Raises RuntimeError if the caller does not own it."""
+        """Release the condition's lock.
+
+        Raises:
+            RuntimeError: If the caller does not hold the lock.
+        """
         if not self._lock._is_owned_by(current().owner):
             self._lock._refuse_if_late()
         # Without this check, the end of a ``with`` block around a cancelled wait could release another holder's Lock.
@@ -877,11 +953,20 @@ class Condition(ShippedPrimitive, Enterable[bool]):
     @method
     @takes
     def wait(self, timeout: float | None = None) -> bool:
-        """Release the lock completely, wait for a notification, and acquire the lock again before returning.
+        """Release the lock, wait for a notification, and reacquire the lock.
 
-        Return True, or False if no notification came within ``timeout`` seconds. Raises RuntimeError if the caller does
-        not own the lock. If the await of ``wait.aio()`` is cancelled, it has the lock again before it raises, as in
-        asyncio. Any other cancellation, and OutcomeUnknown, leave the caller without the lock.
+        The lock is released completely, even if it was acquired several times. If a task that awaits ``wait.aio()`` is
+        cancelled, it reacquires the lock before it raises, as in asyncio. After any other cancellation, and after
+        OutcomeUnknown, the caller does not hold the lock.
+
+        Args:
+            timeout: The maximum time to wait for a notification, in seconds. None waits forever.
+
+        Returns:
+            True if the caller was notified, or False on timeout. In both cases the caller holds the lock again.
+
+        Raises:
+            RuntimeError: If the caller does not hold the lock.
         """
         call = current()
         self._check_owned(call, "wait on")
@@ -899,15 +984,27 @@ class Condition(ShippedPrimitive, Enterable[bool]):
     @method
     @in_caller(WaitLoop())
     def wait_for(self, predicate: Callable[[], Any], timeout: float | None = None) -> Any:
-        """Wait until ``predicate()``, which runs in the caller's process, is true; return its last value.
+        """Call ``wait`` repeatedly until a predicate is true.
 
-        As in ``threading``, this is a loop of ``wait`` calls over at most ``timeout`` seconds.
+        Args:
+            predicate: A function without arguments. It runs in the caller's process, with the lock held.
+            timeout: The maximum total time to wait, in seconds. None waits forever.
+
+        Returns:
+            The predicate's last result, which is false on timeout.
         """
         raise OnlyByHandle
 
     @method
     def notify(self, n: int = 1) -> None:
-        """Wake up to ``n`` waiting calls. Raises RuntimeError if the caller does not own the lock."""
+        """Wake the calls that have waited longest.
+
+        Args:
+            n: The maximum number of calls to wake.
+
+        Raises:
+            RuntimeError: If the caller does not hold the lock.
+        """
         self._check_owned(current(), "notify on")
         n = whole_number(n, "n")
         current().effects.changing()
@@ -917,7 +1014,11 @@ class Condition(ShippedPrimitive, Enterable[bool]):
 
     @method
     def notify_all(self) -> None:
-        """Wake all waiting calls. Raises RuntimeError if the caller does not own the lock."""
+        """Wake all waiting calls.
+
+        Raises:
+            RuntimeError: If the caller does not hold the lock.
+        """
         self.notify(n=len(self._queue))
 
     notifyAll = notify_all  # noqa: N815  # The name in ConCoord, and in threading up to Python 3.9.
@@ -925,7 +1026,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
     @method
     @readonly
     def inspect(self) -> Inspection:
-        """Return who holds the lock, and who waits for a notification."""
+        """Return the lock's holder, and the calls that are waiting for a notification."""
         return replace(inspect(self), holders=inspect(self._lock).holders)
 
     # The hooks of ``Primitive``.
@@ -993,16 +1094,18 @@ class Condition(ShippedPrimitive, Enterable[bool]):
 
 @stored("Election")
 class Election(Shipped):
-    """A leader election. Candidates become leader in order of arrival, each with a higher fencing token.
+    """Leader election among your processes, with fencing tokens.
 
-    ```python
-    election = concoord.Election.options(name="scheduler", get_if_exists=True).remote()
-    with election.leading(name="copy 1") as token:
-        print(election.leader().name)  # copy 1
-    ```
+    Candidates are elected in FIFO order. A leader stays in office until it resigns, or until its process or Ray task
+    ends. A paused leader can lose the leadership without noticing, so send its fencing token with every write, and have
+    the receiver reject older tokens. Each new leader gets a higher token.
 
-    A leader leads until it resigns or its process ends. As with locks, a paused leader may lose the leadership without
-    noticing. So pass the leader's token with every write, and have the receiver refuse older tokens.
+    Examples:
+        ```python
+        election = concoord.Election.options(name="scheduler", get_if_exists=True).remote()
+        with election.leading(name="copy 1") as token:
+            print(election.leader().name)  # copy 1
+        ```
     """
 
     def __init__(self) -> None:
@@ -1011,10 +1114,16 @@ class Election(Shipped):
     @method
     @takes
     def campaign(self, timeout: float | None = -1, *, name: str | None = None, linger: float = 0.0) -> int:
-        """Wait to become the leader. Return the fencing token, or 0 if not elected within ``timeout`` seconds.
+        """Join the election, and wait to become the leader.
 
-        ``leader()`` and ``candidates()`` show the caller by its ``name``. With ``linger``, nobody else leads for that
-        many seconds after the caller's process has ended, except a candidate of the same ``name``, which leads at once.
+        Args:
+            timeout: The maximum time to wait, in seconds. -1 or None waits forever.
+            name: A label for the candidate, which ``leader()`` and ``candidates()`` show.
+            linger: How long the leadership stays reserved after this leader's process has died, in seconds. During that
+                time only a candidate with the same ``name`` can be elected, and it is elected immediately.
+
+        Returns:
+            The fencing token, or 0 if the caller was not elected in time.
         """
         current().name_caller(name)
         return self._lock.acquire_fenced(timeout=timeout, linger=linger)
@@ -1022,35 +1131,64 @@ class Election(Shipped):
     @method
     @with_block("campaign", "resign", grant="token")
     def leading(self, timeout: float | None = None, *, name: str | None = None, linger: float = 0.0) -> Block[int]:
-        """Use as ``with election.leading() as token:`` to wait to lead, and to resign at the end of the block.
+        """Return a context manager that waits to become the leader on entry, and resigns on exit.
 
-        It also works with ``async with``. ``timeout`` and the errors are those of ``Lock.holding``; the other arguments
-        are those of ``campaign``.
+        Use it as ``with election.leading() as token:``, or with ``async with``.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. None waits forever, and 0 does not wait.
+            name: A label for the candidate, which ``leader()`` and ``candidates()`` show.
+            linger: How long the leadership stays reserved for ``name`` after this leader has died, in seconds.
+
+        Returns:
+            A context manager that yields the fencing token.
+
+        Raises:
+            CallTimeout: On entering the block, if the caller was not elected within ``timeout``.
+            GrantLost: On leaving the block, if the leadership was lost in the meantime.
         """
         raise OnlyByHandle
 
     @method
     @gives_back
     def resign(self, token: int) -> None:
-        """Resign. Raises GrantLost if the leadership with this token is over already."""
+        """Give up the leadership, so that the next candidate is elected.
+
+        Args:
+            token: The fencing token that ``campaign`` returned.
+
+        Raises:
+            GrantLost: If that leadership has already ended.
+        """
         self._lock.release(token=token)
 
     @method
     @awaits_loss
     def lost(self, token: int) -> bool:
-        """Wait until a leadership ends. Return True if it was taken away, False if its leader resigned."""
+        """Wait until a leadership ends.
+
+        Args:
+            token: The leader's fencing token.
+
+        Returns:
+            True if the leadership was lost, for example because the leader's session expired, or False if the leader
+            resigned.
+
+        Raises:
+            RuntimeError: If the election no longer knows a leadership with this token.
+        """
         return self._lock.lost(token=token)
 
     @method
     @readonly
     def leader(self) -> Holder | None:
-        """Return who leads, since when and with which token; None if nobody does."""
+        """Return the current leader, with its name and fencing token, or None if there is no leader."""
         return next(iter(self._lock.inspect().holders), None)
 
     @method
     @readonly
     def candidates(self) -> tuple[Waiting, ...]:
-        """Return the candidates that wait to become the leader, in order of arrival."""
+        """Return the candidates that are waiting to become the leader, in order of arrival."""
         return self._lock.inspect().waiting
 
     @method

@@ -86,21 +86,23 @@ class _TakenItems(NamedTuple):
 @stored("Queue")
 @stores(item=Shape.WHOLE, items=Shape.EACH)
 class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
-    """A first-in, first-out queue of at most ``maxsize`` items; zero or less means no limit.
+    """A distributed FIFO queue, like ``queue.Queue``.
 
-    ```python
-    jobs = concoord.Queue.remote(maxsize=100)
-    jobs.put_many(["first", "second"])
-    print(jobs.get(timeout=5))  # first
-    ```
+    Each item is delivered exactly once, even across a failover, and is then gone, even if its consumer dies. To
+    redeliver the items of a dead consumer, use ``WorkQueue``.
 
-    Each item is taken exactly once, however often the call is retried, and is then gone, even if its consumer dies. If
-    a dead consumer's items must return to the queue, use ``WorkQueue``. ``inspect`` shows who waits for items, for
-    room, or in ``join``.
+    Keep items small, because every replica holds them all in memory. Pass large data by path or key. As with
+    ``queue.Queue``, ``len(queue)`` is not supported and ``bool(queue)`` is always True, so use ``qsize`` and ``empty``.
 
-    Keep items small: every replica has them all in memory. Pass large data by a path or a key.
+    Args:
+        maxsize: The maximum number of items. Zero or less means no limit.
 
-    As with ``queue.Queue``, there is no ``len``, and ``bool(queue)`` is always True: use ``qsize`` and ``empty``.
+    Examples:
+        ```python
+        jobs = concoord.Queue.remote(maxsize=100)
+        jobs.put_many(["first", "second"])
+        print(jobs.get(timeout=5))  # first
+        ```
     """
 
     _GETS_ITEMS_BACK = True
@@ -127,21 +129,36 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @method
     @undoable
     def put(self, item: T, block: bool = True, timeout: float | None = None) -> None:
-        """Add an item; wait until there is room.
+        """Add an item, waiting for room if the queue is full.
 
-        Raises ``queue.Full`` if there is no room within ``timeout`` seconds, or at once if ``block`` is False. Raises
-        ShutDown (``queue.ShutDown`` since Python 3.13) after ``shutdown``. A cancelled put removes the item again,
-        unless it was taken already. A retry is safe with an idempotency key, which only a put that adds its item uses
-        up.
+        Cancelling the call removes the item again, unless a consumer has already taken it. The call is safe to retry
+        only with an idempotency key. A call that fails to add its item does not use up the key.
+
+        Args:
+            item: Any picklable value.
+            block: Whether to wait for room. If False, ``timeout`` is ignored.
+            timeout: The maximum time to wait, in seconds. None waits forever.
+
+        Raises:
+            queue.Full: If there is no room within ``timeout``, or immediately if ``block`` is False.
+            ShutDown: If the queue was shut down. Since Python 3.13, this is ``queue.ShutDown``.
         """
         return self._offer((item,), queue_timeout_s(timeout, block=block))
 
     @method
     @undoable
     def put_many(self, items: Iterable[T], block: bool = True, timeout: float | None = None) -> None:
-        """Add all items at once; wait until there is room for all. Raises the same errors as ``put``.
+        """Add several items atomically, waiting until there is room for all of them.
 
-        Raises ValueError if there are more than ``maxsize`` items.
+        Args:
+            items: The items, in order.
+            block: Whether to wait for room. If False, ``timeout`` is ignored.
+            timeout: The maximum time to wait, in seconds. None waits forever.
+
+        Raises:
+            queue.Full: If there is no room within ``timeout``, or immediately if ``block`` is False.
+            ShutDown: If the queue was shut down.
+            ValueError: If there are more than ``maxsize`` items.
         """
         values = tuple(items)
         if 0 < self._maxsize < len(values):
@@ -151,38 +168,65 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @method
     @takes
     def get(self, block: bool = True, timeout: float | None = None) -> T:
-        """Take the next item; wait until there is one.
+        """Remove and return the next item, waiting if the queue is empty.
 
-        Raises ``queue.Empty`` if no item arrives within ``timeout`` seconds, or at once if ``block`` is False. Raises
-        ShutDown if the queue is empty after ``shutdown``. A cancelled get returns the item to its place in the queue.
+        Cancelling the call returns the item to its place in the queue.
+
+        Args:
+            block: Whether to wait for an item. If False, ``timeout`` is ignored.
+            timeout: The maximum time to wait, in seconds. None waits forever.
+
+        Returns:
+            The item.
+
+        Raises:
+            queue.Empty: If no item arrives within ``timeout``, or immediately if ``block`` is False.
+            ShutDown: If the queue was shut down and is empty.
         """
         return cast("T", self._get(None, queue_timeout_s(timeout, block=block)))
 
     @method
     @takes
     def get_many(self, n: int, block: bool = True, timeout: float | None = None) -> list[T]:
-        """Take up to ``n`` items as a list. Like ``get``, this waits for one item, but not for more."""
+        """Remove and return up to ``n`` items, waiting only until there is at least one.
+
+        Args:
+            n: The maximum number of items.
+            block: Whether to wait for an item. If False, ``timeout`` is ignored.
+            timeout: The maximum time to wait, in seconds. None waits forever.
+
+        Returns:
+            Between 1 and ``n`` items, in queue order.
+
+        Raises:
+            queue.Empty: If no item arrives within ``timeout``, or immediately if ``block`` is False.
+            ShutDown: If the queue was shut down and is empty.
+        """
         items: list[Any] = self._get(at_least_one(n), queue_timeout_s(timeout, block=block))
         return items
 
     @method
     @undoable
     def put_nowait(self, item: T) -> None:
-        """Same as ``put(item, block=False)``."""
+        """Add an item without waiting, or raise ``queue.Full``. Equivalent to ``put(item, block=False)``."""
         self._offer((item,), 0.0)
 
     @method
     @takes
     def get_nowait(self) -> T:
-        """Same as ``get(block=False)``."""
+        """Remove and return the next item without waiting, or raise ``queue.Empty``."""
         return cast("T", self._get(None, 0.0))
 
     @method
     @gives_back
     def task_done(self, n: int = 1) -> None:
-        """Report that one taken item, or ``n`` of them, are done; ``join`` waits until all items are done.
+        """Mark items that were taken from the queue as processed, for ``join``.
 
-        Raises ValueError, and changes nothing, if fewer items are unfinished.
+        Args:
+            n: The number of items.
+
+        Raises:
+            ValueError: If fewer than ``n`` items are unfinished. Nothing changes.
         """
         n = at_least_one(n)
         if n > self._unfinished:
@@ -194,18 +238,21 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @method
     @blocking
     def join(self) -> None:
-        """Wait until ``task_done`` was called for every item that was put.
+        """Wait until ``task_done`` has been called for every item that was put.
 
-        If a consumer dies before it calls ``task_done``, its item stays unfinished, so this can wait forever. Limit the
-        waiting with ``join.options(timeout=...)``.
+        If a consumer dies before it calls ``task_done``, this waits forever. To limit the wait, use
+        ``join.options(timeout=...)()``.
         """
         return cast("None", self._joiners.park(self)) if self._unfinished > 0 else None
 
     @method
     def shutdown(self, immediate: bool = False) -> None:
-        """Shut down the queue: from now on ``put`` raises ShutDown, and so does ``get`` when no item is left.
+        """Shut down the queue, so that ``put`` raises ShutDown, and so does ``get`` once the queue is empty.
 
-        This applies to waiting calls too. With ``immediate=True`` the remaining items are dropped.
+        This also applies to calls that are already waiting.
+
+        Args:
+            immediate: Whether to discard the remaining items.
         """
         current().effects.changing()
         self._is_shut_down = True
@@ -420,13 +467,17 @@ def _is_local_fault(error: BaseException) -> bool:
 
 @stored("LifoQueue")
 class LifoQueue(Queue[T]):
-    """Like ``Queue``, but the item put last is taken first.
+    """A distributed LIFO queue (a stack), like ``queue.LifoQueue``.
 
-    ```python
-    jobs = concoord.LifoQueue.remote()
-    jobs.put_many(["first", "second"])
-    print(jobs.get())  # second
-    ```
+    Args:
+        maxsize: The maximum number of items. Zero or less means no limit.
+
+    Examples:
+        ```python
+        jobs = concoord.LifoQueue.remote()
+        jobs.put_many(["first", "second"])
+        print(jobs.get())  # second
+        ```
     """
 
     @override
@@ -439,17 +490,21 @@ class LifoQueue(Queue[T]):
 @stored("PriorityQueue")
 @stores(item=Shape.AFTER_FIRST, items=Shape.EACH_AFTER_FIRST)
 class PriorityQueue(Queue[T]):
-    """Like ``Queue``, but the smallest item is taken first, and equal items in the order in which they were put.
+    """A distributed priority queue, like ``queue.PriorityQueue``, that returns the smallest item first.
 
-    ```python
-    jobs = concoord.PriorityQueue.remote()
-    jobs.put_many([(2, "routine"), (1, "urgent")])
-    print(jobs.get())  # (1, 'urgent')
-    ```
+    Items are compared with ``<``, typically as ``(priority, data)`` tuples. Equal items are returned in FIFO order. If
+    a comparison raises an exception, ``put`` raises it and does not add its item. Replicas unpickle the later fields of
+    a tuple only when they need them to break a tie.
 
-    Items are compared by ``<``, for example as tuples ``(priority, data)``. If a comparison raises, so does the ``put``
-    of the later item, which is not added. The replicas unpickle the later fields of a tuple only if the earlier ones
-    are equal to those of another item.
+    Args:
+        maxsize: The maximum number of items. Zero or less means no limit.
+
+    Examples:
+        ```python
+        jobs = concoord.PriorityQueue.remote()
+        jobs.put_many([(2, "routine"), (1, "urgent")])
+        print(jobs.get())  # (1, 'urgent')
+        ```
     """
 
     #: Whether an item has ever had an opaque field. Until then Python can compare the items by itself.

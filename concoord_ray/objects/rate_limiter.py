@@ -33,18 +33,22 @@ _MOST_PERMITS = 2**53
 
 @stored("RateLimiter")
 class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
-    """Grants ``rate`` permits a second, first come, first served, and saves up to ``burst`` unused permits.
+    """A distributed token-bucket rate limiter that serves callers in FIFO order.
 
-    ```python
-    api = concoord.RateLimiter.remote(rate=0.1, burst=2)
-    print([api.acquire(blocking=False) for _ in range(3)])  # [True, True, False]
-    ```
+    In any ``t`` seconds it grants at most ``burst + rate * t`` permits, plus refunded permits, even across a failover.
+    ``with limiter:`` and ``async with limiter:`` consume one permit, which is not returned at the end of the block.
 
-    In any ``t`` seconds, at most ``burst + rate * t`` permits are granted, plus those that are refunded, even if the
-    leader changes. A grant can be a millisecond or two late, and only saved permits make up for the delay. So for a
-    rate above 50 a second, set ``burst`` to ``rate / 50``.
+    Args:
+        rate: The number of permits added per second. Must be positive.
+        burst: The bucket's capacity, which is the maximum number of unused permits that accumulate. The bucket starts
+            full. For a rate above 50, use ``rate / 50``: a grant can be a millisecond or two late, and only accumulated
+            permits make up for the delay.
 
-    ``with limiter:`` and ``async with limiter:`` acquire one permit. The end of the block gives nothing back.
+    Examples:
+        ```python
+        api = concoord.RateLimiter.remote(rate=0.1, burst=2)
+        print([api.acquire(blocking=False) for _ in range(3)])  # [True, True, False]
+        ```
     """
 
     def __init__(self, rate: float, burst: int = 1) -> None:
@@ -66,12 +70,21 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
     @method
     @takes
     def acquire(self, n: int = 1, blocking: bool = True, timeout: float | None = None) -> bool:
-        """Consume ``n`` permits and return True.
+        """Wait until ``n`` permits are available, and consume them.
 
-        Return False if the permits are not available within ``timeout`` seconds, or at once if ``blocking`` is False.
+        Only ``refund`` returns permits. Cancelling the call after they were granted does not.
 
-        Permits come back only by ``refund``, even those of a call that is cancelled after its grant. Raises ValueError
-        if ``n`` is more than ``burst``, and TypeError if it is a bool.
+        Args:
+            n: The number of permits, at least 1.
+            blocking: Whether to wait. If False, return at once, and do not pass ``timeout``.
+            timeout: The maximum time to wait, in seconds. None waits forever.
+
+        Returns:
+            True if the permits were granted, or False if they were not available in time.
+
+        Raises:
+            ValueError: If ``n`` is greater than ``burst``.
+            TypeError: If ``n`` is a bool. Pass ``blocking`` by keyword.
         """
         if isinstance(n, bool):  # A semaphore's first argument is ``blocking``.
             raise TypeError(
@@ -100,27 +113,33 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
 
     @method
     def refund(self, n: int) -> None:
-        """Give back ``n`` permits that were acquired but not used, and serve the waiting calls. ``n`` may be 0.
+        """Return permits that were acquired but not used.
 
-        Permits beyond ``burst`` are lost. Any process may call this. A retry is safe with an idempotency key.
+        Any process may call this. It is safe to retry only with an idempotency key.
+
+        Args:
+            n: The number of permits, zero or more. Permits that would overfill the bucket are discarded.
         """
         self._add(_checked_permits(n, "charge"))
 
     @method
     def charge(self, n: int) -> None:
-        """Take ``n`` permits without waiting, as for a request that has cost more than it acquired. ``n`` may be 0.
+        """Consume permits without waiting, for example when a request cost more than was acquired for it.
 
-        ``n`` may also be more than the limiter has, or than ``burst``. The limiter is then in debt, and grants nothing
-        until the rate or refunds have paid that off. A retry is safe with an idempotency key.
+        It is safe to retry only with an idempotency key.
+
+        Args:
+            n: The number of permits, zero or more. If the bucket has fewer, the limiter goes into debt, and grants
+                nothing until new or refunded permits have paid off the debt. ``n`` may exceed ``burst``.
         """
         self._add(-_checked_permits(n, "refund"))
 
     @method
     @readonly
     def available(self) -> int:
-        """Return how many permits ``acquire`` could take now without waiting.
+        """Return the number of permits that ``acquire`` could consume now without waiting.
 
-        That is 0 while other calls wait, and while the limiter is paused, stopped or in debt.
+        The result is 0 while other calls are waiting, and while the limiter is paused, stopped or in debt.
         """
         if self._queue or self._rate == 0 or self._pause_left_s():
             return 0
@@ -129,10 +148,16 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
     @method
     @readonly
     def retry_after(self, n: int = 1) -> float:
-        """Return how many seconds ``acquire(n)`` would wait from now: for a pause, a debt and the calls before it.
+        """Estimate how long ``acquire(n)`` would wait, without reserving any permits.
 
-        This reserves nothing. The result is ``math.inf`` while the rate is 0. Raises ValueError if ``n`` is more than
-        ``burst``.
+        Args:
+            n: The number of permits.
+
+        Returns:
+            The time in seconds, allowing for any pause, debt and waiting calls. It is ``math.inf`` while the rate is 0.
+
+        Raises:
+            ValueError: If ``n`` is greater than ``burst``.
         """
         n = at_least_one(n)
         if n > self._burst:
@@ -144,10 +169,13 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
 
     @method
     def pause(self, seconds: float) -> None:
-        """Grant nothing for ``seconds`` from now, as after an HTTP 429, and then go on by itself. A retry is safe.
+        """Stop granting permits for a while, for example after an HTTP 429 response.
 
-        Of pauses that overlap, the one that ends last counts. Waiting calls keep their places. Saved permits are kept,
-        and no more are saved meanwhile.
+        Waiting calls keep their places. The bucket keeps its permits, but does not refill during the pause. Safe to
+        retry.
+
+        Args:
+            seconds: The length of the pause, counted from now. An existing pause that ends later is not shortened.
         """
         pause_ns = int(duration_s(seconds, "seconds") * 1e9)
         effects = current().effects
@@ -158,11 +186,15 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
 
     @method
     def set_rate(self, rate: float, burst: int | None = None) -> None:
-        """Change the rate, and ``burst`` unless it is None. This applies to waiting calls too. A retry is safe.
+        """Change the rate, and optionally the burst size.
 
-        A rate of 0 stops the limiter: it grants nothing, not even saved permits, until the rate is set again. For a
-        stop that ends by itself, use ``pause``, which a new rate does not cut short. Saved permits are kept, up to the
-        new ``burst``. A waiting call that wants more than that raises ValueError.
+        The change applies to waiting calls too. It does not end a ``pause``. Safe to retry.
+
+        Args:
+            rate: The number of permits added per second. 0 stops the limiter: it grants nothing, not even accumulated
+                permits, until a positive rate is set.
+            burst: The bucket's new capacity, or None to keep the current capacity. Permits above it are discarded, and
+                a waiting call that asks for more raises ValueError.
         """
         if not 0 <= rate < math.inf:
             raise ValueError(f"rate={rate!r}: give a positive number of permits a second, or 0 to stop")

@@ -65,18 +65,19 @@ class _RWGrant(NamedTuple):
 
 @stored("RWLock")
 class RWLock(ShippedPrimitive):
-    """A read-write lock, granted strictly in order of arrival. Each thread or asyncio task holds it separately.
+    """A distributed readers-writer lock: either many readers hold it, or one writer.
 
-    ```python
-    lock = concoord.RWLock.remote()
-    with lock.read():
-        print("other readers may be here too")  # other readers may be here too
-    with lock.write(timeout=5):
-        print("nobody else is here")  # nobody else is here
-    ```
+    It is granted in strict FIFO order, so neither readers nor writers starve. Each thread or asyncio task is a separate
+    holder. The lock is not reentrant, and a read lock cannot be upgraded to a write lock.
 
-    The lock is not re-entrant. A caller that holds the lock, or waits for it, gets a RuntimeError if it tries to
-    acquire the lock again in either mode.
+    Examples:
+        ```python
+        lock = concoord.RWLock.remote()
+        with lock.read():
+            print("other readers may be here too")  # other readers may be here too
+        with lock.write(timeout=5):
+            print("nobody else is here")  # nobody else is here
+        ```
     """
 
     def __init__(self) -> None:
@@ -100,9 +101,19 @@ class RWLock(ShippedPrimitive):
     def acquire_read(
         self, blocking: bool = True, timeout: float | None = -1, *, name: str | None = None, ttl: float | None = None
     ) -> bool:
-        """Acquire the lock to read, together with other readers. Return True, or False after ``timeout`` seconds.
+        """Acquire the lock for reading, shared with other readers.
 
-        ``inspect()`` shows the caller by its ``name``. With ``ttl``, the caller loses the lock after that many seconds.
+        Args:
+            blocking: Whether to wait. If False, return at once, and do not pass ``timeout``.
+            timeout: The maximum time to wait, in seconds. -1 or None waits forever.
+            name: A label for the holder, which ``inspect()`` shows.
+            ttl: The grant's time to live, in seconds, or None for no limit.
+
+        Returns:
+            True if the lock was acquired, or False if it was not available in time.
+
+        Raises:
+            RuntimeError: If the caller already holds the lock or is waiting for it, in either mode.
         """
         current().name_caller(name)
         return self._acquire(_RWMode.READ, lock_timeout_s(timeout, blocking=blocking), time_limit_s(ttl, "ttl"))
@@ -110,7 +121,12 @@ class RWLock(ShippedPrimitive):
     @method
     @gives_back
     def release_read(self) -> None:
-        """Release the lock after reading. Raises RuntimeError if the caller does not hold it for reading."""
+        """Release the caller's read lock.
+
+        Raises:
+            GrantLost: If the grant's ``ttl`` has expired.
+            RuntimeError: If the caller does not hold the lock for reading.
+        """
         self._release(_RWMode.READ)
 
     @method
@@ -118,9 +134,19 @@ class RWLock(ShippedPrimitive):
     def acquire_write(
         self, blocking: bool = True, timeout: float | None = -1, *, name: str | None = None, ttl: float | None = None
     ) -> bool:
-        """Acquire the lock exclusively, for writing. Return True, or False after ``timeout`` seconds.
+        """Acquire the lock exclusively, for writing.
 
-        ``inspect()`` shows the caller by its ``name``. With ``ttl``, the caller loses the lock after that many seconds.
+        Args:
+            blocking: Whether to wait. If False, return at once, and do not pass ``timeout``.
+            timeout: The maximum time to wait, in seconds. -1 or None waits forever.
+            name: A label for the holder, which ``inspect()`` shows.
+            ttl: The grant's time to live, in seconds, or None for no limit.
+
+        Returns:
+            True if the lock was acquired, or False if it was not available in time.
+
+        Raises:
+            RuntimeError: If the caller already holds the lock or is waiting for it, in either mode.
         """
         current().name_caller(name)
         return self._acquire(_RWMode.WRITE, lock_timeout_s(timeout, blocking=blocking), time_limit_s(ttl, "ttl"))
@@ -128,24 +154,67 @@ class RWLock(ShippedPrimitive):
     @method
     @gives_back
     def release_write(self) -> None:
-        """Release the lock after writing. Raises RuntimeError if the caller does not hold it for writing."""
+        """Release the caller's write lock.
+
+        Raises:
+            GrantLost: If the grant's ``ttl`` has expired.
+            RuntimeError: If the caller does not hold the lock for writing.
+        """
         self._release(_RWMode.WRITE)
 
     @method
     @with_block("acquire_read", "release_read")
     def read(self, timeout: float | None = None, *, name: str | None = None, ttl: float | None = None) -> Grant[bool]:
-        """Return a ``Grant``, as for ``with rw.read():``. Arguments and errors are those of ``Lock.holding``."""
+        """Return a context manager that holds the lock for reading, as in ``with lock.read():``.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. None waits forever, and 0 does not wait.
+            name: A label for the holder, which ``inspect()`` shows.
+            ttl: The grant's time to live, in seconds, or None for no limit.
+
+        Returns:
+            A grant that is not acquired yet.
+
+        Raises:
+            CallTimeout: On entering the block, if the lock was not available within ``timeout``.
+            GrantLost: On leaving the block, if the lock was lost in the meantime.
+        """
         raise OnlyByHandle
 
     @method
     @with_block("acquire_write", "release_write")
     def write(self, timeout: float | None = None, *, name: str | None = None, ttl: float | None = None) -> Grant[bool]:
-        """Return a ``Grant``, as for ``with rw.write():``. Arguments and errors are those of ``Lock.holding``."""
+        """Return a context manager that holds the lock for writing, as in ``with lock.write():``.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. None waits forever, and 0 does not wait.
+            name: A label for the holder, which ``inspect()`` shows.
+            ttl: The grant's time to live, in seconds, or None for no limit.
+
+        Returns:
+            A grant that is not acquired yet.
+
+        Raises:
+            CallTimeout: On entering the block, if the lock was not available within ``timeout``.
+            GrantLost: On leaving the block, if the lock was lost in the meantime.
+        """
         raise OnlyByHandle
 
     @method
     def extend(self, seconds: float, *, name: str | None = None) -> bool:
-        """Let the ``ttl`` of a grant end ``seconds`` from now, and return True, as ``Lock.extend`` does."""
+        """Renew a grant's time to live (``ttl``).
+
+        Args:
+            seconds: The new time to live, counted from now. It may be shorter than the remaining time.
+            name: Selects the grant that was acquired with this ``name``.
+
+        Returns:
+            True.
+
+        Raises:
+            GrantLost: If the grant has already ended.
+            RuntimeError: If the grant has no ``ttl``, or if the call could refer to more than one grant.
+        """
         grants = select_grants(self._expiries, self._live_grants, name)
         extend = prepare_extension(self._expiries, grants, seconds)
         extend()
@@ -154,7 +223,21 @@ class RWLock(ShippedPrimitive):
     @method
     @awaits_loss
     def lost(self, *, name: str | None = None) -> bool:
-        """Wait until a grant ends, and return whether it was taken away, as ``Lock.lost`` does."""
+        """Wait until a grant ends, and return whether it was lost rather than released.
+
+        If its ``ttl`` has already expired and its holder has not called ``release`` since, the call returns True at
+        once.
+
+        Args:
+            name: Selects the grant that was acquired with this ``name``.
+
+        Returns:
+            False if the lock was released normally. True if its ``ttl`` expired, the holder's session or Ray task
+            ended, or this process cannot renew its lease.
+
+        Raises:
+            RuntimeError: If there is no such grant.
+        """
         grants = select_grants(self._expiries, self._live_grants, name)
         if not grants:
             raise RuntimeError("cannot await the loss of a lock that is not held")

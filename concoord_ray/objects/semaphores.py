@@ -48,28 +48,28 @@ class _PermitRequest(NamedTuple):
 
 @stored("Semaphore")
 class Semaphore(ShippedPrimitive, Enterable[bool]):
-    """A counting semaphore, granted first come, first served.
+    """A distributed counting semaphore, like ``threading.Semaphore``, that is granted in FIFO order.
 
-    ```python
-    connections = concoord.Semaphore.remote(3)
-    with connections:
-        print(connections.value())  # 2
-    ```
+    If a holder's process or Ray task ends, its permits are reclaimed: at once if the end is detected, and otherwise
+    within ``session_ttl_s``. To acquire a permit in one task and release it in another, use ``holding(detach=True)``.
+    In the result of ``inspect()``, a holder's ``depth`` is its number of permits.
 
-    When a process or Ray task ends, its permits are returned: at once if the end is noticed, else within
-    ``session_ttl_s``. If one task acquires a permit and another releases it, use ``holding(detach=True)``.
+    **A semaphore that is created with 0 permits counts signals,** until it is resized. A plain ``acquire`` then
+    consumes its permit, which is not reclaimed when the caller exits. Permits acquired by a ``with`` block, or with
+    ``ttl`` or ``detach``, are still reclaimed as usual. To open a resource pool that starts empty, call ``resize``, not
+    ``release``.
 
-    As in ``threading``, any process may release. If the releasing process holds no permit, the release frees the permit
-    that has been held longest, outside of a block if possible. That permit is not returned a second time when its
-    holder ends. If no permit is held at all, the release counts for one that has come back with its holder's end or its
-    ``ttl``, and only warns. A release beyond those adds a permit. With ``holders_only=True`` a process or Ray task can
-    release only what it holds.
+    Args:
+        value: The initial number of permits, zero or more.
+        holders_only: Whether a process or Ray task may release only the permits that it holds. By default any process
+            may release, as in ``threading``. With True, the semaphore never counts signals.
 
-    **A semaphore that was created with 0 counts signals,** until it is resized: a plain ``acquire`` uses its permit up,
-    and leaves no holder. A block, a ``ttl``, ``detach`` and ``holders_only`` still make holders. So open a pool that
-    begins empty with ``resize``, and not with ``release``.
-
-    In the result of ``inspect``, a holder's ``depth`` is how many permits its call took.
+    Examples:
+        ```python
+        connections = concoord.Semaphore.remote(3)
+        with connections:
+            print(connections.value())  # 2
+        ```
     """
 
     #: Whether a caller has been warned that its release came too late.
@@ -105,20 +105,28 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         ttl: float | None = None,
         detach: bool = False,
     ) -> bool:
-        """Acquire ``n`` permits at once and return True.
+        """Acquire one or more permits atomically.
 
-        Return False if the permits do not become free within ``timeout`` seconds, or at once if ``blocking`` is False.
+        Calls are served in FIFO order, so a call that waits for many permits blocks the calls behind it.
 
-        While a call waits for many permits, later calls wait behind it. Raises ValueError if ``n`` exceeds the total of
-        a BoundedSemaphore. ``inspect()`` shows the caller by its ``name``.
+        Args:
+            blocking: Whether to wait. If False, return at once, and do not pass ``timeout``.
+            timeout: The maximum time to wait, in seconds. None waits forever.
+            n: The number of permits, at least 1.
+            name: A label for the holder, which ``inspect()`` shows.
+            ttl: The grant's time to live, in seconds, or None for no limit. When it expires, the caller loses the
+                permits even if its process is alive: ``lost`` returns True, and its ``release`` raises GrantLost.
+                ``extend`` renews it.
+            detach: Whether the permits outlive the caller's process or Ray task, so that another process or task can
+                release them. Without a ``ttl``, a crash then leaks them. If the releasing task may be retried, use
+                ``holding(detach=True)`` instead, because each plain ``release`` frees a permit.
 
-        With ``ttl``, the caller loses the permits that many seconds after the grant, even if its process lives.
-        ``lost`` then returns True, and the caller's ``release`` raises GrantLost instead of freeing other permits.
+        Returns:
+            True if the permits were acquired, or False if they did not become free in time.
 
-        With ``detach``, the permits outlive the caller's process or Ray task, so that another one can release them.
-        They come back only by a release or by their ``ttl``; without a ``ttl``, a crash loses them. A semaphore with
-        ``holders_only`` raises ValueError. If the releasing task may be retried, use ``holding(detach=True)``: each
-        plain ``release`` frees a permit.
+        Raises:
+            ValueError: If ``n`` exceeds the total of a ``BoundedSemaphore``, or if ``detach`` is used on a semaphore
+                with ``holders_only``.
         """
         call = current()
         call.name_caller(name)
@@ -150,21 +158,47 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         ttl: float | None = None,
         detach: bool = False,
     ) -> Grant[bool]:
-        """Return a ``Grant`` that is not acquired yet, for ``with semaphore.holding(...):`` or ``grant.acquire()``.
+        """Return a context manager that acquires permits with these options.
 
-        Raises CallTimeout, before the block, after ``timeout`` seconds of waiting; 0 does not wait. The other arguments
-        are those of ``acquire``. The end of the block raises GrantLost if the permits were taken away.
+        Use it as ``with semaphore.holding(...):`` or with ``async with``, or call its ``acquire()`` and ``release()``.
+        ``Semaphore.acquire`` describes the options in more detail.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. None waits forever, and 0 does not wait.
+            n: The number of permits, at least 1.
+            name: A label for the holder, which ``inspect()`` shows.
+            ttl: The grant's time to live, in seconds, or None for no limit.
+            detach: Whether the grant outlives the caller's process or Ray task.
+
+        Returns:
+            A grant that is not acquired yet.
+
+        Raises:
+            CallTimeout: On entering the block, if the permits did not become free within ``timeout``.
+            GrantLost: On leaving the block, if the permits were lost in the meantime.
         """
         raise OnlyByHandle
 
     @method
     @gives_back
     def release(self, n: int = 1, *, name: str | None = None) -> None:
-        """Release ``n`` permits, first those of the grant with this ``name``, or the caller's own.
+        """Release permits, starting with the caller's own.
 
-        Raises ValueError if ``n`` is below one. With ``holders_only``, raises RuntimeError, and releases nothing, if
-        the caller's process or Ray task holds fewer than ``n`` permits; and so does a ``name`` whose grant has fewer.
-        Raises GrantLost if some of the permits are, or could be, those of an expired grant; the rest are released.
+        If the calling process holds no permit, this frees the permit that has been held longest, preferring permits
+        that were acquired outside a ``with`` block. That permit is not freed again when its holder exits.
+
+        If no permits are held at all, the release is matched to a permit that was already reclaimed from a dead holder
+        or an expired ``ttl``, and only logs a warning. If there is no such permit either, it adds a new permit.
+
+        Args:
+            n: The number of permits, at least 1.
+            name: Release permits of the grant that was acquired with this ``name``.
+
+        Raises:
+            GrantLost: If some of the permits belong, or could belong, to an expired grant. The others are released.
+            RuntimeError: If the named grant has fewer than ``n`` permits, or if the semaphore has ``holders_only`` and
+                the caller's process or Ray task holds fewer. Nothing is released.
+            ValueError: If the release would exceed the total of a ``BoundedSemaphore``.
         """
         n = at_least_one(n)
         call = current()
@@ -198,9 +232,18 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
 
     @method
     def extend(self, seconds: float, *, name: str | None = None) -> bool:
-        """Let the ``ttl`` of a grant end ``seconds`` from now, even if that shortens it, and return True.
+        """Renew a grant's time to live (``ttl``).
 
-        The grant and the errors are as in ``Lock.extend``. A retry is safe.
+        Args:
+            seconds: The new time to live, counted from now. It may be shorter than the remaining time.
+            name: Selects the grant that was acquired with this ``name``.
+
+        Returns:
+            True.
+
+        Raises:
+            GrantLost: If the grant has already ended.
+            RuntimeError: If the grant has no ``ttl``, or if the call could refer to more than one grant.
         """
         expiries = self._holdings.expiries
         grants = select_grants(expiries, self._holdings.live_grants, name)
@@ -211,13 +254,17 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     @method
     @awaits_loss
     def lost(self, *, name: str | None = None) -> bool:
-        """Wait until the permits that ``extend`` would renew are lost (True), or released (False).
+        """Wait until a grant ends, and return whether its permits were lost rather than released.
 
-        A permit is lost when its ``ttl`` is over, or when its holder's session or Ray task ends. The result is also
-        True if this process cannot renew its lease.
+        Args:
+            name: Selects the grant that was acquired with this ``name``.
 
-        Return True at once if a permit's ``ttl`` is already over and its holder has not called ``release`` since.
-        Raises RuntimeError if there is no such permit.
+        Returns:
+            False if the permits were released normally. True if their ``ttl`` expired, the holder's session or Ray task
+            ended, or this process cannot renew its lease.
+
+        Raises:
+            RuntimeError: If there is no such grant.
         """
         grants = select_grants(self._holdings.expiries, self._holdings.live_grants, name)
         if not grants:
@@ -230,10 +277,13 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
 
     @method
     def resize(self, value: int) -> None:
-        """Set the total number of permits, including those that are held. A retry is safe.
+        """Set the total number of permits.
 
-        Holders keep their permits. If more than ``value`` permits are held, no permit is free until enough are
-        released.
+        Holders keep their permits. If more than ``value`` permits are held, new callers wait until enough are released.
+        Safe to retry.
+
+        Args:
+            value: The new total, including the permits that are currently held.
         """
         value = _checked_permits(value)
         current().effects.changing()
@@ -249,7 +299,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     @method
     @readonly
     def value(self) -> int:
-        """Return how many permits are free; negative if ``resize`` has set the total below the number held."""
+        """Return the number of free permits, which is negative if more are held than ``resize`` now allows."""
         return self._value
 
     @method
@@ -261,7 +311,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     @method
     @readonly
     def describe(self) -> str:
-        """Return the semaphore's repr, with its count."""
+        """Return the semaphore's ``repr``, which shows the number of free permits."""
         return repr(self)
 
     # The hooks of ``Primitive``.
@@ -402,15 +452,20 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
 
 @stored("BoundedSemaphore")
 class BoundedSemaphore(Semaphore):
-    """A semaphore that limits its permits to the initial ``value``: releasing too many raises ValueError.
+    """A semaphore that raises ValueError if it is released more often than it was acquired.
 
-    ```python
-    connections = concoord.BoundedSemaphore.remote(3)
-    try:
-        connections.release()
-    except ValueError:
-        print("released too often")  # released too often
-    ```
+    Args:
+        value: The total number of permits. ``resize`` changes it.
+        holders_only: Whether a process or Ray task may release only the permits that it holds.
+
+    Examples:
+        ```python
+        connections = concoord.BoundedSemaphore.remote(3)
+        try:
+            connections.release()
+        except ValueError:
+            print("released too often")  # released too often
+        ```
     """
 
     def __init__(self, value: int = 1, holders_only: bool = False) -> None:

@@ -47,12 +47,18 @@ _MISSING: Any = object()
 
 @stored("Counter")
 class Counter(Shipped):
-    """An integer counter. Each call is applied exactly once, even if it was retried. A non-integer raises TypeError.
+    """A distributed integer counter.
 
-    ```python
-    visits = concoord.Counter.remote()
-    print(visits.increment(), visits.increment(10), visits.getvalue())  # 1 11 11
-    ```
+    Each call is atomic, and is applied exactly once, even across a failover. Passing a non-integer raises TypeError.
+
+    Args:
+        value: The initial value.
+
+    Examples:
+        ```python
+        visits = concoord.Counter.remote()
+        print(visits.increment(), visits.increment(10), visits.getvalue())  # 1 11 11
+        ```
     """
 
     def __init__(self, value: int = 0) -> None:
@@ -63,32 +69,38 @@ class Counter(Shipped):
 
     @method
     def increment(self, by: int = 1) -> int:
-        """Add ``by``, and return the new value."""
+        """Add ``by`` to the counter, and return the new value."""
         self._value += whole_number(by, "by")
         return self._value
 
     @method
     def decrement(self, by: int = 1) -> int:
-        """Subtract ``by``, and return the new value."""
+        """Subtract ``by`` from the counter, and return the new value."""
         self._value -= whole_number(by, "by")
         return self._value
 
     @method
     @readonly
     def getvalue(self) -> int:
-        """Return the value."""
+        """Return the current value."""
         return self._value
 
 
 @stored("AtomicReference")
 @stores(value=Shape.WHOLE, update=Shape.WHOLE)
 class AtomicReference(Watchable[None, V]):
-    """One value of any picklable type, None by default.
+    """A single shared value with atomic updates, such as compare-and-set.
 
-    ```python
-    model = concoord.AtomicReference.remote("v1")
-    print(model.compare_and_set("v1", "v2"), model.get())  # True v2
-    ```
+    Reads return a copy, so modifying a result does not change the stored value.
+
+    Args:
+        value: The initial value, of any picklable type.
+
+    Examples:
+        ```python
+        model = concoord.AtomicReference.remote("v1")
+        print(model.compare_and_set("v1", "v2"), model.get())  # True v2
+        ```
     """
 
     def __init__(self, value: V | None = None) -> None:
@@ -110,16 +122,25 @@ class AtomicReference(Watchable[None, V]):
 
     @method
     def get_and_set(self, value: V) -> V:
-        """Set the value, and return the old one."""
+        """Set the value, and return the previous value."""
         old = for_reader(self, self._value)
         self._swap(value)
         return old
 
     @method
     def compare_and_set(self, expect: V, update: V) -> bool:
-        """Set the value to ``update`` if it equals ``expect``, by ``==``, and return whether it did.
+        """Atomically set the value to ``update`` if it currently equals ``expect``.
 
-        Raises TypeError if ``expect`` does not equal a copy of itself, as with a NaN, an array, or no ``__eq__``.
+        Args:
+            expect: The expected value, which is compared with ``==``.
+            update: The new value.
+
+        Returns:
+            True if the value was set, or False if it differed from ``expect``.
+
+        Raises:
+            TypeError: If ``expect`` does not equal a copy of itself, as with a NaN, an array, or an instance of a class
+                without ``__eq__``.
         """
         value = opened(self._value)
         differs = value is not None if expect is None else value != comparable(self, expect)  # Arrays do not say.
@@ -130,23 +151,39 @@ class AtomicReference(Watchable[None, V]):
 
     @method
     def alter_and_get(self, function: Callable[[V], V]) -> V:
-        """Set the value to ``function(value)``, and return it.
+        """Atomically replace the value with ``function(value)``, and return the new value.
 
-        The function runs on every replica, and must be deterministic like a method.
+        Args:
+            function: Computes the new value from the old value. It runs on every replica, so it must be deterministic.
+
+        Returns:
+            The new value.
         """
         self._swap(self._apply(function))
         return self._value
 
     @method
     def get_and_alter(self, function: Callable[[V], V]) -> V:
-        """Set the value to ``function(value)``, and return the old one. The function must be deterministic."""
+        """Atomically replace the value with ``function(value)``, and return the previous value.
+
+        Args:
+            function: Computes the new value from the old value. It runs on every replica, so it must be deterministic.
+
+        Returns:
+            The previous value.
+        """
         return opened(self._swap(self._apply(function)))
 
     @method
     def apply(self, function: Callable[[V], Any]) -> Any:
-        """Return ``function(value)``. The function must be deterministic.
+        """Call a function on the value inside the ensemble, without replacing the value.
 
-        The value stays the same, unless the function changes it in place. Watchers do not see such a change.
+        Args:
+            function: Takes the value. It runs on every replica, so it must be deterministic. If it modifies the value
+                in place, the change is kept, but watchers do not see it.
+
+        Returns:
+            The function's result.
         """
         return self._apply(function)
 
@@ -175,12 +212,18 @@ class AtomicReference(Watchable[None, V]):
 @stored("AtomicLong")
 @stores()
 class AtomicLong(AtomicReference[int]):
-    """An integer of any size. Setting anything else raises TypeError, and changes nothing.
+    """A shared integer of any size with atomic updates.
 
-    ```python
-    next_id = concoord.AtomicLong.remote(100)
-    print(next_id.get_and_increment(), next_id.get())  # 100 101
-    ```
+    Setting it to a non-integer raises TypeError, and leaves it unchanged.
+
+    Args:
+        value: The initial value.
+
+    Examples:
+        ```python
+        next_id = concoord.AtomicLong.remote(100)
+        print(next_id.get_and_increment(), next_id.get())  # 100 101
+        ```
     """
 
     def __init__(self, value: int = 0) -> None:
@@ -266,35 +309,37 @@ def _refusing_keywords_as_items(function: _F) -> _F:
 @stored("Map")
 @stores(value=Shape.WHOLE, new=Shape.WHOLE, default=Shape.WHOLE, items=Shape.VALUES)
 class Map(Watchable[K, V], KeepsTimes):
-    """A dict whose items may expire, with most methods of Python's ``dict`` and of Hazelcast's map.
+    """A distributed key-value store, with most methods of Python's ``dict`` and of Hazelcast's map.
 
-    ```python
-    stock = concoord.Map.remote({"tea": 3})
-    stock.set("milk", 1, ttl=3600)
-    stock.alter_and_get("tea", lambda count: count - 1)  # One atomic call, unlike stock["tea"] -= 1.
-    print(stock.items())  # [('tea', 2), ('milk', 1)]
-    ```
+    Each call is atomic, and reads return copies. ``keys``, ``values`` and ``items`` return lists in insertion order.
+    There is no ``popitem`` or ``copy``: to copy the contents, use ``dict(stock.items())``. ``copy.deepcopy`` only
+    copies the handle.
 
-    ``ttl`` is an item's time to live in seconds; None means forever. Each write of an item sets its time to live again.
-    No call sees an expired item. ``keys``, ``values`` and ``items`` return lists, in order of insertion.
+    **Keys** must be hashable. A key, or a value that is used in a comparison, must equal a copy of itself, or the call
+    raises TypeError. That excludes NaN, arrays, and instances of classes without ``__eq__``.
 
-    Keys must be hashable. A key, or a value to compare with, raises TypeError unless it equals a copy of itself. A NaN
-    does not, nor an array, nor an instance of a class without ``__eq__``.
+    **Expiry.** An item that is written with a ``ttl`` expires after that many seconds, and no call sees it afterwards.
+    The countdown is not affected by changes to the system clock, and pauses while the whole ensemble is stopped.
+    Watchers see the expiry as a deletion within 0.05 s, plus 1 s for every 50,000 items that have a ``ttl``.
 
-    There is no ``popitem`` and no ``copy``, and ``update`` takes a dict or pairs, as in ``update(other.items())``.
-    ``copy.deepcopy(stock)`` gives a handle of the same map. For a copy, write ``dict(stock.items())``.
+    **Ephemeral items.** An item that is written with ``ephemeral=True`` is removed when its writer's Ray task, process
+    or session ends. Such a write cannot have an idempotency key, and cannot be made by a timer.
 
-    A ``ttl`` counts down as a timer does: a wrong clock does not affect it, and it pauses while the whole ensemble is
-    stopped.
+    Every write except ``alter_and_get`` replaces both settings. So a write without ``ttl`` and ``ephemeral`` makes the
+    item permanent, and an ephemeral item belongs to its last writer.
 
-    With ``ephemeral=True`` an item ends as a lock of its writer would: with the writer's Ray task, process or session,
-    or sooner by its ``ttl``. Each write sets this again too, so a key belongs to its last writer, and stays for good if
-    that has not asked for ``ephemeral``. Such a write cannot have an idempotency key, nor be made by a timer.
+    Args:
+        items: The initial items, as a mapping or as ``(key, value)`` pairs.
+        ttl: The time to live of the initial items, in seconds. It is not a default for later writes.
+        ephemeral: Whether the initial items are ephemeral. It is not a default for later writes.
 
-    The constructor's ``ttl`` and ``ephemeral`` apply only to ``items``: they are no defaults for later writes.
-
-    A timer removes expired items, and watchers see each removal as a deletion. This happens within 0.05 s of the
-    expiry, plus a second for each 50,000 items that have a ``ttl``.
+    Examples:
+        ```python
+        stock = concoord.Map.remote({"tea": 3})
+        stock.set("milk", 1, ttl=3600)
+        stock.alter_and_get("tea", lambda count: count - 1)  # One atomic call, unlike stock["tea"] -= 1.
+        print(stock.items())  # [('tea', 2), ('milk', 1)]
+        ```
     """
 
     #: The timer of the next search for expired items, and the value of ``_now()`` at which it is due.
@@ -321,7 +366,7 @@ class Map(Watchable[K, V], KeepsTimes):
     @method_with_default
     @readonly
     def get(self, key: K, default: V | None = None) -> V | None:
-        """Return the value of ``key``, or ``default`` if there is none."""
+        """Return the value of ``key``, or ``default`` if the key is missing."""
         return for_reader(self, self._items[key] if self._has(key) else default)
 
     @method
@@ -333,14 +378,14 @@ class Map(Watchable[K, V], KeepsTimes):
     @method
     @readonly
     def contains_value(self, value: V) -> bool:
-        """Return whether any item has this value, by ``==``."""
+        """Return whether any item's value equals ``value``."""
         wanted = comparable(self, value)
         return any(opened(stored_value) == wanted for _, stored_value in self._live_items())
 
     @method
     @readonly
     def get_all(self, keys: Iterable[K]) -> dict[K, V]:
-        """Return a dict with the items for these keys. Missing keys are left out."""
+        """Return a dict with the items for ``keys``, omitting keys that are missing."""
         return {key: for_reader(self, self._items[key]) for key in keys if self._has(key)}
 
     @method
@@ -376,7 +421,14 @@ class Map(Watchable[K, V], KeepsTimes):
 
     @method
     def set(self, key: K, value: V, ttl: float | None = None, *, ephemeral: bool = False) -> None:
-        """Set the value of ``key``. The item ends after ``ttl`` seconds, and if ``ephemeral`` with its writer."""
+        """Set the value of a key.
+
+        Args:
+            key: The item's key.
+            value: Any picklable value.
+            ttl: The item's time to live, in seconds, or None for no expiry.
+            ephemeral: Whether to remove the item when the caller's process or Ray task ends.
+        """
         self._check_key(key)
         self._write(key, value, _checked_ttl(ttl), self._writer(ephemeral=ephemeral))
 
@@ -385,7 +437,14 @@ class Map(Watchable[K, V], KeepsTimes):
     def update(
         self, items: Mapping[K, V] | Iterable[tuple[K, V]], ttl: float | None = None, *, ephemeral: bool = False
     ) -> None:
-        """Set several items, all with the same ``ttl`` and ``ephemeral``."""
+        """Set several items atomically.
+
+        Args:
+            items: A mapping, or ``(key, value)`` pairs. Unlike ``dict.update``, items cannot be given as keywords. To
+                copy from another Map, pass ``other.items()``.
+            ttl: The time to live of each item, in seconds, or None for no expiry.
+            ephemeral: Whether to remove the items when the caller's process or Ray task ends.
+        """
         _refuse_handle(items, "other.items()")
         entries = dict(items)
         check_keys(self, entries)
@@ -396,31 +455,84 @@ class Map(Watchable[K, V], KeepsTimes):
 
     @method
     def put(self, key: K, value: V, ttl: float | None = None, *, ephemeral: bool = False) -> V | None:
-        """Set the value of ``key``. Return the old value, or None if the key was missing."""
+        """Set the value of a key, and return the previous value.
+
+        Args:
+            key: The item's key.
+            value: Any picklable value.
+            ttl: The item's time to live, in seconds, or None for no expiry.
+            ephemeral: Whether to remove the item when the caller's process or Ray task ends.
+
+        Returns:
+            The previous value, or None if the key was missing.
+        """
         return self._put(key, value, ttl, ephemeral=ephemeral)
 
     @method
     def put_if_absent(self, key: K, value: V, ttl: float | None = None, *, ephemeral: bool = False) -> V | None:
-        """If ``key`` is missing, set its value and return None. Otherwise return the existing value."""
+        """Add an item only if its key is missing.
+
+        Args:
+            key: The item's key.
+            value: Any picklable value.
+            ttl: The item's time to live, in seconds, or None for no expiry.
+            ephemeral: Whether to remove the item when the caller's process or Ray task ends.
+
+        Returns:
+            None if the item was added. Otherwise the existing value, which is left unchanged.
+        """
         if self._has(key):
             return for_reader(self, self._items[key])
         return self._put(key, value, ttl, ephemeral=ephemeral)
 
     @method
     def setdefault(self, key: K, default: Any = None, ttl: float | None = None, *, ephemeral: bool = False) -> V:
-        """Return the value of ``key``, after setting it to ``default`` if the key is missing."""
+        """Return the value of a key, first adding it if it is missing.
+
+        An existing item is left unchanged, including its time to live.
+
+        Args:
+            key: The item's key.
+            default: The value to store if the key is missing.
+            ttl: The item's time to live, in seconds, or None for no expiry.
+            ephemeral: Whether to remove the item when the caller's process or Ray task ends.
+
+        Returns:
+            The existing value, or ``default`` if the item was added.
+        """
         if not self._has(key):
             self._put(key, default, ttl, ephemeral=ephemeral)
         return for_reader(self, self._items[key])
 
     @method
     def replace(self, key: K, value: V, ttl: float | None = None, *, ephemeral: bool = False) -> V | None:
-        """If ``key`` exists, set its value and return the old value. Otherwise return None."""
+        """Set the value of a key only if the key exists.
+
+        Args:
+            key: The item's key.
+            value: The new value.
+            ttl: The item's time to live, in seconds, or None for no expiry.
+            ephemeral: Whether to remove the item when the caller's process or Ray task ends.
+
+        Returns:
+            The previous value, or None if the key was missing and nothing was written.
+        """
         return self._put(key, value, ttl, ephemeral=ephemeral) if self._has(key) else None
 
     @method
     def replace_if_same(self, key: K, old: V, new: V, ttl: float | None = None, *, ephemeral: bool = False) -> bool:
-        """Set the value of ``key`` to ``new`` if it equals ``old``, by ``==``, and return whether it did."""
+        """Set the value of a key only if it currently equals ``old`` (compare-and-set).
+
+        Args:
+            key: The item's key.
+            old: The expected value, which is compared with ``==``.
+            new: The new value.
+            ttl: The item's time to live, in seconds, or None for no expiry.
+            ephemeral: Whether to remove the item when the caller's process or Ray task ends.
+
+        Returns:
+            True if the value was set, or False if the key was missing or had a different value.
+        """
         if not self._has(key) or opened(self._items[key]) != comparable(self, old):
             return False
         self._put(key, new, ttl, ephemeral=ephemeral)
@@ -428,11 +540,19 @@ class Map(Watchable[K, V], KeepsTimes):
 
     @method
     def alter_and_get(self, key: K, function: Callable[[V], V], default: V | None = None) -> V:
-        """Set the value of ``key`` to ``function(value)``, and return it. A missing key has the value ``default``.
+        """Atomically replace the value of a key with ``function(value)``.
 
-        The function runs on every replica, and must be deterministic like a method. It gets a copy of the value, so
-        nothing changes if it raises. Unlike other writes, this one leaves the item's time to live as it is, and an
-        ephemeral item still ends with its earlier writer.
+        Unlike other writes, this keeps the item's time to live, and an ephemeral item still belongs to its previous
+        writer.
+
+        Args:
+            key: The item's key.
+            function: Computes the new value from the old value. It runs on every replica, so it must be deterministic.
+                It gets a copy of the value, so nothing changes if it raises an exception.
+            default: The value to pass to ``function`` if the key is missing.
+
+        Returns:
+            The new value.
         """
         if not callable(function):
             raise TypeError(f"function={function!r}: give a function of the old value, such as lambda n: n + 1")
@@ -450,7 +570,17 @@ class Map(Watchable[K, V], KeepsTimes):
 
     @method
     def set_ttl(self, key: K, ttl: float | None, *, ephemeral: bool = False) -> bool:
-        """Set an item's time to live, counted from now, and ``ephemeral``. Return False if ``key`` is missing."""
+        """Reset an item's time to live without changing its value.
+
+        Args:
+            key: The item's key.
+            ttl: The new time to live, in seconds from now, or None for no expiry.
+            ephemeral: Whether to remove the item when the caller's process or Ray task ends. False makes an ephemeral
+                item an ordinary item.
+
+        Returns:
+            True, or False if the key is missing.
+        """
         ttl = _checked_ttl(ttl)
         if not self._has(key):
             return False
@@ -459,9 +589,17 @@ class Map(Watchable[K, V], KeepsTimes):
 
     @method
     def pop(self, key: K, default: Any = _MISSING) -> V:
-        """Remove ``key`` and return its value.
+        """Remove a key, and return its value.
 
-        If the key is missing, return ``default``, or raise KeyError without one.
+        Args:
+            key: The item's key.
+            default: The value to return if the key is missing.
+
+        Returns:
+            The removed value, or ``default``.
+
+        Raises:
+            KeyError: If the key is missing and no ``default`` is given.
         """
         if self._has(key):
             value = for_reader(self, self._items[key])
@@ -478,7 +616,7 @@ class Map(Watchable[K, V], KeepsTimes):
 
     @method
     def remove_if_same(self, key: K, value: V) -> bool:
-        """Remove ``key`` if its value equals ``value``, by ``==``, and return whether it did."""
+        """Remove ``key`` only if its value equals ``value``, and return whether it was removed."""
         if not self._has(key) or opened(self._items[key]) != comparable(self, value):
             return False
         self._drop(key)
@@ -638,12 +776,20 @@ class Map(Watchable[K, V], KeepsTimes):
 
 @stored("Set")
 class Set(ShippedContainer, Generic[K]):
-    """A set whose elements may expire or be ephemeral, like the items of a ``Map``. They must be fit to be its keys.
+    """A distributed set whose elements can expire or be ephemeral, like the items of a ``Map``.
 
-    ```python
-    seen = concoord.Set.remote()
-    print(seen.add("/home"), seen.add("/home"), "/home" in seen)  # True False True
-    ```
+    Elements must be hashable, and must equal a copy of themselves.
+
+    Args:
+        members: The initial elements.
+        ttl: The time to live of the initial elements, in seconds. It is not a default for later writes.
+        ephemeral: Whether to remove the initial elements when the creator's process or Ray task ends.
+
+    Examples:
+        ```python
+        seen = concoord.Set.remote()
+        print(seen.add("/home"), seen.add("/home"), "/home" in seen)  # True False True
+        ```
     """
 
     def __init__(self, members: Iterable[K] = (), ttl: float | None = None, *, ephemeral: bool = False) -> None:
@@ -654,7 +800,18 @@ class Set(ShippedContainer, Generic[K]):
 
     @method
     def add(self, member: K, ttl: float | None = None, *, ephemeral: bool = False) -> bool:
-        """Add an element, with ``ttl`` and ``ephemeral`` as in a ``Map``, and return whether it is new."""
+        """Add an element.
+
+        If the element is already present, its ``ttl`` and ``ephemeral`` settings are replaced.
+
+        Args:
+            member: The element.
+            ttl: The element's time to live, in seconds, or None for no expiry.
+            ephemeral: Whether to remove the element when the caller's process or Ray task ends.
+
+        Returns:
+            True if the element is new, or False if it was already present.
+        """
         is_new = not self._members.contains(member)
         if is_new:
             check_keys(self, [member])
@@ -663,23 +820,29 @@ class Set(ShippedContainer, Generic[K]):
 
     @method
     def update(self, members: Iterable[K], ttl: float | None = None, *, ephemeral: bool = False) -> None:
-        """Add several elements."""
+        """Add several elements atomically.
+
+        Args:
+            members: The elements. To copy from another Set, pass ``other.members()``.
+            ttl: The time to live of each element, in seconds, or None for no expiry.
+            ephemeral: Whether to remove the elements when the caller's process or Ray task ends.
+        """
         self._members.update(self._as_items(members), ttl, ephemeral=ephemeral)
 
     @method
     def remove(self, member: K) -> None:
-        """Remove an element. Raises KeyError if it is not in the set."""
+        """Remove ``member``, or raise KeyError if it is not in the set."""
         self._members.pop(member)
 
     @method
     def discard(self, member: K) -> bool:
-        """Remove an element, and return whether it was in the set."""
+        """Remove ``member`` if it is present, and return whether it was."""
         return self._members.pop(member, default=False) is None  # Each element has the value None.
 
     @method
     @readonly
     def contains(self, member: K) -> bool:
-        """Return whether the set contains this element."""
+        """Return whether the set contains ``member``."""
         return self._members.contains(member)
 
     @method

@@ -344,15 +344,27 @@ class Watchable(ShippedContainer, Generic[K, V]):
     def watch(
         self, after: int | None = None, *, timeout: float | None = None, key: K | None = None, prefix: Any = None
     ) -> Watch[K, V]:
-        """Return an iterator over the object's changes, starting now or after the version ``after``.
+        """Return an iterator over the object's changes.
 
-        The iterator works with ``for`` and ``async for``. It yields each ``Change`` once and in order, even if the
-        leader changes. It raises HistoryLost if the next change is no longer kept, and CallTimeout after ``timeout``
-        seconds without a change. An error does not advance the iterator, so a retry is safe. An object's history begins
-        when it is first watched, with one change for each value that the object has then.
+        It yields each change exactly once and in order, even across a failover. An error does not advance the iterator,
+        so it is safe to retry. An object's history starts when it is first watched, with one change for each value that
+        it has at that time.
 
-        On a ``Map``, a ``key`` limits the watch to that key, and a ``prefix`` to the keys that begin with this string,
-        bytes or tuple. Changes of other keys then neither wake the watch nor push its changes out of the history.
+        With ``key`` or ``prefix``, changes to other keys neither wake the watch nor push its changes out of the
+        history.
+
+        Args:
+            after: Start with the first change after this version. None starts with the next change from now.
+            timeout: The maximum time to wait for each change, in seconds. None waits forever.
+            key: On a ``Map``, follow only this key.
+            prefix: On a ``Map``, follow only the keys that start with this string, bytes or tuple.
+
+        Returns:
+            An iterator for use with ``for`` or ``async for``.
+
+        Raises:
+            HistoryLost: During iteration, if the next change is no longer in the history. See ``keep_history``.
+            CallTimeout: During iteration, if there is no change within ``timeout``.
         """
         raise OnlyByHandle
 
@@ -368,11 +380,24 @@ class Watchable(ShippedContainer, Generic[K, V]):
         key: K | None = None,
         prefix: Any = None,
     ) -> list[Change[K, V]]:
-        """Wait for changes after the version ``after``, and return up to ``limit`` of them.
+        """Return the changes after a version, waiting until there is at least one.
 
-        Return an empty list if there is no change within ``timeout`` seconds. For the next 30 seconds, the object keeps
-        the changes after the version ``after``, so that this reader can ask for them. ``reader`` is any name that is
-        unique to the reader; by default the calling thread is the reader. ``key`` and ``prefix`` are as in ``watch``.
+        This is the long-polling call behind ``watch``. The object retains these changes for the reader for another 30
+        seconds.
+
+        Args:
+            after: The version of the last change that the reader has seen.
+            timeout: The maximum time to wait, in seconds. None waits forever.
+            limit: The maximum number of changes to return.
+            reader: A name that is unique to this reader. By default, the calling thread is the reader.
+            key: On a ``Map``, follow only this key.
+            prefix: On a ``Map``, follow only the keys that start with this string, bytes or tuple.
+
+        Returns:
+            The changes in order, or an empty list on timeout.
+
+        Raises:
+            HistoryLost: If the changes after this version are no longer in the history.
         """
         after = whole_number(after, "after")
         timeout_s = wait_timeout_s(timeout)
@@ -383,10 +408,15 @@ class Watchable(ShippedContainer, Generic[K, V]):
 
     @method
     def version(self, *, reader: str | None = None, key: K | None = None, prefix: Any = None) -> int:
-        """Return the version of the latest change, for ``watch(after=...)``.
+        """Return the version of the latest change, for use with ``watch(after=...)``.
 
-        If ``reader`` is given, the object keeps the changes after this version for that reader, as in ``changes``.
-        With a ``key`` or ``prefix``, it keeps those of that key or prefix.
+        Args:
+            reader: If given, the object retains the changes after this version for that reader, as in ``changes``.
+            key: On a ``Map``, start a separate history for this key, which changes to other keys cannot push out.
+            prefix: The same, for the keys that start with this prefix.
+
+        Returns:
+            The version of the whole object, even with ``key`` or ``prefix``.
         """
         selector = self._selector(key, prefix)
         history = self._ensure_history().select(selector)
@@ -396,10 +426,13 @@ class Watchable(ShippedContainer, Generic[K, V]):
 
     @method
     def keep_history(self, writes: int = _DEFAULT_WRITES) -> None:
-        """Keep the changes of the last ``writes`` calls, for watchers that pause or resume later.
+        """Set how much history the object retains for watchers that pause or resume later.
 
-        Older changes also stay while a watcher that is still reading needs them. Fewer changes stay if together they
-        exceed 32 MB.
+        Older changes are also retained while an active watcher still needs them. The history never exceeds about 32 MB,
+        so it may hold fewer writes.
+
+        Args:
+            writes: The number of most recent writing calls whose changes are retained.
         """
         if whole_number(writes, "writes") < 1:
             raise ValueError(f"writes={writes!r}: give one or more")

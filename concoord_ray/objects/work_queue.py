@@ -219,30 +219,33 @@ def _token_of(receipt: str) -> int:
 @stored("WorkQueue")
 @stores(item=Shape.WHOLE, items=Shape.EACH)
 class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
-    """A queue that keeps each item until a consumer acknowledges it.
+    """A job queue with acknowledgements, retries and dead letters, modelled on Amazon SQS.
 
-    ```python
-    photos = concoord.WorkQueue.remote(visibility_timeout=60)
-    photos.put("a.jpg")
-    with photos.processing() as delivery:  # If the block raises, or the process dies, the item comes back.
-        print(delivery.item)  # a.jpg
-    ```
-
-    ``receive`` gives a ``Delivery``, and hides its item from other consumers. The attempt fails if the delivery is
-    given up by ``nack``, if the receiver's process or Ray task ends, or after ``visibility_timeout`` seconds (None
-    means no limit). The item then waits, and comes back at the end of the queue. After ``max_attempts`` attempts (None
-    means no limit) it becomes a dead letter instead. So an item may be processed more than once, but it is
+    Receiving an item hides it from other consumers until its delivery ends. An attempt fails if the consumer calls
+    ``nack``, if its process or Ray task ends, or if the visibility timeout expires. After a backoff, the item is then
+    redelivered from the end of the queue. Delivery is at least once: an item may be processed several times, but it is
     acknowledged at most once.
 
-    The first retry waits ``retry_delay`` seconds, and each further one twice as long, plus up to half as jitter. None
-    waits longer than ``max_retry_delay`` seconds. With the defaults, an item outlasts an outage of 75 s.
+    Pass all arguments by keyword: ``WorkQueue.remote(2)`` raises TypeError. Keep items small, because every replica
+    holds them all in memory. Pass large data by path or key.
 
-    ``put`` waits while ``maxsize`` items are ready or delayed; zero or less means no limit. Items that come back may
-    exceed that limit. ``inspect`` shows who has deliveries, and who waits for items, for room, or in ``join``.
+    Args:
+        max_attempts: The number of failed attempts after which an item becomes a dead letter. None means no limit.
+        visibility_timeout: How long a consumer may hold a delivery before the attempt fails, in seconds. None means no
+            limit.
+        maxsize: The number of ready and delayed items at which ``put`` waits. Zero or less means no limit. Redelivered
+            items may exceed it.
+        retry_delay: The delay before the first retry, in seconds. It doubles with each retry, and up to 50% is added as
+            jitter. With the defaults, an item survives an outage of 75 seconds.
+        max_retry_delay: The maximum delay before a retry, in seconds.
 
-    Give all arguments by keyword: ``WorkQueue.remote(2)`` raises TypeError, since a ``Queue`` takes that as its size.
-
-    Keep items small: every replica has them all in memory. Pass large data by a path or a key.
+    Examples:
+        ```python
+        photos = concoord.WorkQueue.remote(visibility_timeout=60)
+        photos.put("a.jpg")
+        with photos.processing() as delivery:  # If the block raises, or the process dies, the item comes back.
+            print(delivery.item)  # a.jpg
+        ```
     """
 
     _taken_back: _TakenBack | None = None
@@ -296,10 +299,18 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         retry_delay: float | EllipsisType = ...,
         max_retry_delay: float | EllipsisType = ...,
     ) -> None:
-        """Change the settings that are given, which mean the same as in the constructor. A retry is safe.
+        """Change the queue's settings. Omitted settings keep their values.
 
-        Delays and visibility timeouts that have begun keep their length. An item that has had ``max_attempts`` already
-        becomes a dead letter when it next fails. A waiting call that the new settings do not allow raises ValueError.
+        Delays and visibility timeouts that are already running keep their length. A waiting call that the new settings
+        do not allow raises ValueError. Safe to retry.
+
+        Args:
+            max_attempts: The number of failed attempts after which an item becomes a dead letter, or None for no limit.
+                An item that is already past the new limit becomes a dead letter when it next fails.
+            visibility_timeout: How long a consumer may hold a delivery, in seconds, or None for no limit.
+            maxsize: The number of ready and delayed items at which ``put`` waits. Zero or less means no limit.
+            retry_delay: The delay before the first retry, in seconds.
+            max_retry_delay: The maximum delay before a retry, in seconds.
         """
         current().effects.changing()
         self._set_limits(
@@ -323,14 +334,24 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def put(
         self, item: T, delay: float = 0, *, priority: int = 0, block: bool = True, timeout: float | None = None
     ) -> int:
-        """Add an item, which can be received ``delay`` seconds later, and return its id. Wait until there is room.
+        """Add an item, waiting for room if the queue is full.
 
-        Among the items that are ready, those with a higher ``priority`` are delivered first.
+        Cancelling the call removes the item again, unless it was already delivered. The call is safe to retry only with
+        an idempotency key. A call that fails to add its item does not use up the key.
 
-        Raises ``queue.Full`` if there is no room within ``timeout`` seconds, or at once if ``block`` is False. Raises
-        ShutDown after ``shutdown``, unless this process holds a delivery. A cancelled put removes the item again,
-        unless it was delivered already. A retry is safe with an idempotency key, which only a put that adds its item
-        uses up.
+        Args:
+            item: Any picklable value.
+            delay: The time until the item can be received, in seconds.
+            priority: Among the ready items, those with a higher priority are delivered first.
+            block: Whether to wait for room. If False, ``timeout`` is ignored.
+            timeout: The maximum time to wait, in seconds. None waits forever.
+
+        Returns:
+            The item's id, for ``state`` and ``remove``.
+
+        Raises:
+            queue.Full: If there is no room within ``timeout``, or immediately if ``block`` is False.
+            ShutDown: If the queue was shut down, unless this process holds a delivery.
         """
         timeout_s = queue_timeout_s(timeout, block=block)
         return cast("int", self._offer((item,), delay, priority, timeout_s, is_many=False))
@@ -346,9 +367,22 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         block: bool = True,
         timeout: float | None = None,
     ) -> list[int]:
-        """Add all items at once, and return their ids. Wait until there is room for all.
+        """Add several items atomically, waiting until there is room for all of them.
 
-        The other arguments and errors are those of ``put``. Raises ValueError if there are more than ``maxsize`` items.
+        Args:
+            items: The items, in order.
+            delay: The time until the items can be received, in seconds.
+            priority: Among the ready items, those with a higher priority are delivered first.
+            block: Whether to wait for room. If False, ``timeout`` is ignored.
+            timeout: The maximum time to wait, in seconds. None waits forever.
+
+        Returns:
+            The items' ids, in the same order.
+
+        Raises:
+            queue.Full: If there is no room within ``timeout``, or immediately if ``block`` is False.
+            ShutDown: If the queue was shut down, unless this process holds a delivery.
+            ValueError: If there are more than ``maxsize`` items.
         """
         values = tuple(items)
         if 0 < self._maxsize < len(values):
@@ -359,14 +393,18 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @method
     @undoable
     def put_nowait(self, item: T, delay: float = 0, *, priority: int = 0) -> int:
-        """Same as ``put(item, delay, priority=priority, block=False)``."""
+        """Add an item without waiting. Equivalent to ``put(item, delay, priority=priority, block=False)``."""
         return cast("int", self._offer((item,), delay, priority, 0.0, is_many=False))
 
     @method
     def remove(self, id: int) -> bool:  # noqa: A002  # As in ``Delivery.id``.
-        """Take a ready or delayed item out of the queue, by the id that ``put`` returned. A retry is safe.
+        """Remove an item that is ready or delayed. Safe to retry.
 
-        Return False, and change nothing, if the item is not waiting: it is in flight, a dead letter, or gone.
+        Args:
+            id: The id that ``put`` returned.
+
+        Returns:
+            True if the item was removed, or False if it is in flight, a dead letter, or no longer in the queue.
         """
         item = self._find_waiting(whole_number(id, "id"))
         current().effects.changing()
@@ -378,9 +416,13 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @method
     @audited
     def purge(self) -> int:
-        """Remove all items that are ready or delayed, and return how many. Deliveries and dead letters stay.
+        """Remove all items that are ready or delayed. Items in flight and dead letters stay.
 
-        Puts that wait for room then go on. A retry is safe with an idempotency key; without, it removes newer items.
+        Calls of ``put`` that are waiting for room then proceed. The call is safe to retry only with an idempotency key,
+        because a retry would also remove items that were added in the meantime.
+
+        Returns:
+            The number of items removed.
         """
         current().effects.changing()
         count = self._size()
@@ -391,18 +433,23 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @method
     @blocking
     def join(self) -> None:
-        """Wait until every item is acknowledged or a dead letter. ``join.options(timeout=...)`` limits the wait."""
+        """Wait until every item has been acknowledged or has become a dead letter.
+
+        To limit the wait, use ``join.options(timeout=...)()``.
+        """
         return cast("None", self._joiners.park(self)) if self._has_work() else None
 
     @method
     def shutdown(self, immediate: bool = False) -> None:
-        """Shut down the queue: from now on ``put`` raises ShutDown, and so does ``receive`` when all work is finished.
+        """Shut down the queue, so that ``put`` raises ShutDown, and so does ``receive`` once all work is finished.
 
-        This applies to waiting calls too. A process that holds a delivery may still put, since its job may lead to
-        others. ``receive`` still waits while any item is delayed or in flight, since that item may yet be delivered.
+        This also applies to calls that are already waiting. A process that holds a delivery may still put follow-up
+        items. ``receive`` keeps waiting while any item is delayed or in flight, because that item may still be
+        delivered.
 
-        With ``immediate=True``, every ``put`` and ``receive`` raises at once: the ready and delayed items are dropped,
-        and so is each item that comes back later. Dead letters stay.
+        Args:
+            immediate: Whether every ``put`` and ``receive`` raises at once. Ready and delayed items are then discarded,
+                and so are items that would be redelivered later. Dead letters stay.
         """
         current().effects.changing()
         self._is_shut_down = True
@@ -418,35 +465,69 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @method
     @takes
     def receive(self, timeout: float | None = None, *, detach: bool = False) -> Delivery[T]:
-        """Wait for the next item, and return its delivery. Finish that by ``ack``, ``nack``, ``reject`` or ``release``.
+        """Wait for the next item, and return its delivery.
 
-        With ``detach``, the delivery outlives the caller's process or Ray task, so that another one can finish it. It
-        lasts until its visibility timeout; ValueError is raised if the queue has none.
+        Finish the delivery with ``ack``, ``nack``, ``reject`` or ``release``. Cancelling the call puts the item back
+        without counting an attempt.
 
-        Raises ``queue.Empty`` if no item is ready within ``timeout`` seconds; 0 does not wait. Raises ShutDown when all
-        work is finished after ``shutdown``. A cancelled receive puts the item back, and does not count as an attempt.
+        Args:
+            timeout: The maximum time to wait, in seconds. None waits forever, and 0 does not wait.
+            detach: Whether the delivery outlives the caller's process or Ray task, so that another process or task can
+                finish it. It then lasts until its visibility timeout.
+
+        Returns:
+            The delivery, whose ``item`` is the value that was put.
+
+        Raises:
+            queue.Empty: If no item is ready within ``timeout``.
+            ShutDown: If the queue was shut down and all its work is finished.
+            ValueError: If ``detach`` is True and the queue has no ``visibility_timeout``.
         """
         return cast("Delivery[T]", self._receive(None, queue_timeout_s(timeout, block=True), detach=detach))
 
     @method
     @takes
     def receive_many(self, n: int, timeout: float | None = None, *, detach: bool = False) -> list[Delivery[T]]:
-        """Receive up to ``n`` items. Like ``receive``, this waits for one item, but not for more."""
+        """Receive up to ``n`` items, waiting only until there is at least one.
+
+        Args:
+            n: The maximum number of items.
+            timeout: The maximum time to wait, in seconds. None waits forever, and 0 does not wait.
+            detach: Whether the deliveries outlive the caller's process or Ray task, as in ``receive``.
+
+        Returns:
+            Between 1 and ``n`` deliveries. Finish each of them separately.
+
+        Raises:
+            queue.Empty: If no item is ready within ``timeout``.
+            ShutDown: If the queue was shut down and all its work is finished.
+        """
         deliveries = self._receive(at_least_one(n), queue_timeout_s(timeout, block=True), detach=detach)
         return cast("list[Delivery[T]]", deliveries)
 
     @method
     @with_block("receive", "end_processing", grant="receipt", reports_errors=True)
     def processing(self, timeout: float | None = None) -> Block[Delivery[T]]:
-        """Use as ``with queue.processing() as delivery:``, or with ``async with``, to receive an item and finish it.
+        """Return a context manager that receives an item on entry, and finishes its delivery on exit.
 
-        If the block ends normally, ``ack`` is called. If the block raises, ``nack`` is called, and the exception
-        propagates. You may also finish the delivery yourself, inside the block. Entering the block raises the errors of
-        ``receive``. Its end raises GrantLost if the queue has taken the delivery back, as at its visibility timeout.
+        Use it as ``with queue.processing() as delivery:``, or with ``async with``. If the block ends normally, the item
+        is acknowledged. If it raises an exception, ``nack`` is called and the exception propagates. You may also finish
+        the delivery yourself inside the block.
 
-        A block that is stopped from outside, by a cancellation, KeyboardInterrupt or SystemExit, uses up no attempt,
-        and its item is ready again at once. That holds ten times for each item; then its job counts as one that hangs,
-        and each further interruption is a failed attempt.
+        If the block is interrupted by a cancellation, KeyboardInterrupt or SystemExit, the item is ready again at once,
+        and no attempt is counted. After ten interruptions of the same item, each further interruption counts as a
+        failed attempt, because the job may be hanging.
+
+        Args:
+            timeout: The maximum time to wait for an item, in seconds. None waits forever, and 0 does not wait.
+
+        Returns:
+            A context manager that yields the delivery.
+
+        Raises:
+            queue.Empty: On entering the block, if no item is ready within ``timeout``.
+            ShutDown: On entering the block, if the queue was shut down and all its work is finished.
+            GrantLost: On leaving the block, if the queue has reclaimed the delivery, as after its visibility timeout.
         """
         raise OnlyByHandle
 
@@ -474,10 +555,16 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @gives_back
     @by_receipt
     def ack(self, delivery: Delivery[T] | str) -> bool:
-        """Acknowledge a delivery: its item is done, and leaves the queue. Any process may call this.
+        """Acknowledge a delivery, which removes its item from the queue.
 
-        Return False, and change nothing, if the delivery is over: it was taken back, or finished before. So a retry is
-        safe. ``delivery`` may also be the delivery's ``receipt``.
+        Any process may call this. Safe to retry.
+
+        Args:
+            delivery: The delivery, or its ``receipt``.
+
+        Returns:
+            True if the item was acknowledged. False if the delivery had already been finished or reclaimed, in which
+            case nothing changes.
         """
         item = self._find(delivery)
         if item is not None:
@@ -492,11 +579,17 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def nack(
         self, delivery: Delivery[T] | str, delay: float | None = None, *, reason: str = "nack() was called"
     ) -> bool:
-        """Report that an attempt has failed. Any process may call this.
+        """Report that an attempt has failed, so that the item is retried.
 
-        The item can be received again after ``delay`` seconds, or by default after the queue's retry delay. If this was
-        the last attempt, the item becomes a dead letter at once, with this ``reason``. Return False, and change
-        nothing, if the delivery is over. So a retry is safe.
+        If this was the last attempt, the item becomes a dead letter at once. Any process may call this. Safe to retry.
+
+        Args:
+            delivery: The delivery, or its ``receipt``.
+            delay: The time until the item can be received again, in seconds. None uses the queue's backoff.
+            reason: The reason to record if the item becomes a dead letter.
+
+        Returns:
+            True if the failure was recorded. False if the delivery had already ended, in which case nothing changes.
         """
         item = self._find(delivery)
         reason = str(reason)[:REASON_CHARACTERS]
@@ -510,9 +603,16 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @gives_back
     @by_receipt
     def reject(self, delivery: Delivery[T] | str, reason: str = "") -> bool:
-        """Give up a job that can never succeed: its item becomes a dead letter at once. Any process may call this.
+        """Make a delivery's item a dead letter at once, without further attempts.
 
-        Return False, and change nothing, if the delivery is over. So a retry is safe.
+        Any process may call this. Safe to retry.
+
+        Args:
+            delivery: The delivery, or its ``receipt``.
+            reason: The reason to record in the dead letter.
+
+        Returns:
+            True if the item was rejected. False if the delivery had already ended, in which case nothing changes.
         """
         item = self._find(delivery)
         reason = str(reason)[:REASON_CHARACTERS]
@@ -526,10 +626,17 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @gives_back
     @by_receipt
     def release(self, delivery: Delivery[T] | str, delay: float = 0) -> bool:
-        """Hand back a delivery whose job has not begun, so that it uses up no attempt. Any process may call this.
+        """Return an unprocessed item to the queue without counting an attempt.
 
-        The item is ready at once, at the front of the queue. With a ``delay`` it waits for that many seconds instead,
-        and then goes to the end. Return False, and change nothing, if the delivery is over. So a retry is safe.
+        Any process may call this. Safe to retry.
+
+        Args:
+            delivery: The delivery, or its ``receipt``.
+            delay: The time until the item can be received again, in seconds. With 0 the item goes to the front of the
+                queue, and otherwise to the end.
+
+        Returns:
+            True if the item was returned. False if the delivery had already ended, in which case nothing changes.
         """
         item = self._find(delivery)
         delay_s = duration_s(delay, "delay")
@@ -541,10 +648,17 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @method
     @by_receipt
     def extend(self, delivery: Delivery[T] | str, seconds: float) -> bool:
-        """Set a delivery's visibility timeout to end ``seconds`` from now, even if that shortens it.
+        """Reset a delivery's visibility timeout.
 
-        Any process may call this. Unless the delivery is detached, it still ends earlier if its receiver does. Return
-        False, and change nothing, if the delivery is over. A retry is safe.
+        Unless the delivery is detached, it still ends early if its consumer dies. Any process may call this. Safe to
+        retry.
+
+        Args:
+            delivery: The delivery, or its ``receipt``.
+            seconds: The new timeout, counted from now. It may be shorter than the remaining time.
+
+        Returns:
+            True if the timeout was set. False if the delivery had already ended, in which case nothing changes.
         """
         item = self._find(delivery)
         seconds = duration_s(seconds, "seconds")
@@ -558,19 +672,32 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @method
     @readonly
     def dead_letters(self, n: int | None = None) -> list[DeadLetter[T]]:
-        """Return the items that were rejected or have used up their attempts, the oldest first: all, or at most ``n``.
+        """List the items that were rejected or have used up their attempts.
 
-        They stay in the queue until ``redrive`` or ``discard_dead_letters`` is called.
+        They stay in the queue until you call ``redrive`` or ``discard_dead_letters``.
+
+        Args:
+            n: The maximum number to return, or None for all.
+
+        Returns:
+            The dead letters, oldest first.
         """
         return list(islice(self._dead.values(), None if n is None else at_least_one(n)))
 
     @method
     @by_receipt
     def redrive(self, letters: Iterable[DeadLetter[T] | int] | None = None) -> int:
-        """Put dead letters back at the end of the queue, and return how many. Their attempts count from 1 again.
+        """Move dead letters back to the end of the queue, and reset their attempt counts.
 
-        ``letters`` are dead letters or their ids; the default is all. Letters that were already redriven or discarded
-        are skipped. This works after ``shutdown`` too, but raises ShutDown after ``shutdown(immediate=True)``.
+        Args:
+            letters: Dead letters or their ids, or None for all. Letters that were already redriven or discarded are
+                skipped.
+
+        Returns:
+            The number of items moved.
+
+        Raises:
+            ShutDown: After ``shutdown(immediate=True)``. A plain ``shutdown()`` does not prevent a redrive.
         """
         if self._is_drained:
             raise no_more_puts()
@@ -582,7 +709,14 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @method
     @by_receipt
     def discard_dead_letters(self, letters: Iterable[DeadLetter[T] | int] | None = None) -> int:
-        """Delete dead letters, and return how many. ``letters`` are dead letters or their ids; the default is all."""
+        """Delete dead letters.
+
+        Args:
+            letters: Dead letters or their ids, or None for all.
+
+        Returns:
+            The number of dead letters deleted.
+        """
         return len(self._take_dead(letters))
 
     # States and sizes.
@@ -590,9 +724,14 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @method
     @readonly
     def state(self, id: int) -> Literal["ready", "delayed", "in_flight", "dead"] | None:  # noqa: A002
-        """Return where an item is, by the id that ``put`` returned. None means that it is not in the queue.
+        """Return the current state of an item.
 
-        The queue does not remember whether such an item was acknowledged, was removed, or never existed.
+        Args:
+            id: The id that ``put`` returned.
+
+        Returns:
+            ``"ready"``, ``"delayed"``, ``"in_flight"`` or ``"dead"``, or None if the item is not in the queue. The
+            queue does not record whether such an item was acknowledged, was removed, or never existed.
         """
         item_id = whole_number(id, "id")
         if self._find_waiting(item_id) is not None:
@@ -604,7 +743,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @method
     @readonly
     def stats(self) -> QueueStats:
-        """Return how many items are ready, delayed, in flight, dead and done, all counted at the same moment."""
+        """Return a consistent count of the items that are ready, delayed, in flight, dead and done."""
         return QueueStats(
             ready=len(self._ready),
             delayed=len(self._delayed),

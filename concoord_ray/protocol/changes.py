@@ -17,41 +17,43 @@ V = TypeVar("V")
 @has_payload("value")
 @dataclass(frozen=True)
 class Change(Generic[K, V]):
-    """One change of a ``Map`` or an ``AtomicReference``.
+    """One change to a ``Map`` or an ``AtomicReference``, as yielded by ``watch``.
 
-    ```python
-    flags = concoord.Map.remote({"dark mode": True})
-    changes = flags.watch()
-    flags.pop("dark mode")
-    change = next(changes)
-    print(change.key, change.deleted)  # dark mode True
-    ```
+    Examples:
+        ```python
+        flags = concoord.Map.remote({"dark mode": True})
+        changes = flags.watch()
+        flags.pop("dark mode")
+        change = next(changes)
+        print(change.key, change.deleted)  # dark mode True
+        ```
     """
 
     #: The object's version after this change; each change adds 1. ``watch(after=version)`` resumes after this change.
     version: int
-    #: None for an ``AtomicReference``.
+    #: The key that changed, or None for an ``AtomicReference``.
     key: K
-    #: The new value; None if the item is deleted. Reading it raises UnreadableValue if it cannot be unpickled here.
+    #: The new value, or None for a deletion. Reading it raises UnreadableValue if this process cannot unpickle it.
     value: V | None
     #: Whether the item was removed, or has expired.
     deleted: bool = False
 
 
 class Watch(ABC, Generic[K, V]):
-    """An iterator over the changes of one object, for use with ``for`` or ``async for``.
+    """An iterator over the changes to one object, for use with ``for`` or ``async for``.
 
-    ```python
-    model = concoord.AtomicReference.remote("v1")
-    changes = model.watch()
-    model.set("v2")
-    print(next(changes).value)  # v2
-    ```
+    The object's ``watch`` method returns it. Use it from one thread or task only. It does not need to be closed.
 
-    Use it in one thread or task only. It does not need to be closed.
+    Examples:
+        ```python
+        model = concoord.AtomicReference.remote("v1")
+        changes = model.watch()
+        model.set("v2")
+        print(next(changes).value)  # v2
+        ```
     """
 
-    #: The version of the last change that the watch has yielded; at first, the version that it starts after.
+    #: The version of the last change yielded. Before the first change, the version after which the watch starts.
     version: int
 
     def __iter__(self) -> Watch[K, V]:

@@ -18,24 +18,27 @@ T_co = TypeVar("T_co", covariant=True, default=Any)
 @has_payload("item")
 @dataclass(frozen=True)
 class Delivery(NamedByReceipt, Generic[T_co]):
-    """One attempt at one item of a ``WorkQueue``. It can be passed to other threads, tasks and processes.
+    """One attempt to process an item of a ``WorkQueue``.
 
-    ```python
-    photos = concoord.WorkQueue.remote()
-    photos.put("a.jpg")
-    delivery = photos.receive()
-    print(delivery.item, delivery.attempt)  # a.jpg 1
-    photos.ack(delivery)
-    ```
+    It can be passed to other threads, tasks and processes.
+
+    Examples:
+        ```python
+        photos = concoord.WorkQueue.remote()
+        photos.put("a.jpg")
+        delivery = photos.receive()
+        print(delivery.item, delivery.attempt)  # a.jpg 1
+        photos.ack(delivery)
+        ```
     """
 
-    #: Reading it raises UnreadableValue if this process cannot unpickle the item.
+    #: The value that was put. Reading it raises UnreadableValue if this process cannot unpickle it.
     item: T_co = field(hash=False)
-    #: The number that ``put`` returned. It is the same in every attempt, and no other item of any queue has it.
+    #: The id that ``put`` returned. It is the same in every attempt, and unique across all queues of the ensemble.
     id: int
-    #: 1 when the item is delivered for the first time, then 2, and so on.
+    #: The number of this attempt, starting at 1.
     attempt: int
-    #: Names this one delivery. ``ack``, ``extend`` and the like accept it in place of the delivery.
+    #: Identifies this delivery. ``ack``, ``nack``, ``reject``, ``release`` and ``extend`` accept it in its place.
     receipt: str
 
 
@@ -43,26 +46,27 @@ class Delivery(NamedByReceipt, Generic[T_co]):
 @has_payload("item")
 @dataclass(frozen=True)
 class DeadLetter(NamedById, Generic[T_co]):
-    """An item of a ``WorkQueue`` that was rejected, or has used up its attempts.
+    """An item of a ``WorkQueue`` that was rejected or has used up its attempts.
 
-    ```python
-    orders = concoord.WorkQueue.remote()
-    orders.put("twelve")
-    orders.reject(orders.receive(), reason="not a number")
-    letter = orders.dead_letters()[0]
-    print(letter.item, "is", letter.reason)  # twelve is not a number
-    ```
+    Examples:
+        ```python
+        orders = concoord.WorkQueue.remote()
+        orders.put("twelve")
+        orders.reject(orders.receive(), reason="not a number")
+        letter = orders.dead_letters()[0]
+        print(letter.item, "is", letter.reason)  # twelve is not a number
+        ```
     """
 
-    #: Reading it raises UnreadableValue if this process cannot unpickle the item.
+    #: The value that was put. Reading it raises UnreadableValue if this process cannot unpickle it.
     item: T_co = field(hash=False)
-    #: The ``id`` that its deliveries had.
+    #: The id that ``put`` returned.
     id: int
     #: How many attempts have failed.
     attempts: int
     #: Why the last attempt failed.
     reason: str
-    #: The priority that the item was put with, and that it keeps when it is redriven.
+    #: The item's priority, which it keeps when it is redriven.
     priority: int = 0
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -72,23 +76,24 @@ class DeadLetter(NamedById, Generic[T_co]):
 @stored("QueueStats")
 @dataclass(frozen=True, slots=True)
 class QueueStats:
-    """The numbers of a ``WorkQueue``'s items, by their state.
+    """The number of items in each state, as returned by ``WorkQueue.stats``.
 
-    ```python
-    photos = concoord.WorkQueue.remote()
-    photos.put_many(["a.jpg", "b.jpg", "c.jpg"])
-    photos.receive()
-    print(photos.stats())  # QueueStats(ready=2, delayed=0, in_flight=1, dead=0, done=0)
-    ```
+    Examples:
+        ```python
+        photos = concoord.WorkQueue.remote()
+        photos.put_many(["a.jpg", "b.jpg", "c.jpg"])
+        photos.receive()
+        print(photos.stats())  # QueueStats(ready=2, delayed=0, in_flight=1, dead=0, done=0)
+        ```
     """
 
     #: Items that can be received now.
     ready: int
-    #: Items that wait for the end of their ``delay``, or for their next attempt.
+    #: Items that are waiting for their ``delay`` to end, or for their next attempt.
     delayed: int
-    #: Items that are delivered, and not finished yet.
+    #: Items that were delivered, and whose delivery has not ended yet.
     in_flight: int
     #: Dead letters.
     dead: int
-    #: Items that were acknowledged since the queue was made.
+    #: Items that were acknowledged since the queue was created.
     done: int

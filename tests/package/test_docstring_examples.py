@@ -11,6 +11,7 @@ import contextlib
 import inspect
 import re
 import runpy
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -29,7 +30,7 @@ _PUBLIC = {name: getattr(module, name) for module in (concoord, testing) for nam
 _PUBLIC |= {name: getattr(pytest_plugin, name) for name in _FIXTURES} | {"Config": Config, "Options": Options}
 _PUBLIC |= {name: getattr(reports, name) for name in _REPORTS} | objects.PLAIN
 DOCSTRINGS = {
-    name: inspect.cleandoc(public.__doc__)
+    name: textwrap.dedent(inspect.cleandoc(public.__doc__).split("\nExamples:\n")[-1])
     for name, public in _PUBLIC.items()
     if not (isinstance(public, type) and issubclass(public, Exception))
 }
