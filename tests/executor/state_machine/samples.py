@@ -68,7 +68,7 @@ class Register:
         return item
 
     def give_function(self) -> Any:
-        return (item for item in self.items)
+        return [(item for item in self.items)]
 
     def give_unpicklable(self) -> Any:
         return Unpicklable()
