@@ -36,7 +36,7 @@ REFERENCE = {
         """Every class, yours or shipped, creates objects by `remote`, `aio` or `keyed`, and takes a name by `options`.
         You get a `Handle`, whose methods you can call directly, by `remote` or by `aio`. The examples in this reference
         leave out their usual imports, such as `import concoord_ray as concoord`.""",
-        "ReplicatedClass runtime.typed.Options Handle Method Family get list_objects delete durable_map",
+        "ReplicatedClass runtime.typed.Options Handle Method Family proxy get list_objects delete durable_map",
     ),
     "classes": (
         "Your own classes",

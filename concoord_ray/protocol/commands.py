@@ -139,6 +139,11 @@ FURTHER_REF = 1 << 32
 OTHER_LIMIT = "option max_concurrency"
 #: A method that every object has. It returns True.
 READY = "__ray_ready__"
+#: The calls of ``concoord.proxy``, which every object of a user's class takes. The first two are reads.
+PROXY_DESCRIBE = "concoord_describe"
+PROXY_COPY = "concoord_copy"
+PROXY_GET = "concoord_get"
+PROXY_CALL = "concoord_call"
 
 
 class _Command(msgspec.Struct, frozen=True, array_like=True, tag_field="type", gc=False):

@@ -2,6 +2,8 @@
 
 # pyright: reportUnnecessaryTypeIgnoreComment=error
 
+from io import StringIO
+from numbers import Complex
 from typing import Literal
 
 import ray
@@ -24,6 +26,18 @@ class Account(concoord.Typed):
     @concoord.takes
     async def empty_into(self, other: "Account") -> str:
         return str(await other.deposit.aio(self._balance))
+
+
+@concoord.replicated
+class Untyped:
+    size = 0
+
+
+def proxies() -> None:
+    assert_type(concoord.proxy(concoord.get("a"), StringIO), StringIO)
+    assert_type(concoord.proxy(concoord.get("a"), Complex), Complex)  # It is abstract.
+    assert_type(concoord.proxy(Untyped.remote(), Untyped).size, int)
+    concoord.proxy(concoord.get("a"), StringIO).wirte("")  # type: ignore[attr-defined]
 
 
 async def own_classes() -> None:

@@ -190,6 +190,13 @@ class StoredHandle(Reference, AlwaysPicklable):
     def concoord_reference(self) -> tuple[str, int | FamilyKey]:
         return self._lineage, self._target
 
+    def concoord_proxy(self, *_: object) -> NoReturn:
+        """Refuse to unpickle a ``concoord.proxy`` on a replica."""
+        raise TypeError(
+            f"A replicated method cannot use the proxy of {self!r}, since its calls block. Pass a copy of the data; or "
+            f"pass the handle, and write 'await handle.method.remote()'."
+        )
+
     def concoord_key(self) -> FamilyKey:
         """Return the id of the object or of its family, and the text of its key or ""."""
         return (self._target, "") if isinstance(self._target, int) else self._target

@@ -784,6 +784,12 @@ class Handle(HandleBase, Reference, Generic[T]):
 
         return client, make
 
+    def concoord_proxy(self, cls: type, kinds: dict[str, str]) -> Any:
+        """Return a proxy of this handle. The pickle of a proxy calls this method by its name."""
+        from concoord_ray.on_ray.caller.object_proxy import make_proxy  # noqa: PLC0415
+
+        return make_proxy(self, cls, kinds)
+
     def concoord_help(self, method: str) -> Help:
         """Return the docstring and signature of a method."""
         from concoord_ray import objects  # noqa: PLC0415

@@ -12,6 +12,7 @@ from typing import Any
 
 from concoord_ray.executor.state_machine.methods.argument_decoding import ArgumentDecoder
 from concoord_ray.executor.state_machine.methods.generator_results import read_to_end
+from concoord_ray.executor.state_machine.methods.proxy_calls import PROXY_CALLS
 from concoord_ray.executor.state_machine.tables.answers import Answer, run, value
 from concoord_ray.executor.state_machine.tables.groups import RUNNING, Record
 from concoord_ray.executor.state_machine.tables.keyed_objects import KeyedObjects
@@ -147,6 +148,8 @@ class MethodCaller:
     def _invoke_special(self, record: Record, context: CallContext, command: Call, flags: int | None) -> Any:
         """Run a call that names no ordinary method of the class. ``flags`` is None if the class lacks the name."""
         method = command.method
+        if method in PROXY_CALLS:
+            return self._invoke_for_proxy(record, context, command)
         if record.group.has_user_code and not command.args:
             context.begin_user_code()
         if flags is None:
@@ -168,6 +171,23 @@ class MethodCaller:
         # A property. ``getattr`` is avoided, because its use of the stack shrinks once Python 3.11 has specialized it.
         found = attrgetter(method)(record.instance)
         return read_to_end(found, f"{record.info.class_name}.{method}") if type(found) in _GENERATORS else found
+
+    def _invoke_for_proxy(self, record: Record, context: CallContext, command: Call) -> Any:
+        """Run one of the ``PROXY_CALLS``, with the steps of ``_invoke``."""
+        is_read = self._objects.is_readonly(command.object_id, command.method)
+        context.argument_bytes = len(command.args) + sum(map(len, command.values))
+        decode = self._arguments.decode_for_read if is_read else self._arguments.decode_for_write
+        args, kwargs = plain_arguments(command.args) or decode(record, command)
+        context.begin_user_code()
+        with loop_for(record):
+            result = PROXY_CALLS[command.method](record.instance, *args, **kwargs)
+            if type(result) is CoroutineType:
+                result = _start_coroutine(result, 0, context)
+            elif type(result) in _GENERATORS:
+                result = read_to_end(result, f"{record.info.class_name}.{args[0]}")
+        if record.code.shared.unchanged and not is_read:
+            record.code.shared.check(context, args[0], self._objects.effects.time_ns)
+        return result
 
     def _has_key(self, family: Record, command: Call) -> bool:
         """Run ``key in family``."""

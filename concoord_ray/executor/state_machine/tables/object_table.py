@@ -23,7 +23,7 @@ from concoord_ray.executor.state_machine.tables.answers import Answer, no_such_i
 from concoord_ray.executor.state_machine.tables.groups import Group, Record
 from concoord_ray.executor.state_machine.tables.inbound_references import InboundReferences
 from concoord_ray.executor.state_machine.user_code.user_code import Library
-from concoord_ray.protocol.commands import READY, Call, MethodFlag, ObjectInfo
+from concoord_ray.protocol.commands import PROXY_CALL, PROXY_GET, READY, Call, MethodFlag, ObjectInfo
 from concoord_ray.protocol.family_keys import CONFIGURE, FamilyKey, keyed_name
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS, object_of
@@ -33,6 +33,8 @@ from concoord_ray.runtime.pickling.sampled_walk import in_turn
 #: The flags as plain ints, because each operation on an enum flag takes half a microsecond.
 _READONLY = int(MethodFlag.READONLY)
 _GIVES_BACK = int(MethodFlag.GIVES_BACK)
+#: The calls that no class lists among its methods, and that go through the log.
+_UNLISTED_WRITES = frozenset({CONFIGURE, READY, PROXY_GET, PROXY_CALL})
 
 #: The table is compacted when it lists this many more ids of deleted objects than of existing ones.
 _SPARE_IDS = 2000
@@ -169,7 +171,7 @@ class ObjectTable:
         record = self.by_id.get(object_id)
         if record is None:
             return True
-        return method not in (CONFIGURE, READY) and bool(record.info.methods.get(method, _READONLY) & _READONLY)
+        return method not in _UNLISTED_WRITES and bool(record.info.methods.get(method, _READONLY) & _READONLY)
 
     def gives_back(self, command: Call | CallContext | Waiter) -> bool:
         """Return whether the called method gives back a grant, as ``release`` does."""

@@ -1,0 +1,59 @@
+"""The replica's side of ``concoord.proxy``: the calls for whatever a handle has no method for."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import operator
+from collections.abc import Callable
+from functools import partial
+from types import BuiltinMethodType, FunctionType, MethodType, MethodWrapperType
+from typing import Any
+
+from concoord_ray.protocol.commands import PROXY_CALL, PROXY_COPY, PROXY_DESCRIBE, PROXY_GET
+from concoord_ray.runtime.class_members import find_definition
+
+
+def _describe(instance: Any, cls: type) -> dict[str, str] | None:
+    """Return the kind of each async method and each special method of the object; None if it is not a ``cls``."""
+    if not isinstance(instance, cls):
+        return None
+    kinds = {}
+    for name in dir(type(instance)):
+        owner, member = find_definition(type(instance).__mro__, name)
+        kind = _kind_of(getattr(member, "__func__", member))
+        if owner is not object and member is not None and (name.startswith("__") or kind != "plain"):
+            kinds[name] = kind
+    return kinds
+
+
+def _kind_of(method: Any) -> str:
+    if inspect.isasyncgenfunction(method):
+        return "async generator"
+    return "async" if inspect.iscoroutinefunction(method) else "plain"
+
+
+def _get(instance: Any, name: str) -> tuple[str, Any]:
+    """Return ("value", the attribute); or (its kind, None) for a method, since a copy would act on a copy."""
+    found = getattr(instance, name)
+    is_closure = type(found) is FunctionType and "<locals>" in found.__qualname__
+    is_wrapper = not isinstance(found, type) and callable(found) and hasattr(found, "__wrapped__")
+    if is_closure or is_wrapper or isinstance(found, (MethodType, BuiltinMethodType, MethodWrapperType, partial)):
+        return _kind_of(found), None
+    return "value", found
+
+
+def _call(instance: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:
+    # The operand gets its turn here. In the caller, a built-in operand would not recognize the proxy, and be unequal.
+    if name in ("__eq__", "__ne__"):
+        return getattr(operator, name)(instance, *args)
+    return getattr(instance, name)(*args, **kwargs)
+
+
+#: The function behind each call. Its first argument is the object.
+PROXY_CALLS: dict[str, Callable[..., Any]] = {
+    PROXY_DESCRIBE: _describe,
+    PROXY_GET: _get,
+    PROXY_CALL: _call,
+    PROXY_COPY: copy.deepcopy,
+}

@@ -1,0 +1,252 @@
+"""Provide ``proxy``, which lets a handle stand in for its object in code that knows nothing of handles.
+
+A proxy calls the class's methods and properties through its handle, so that marks such as ``@readonly`` hold. For all
+else it makes the calls of ``executor.state_machine.methods.proxy_calls``.
+"""
+
+from __future__ import annotations
+
+import functools
+import operator
+from collections.abc import AsyncIterator, Callable, Sized
+from types import GeneratorType
+from typing import Any, Protocol, TypeVar, get_origin, overload
+
+from msgspec.structs import replace
+from typing_extensions import override
+
+from concoord_ray.on_ray.caller.handle import Handle, Method
+from concoord_ray.protocol.commands import PROXY_CALL, PROXY_COPY, PROXY_DESCRIBE, PROXY_GET, Call, MethodFlag, any_has
+from concoord_ray.runtime.accepted_calls import shipped_class_of
+
+T = TypeVar("T")
+
+_ARITHMETIC = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
+#: The operators that only read their operand, so that a copy of the operand will do.
+_BINARY = frozenset(
+    {f"__{side}{name}__" for name in _ARITHMETIC.split() for side in ("", "r", "i")}
+    | {"__eq__", "__ne__", "__lt__", "__le__", "__gt__", "__ge__"}
+)
+_OTHERS = (
+    "abs aenter aexit aiter anext bool bytes call ceil complex contains delitem enter exit float floor format getitem "
+    "index int invert iter len neg next pos repr reversed round setitem str trunc"
+)
+_OPERATORS = _BINARY | {f"__{name}__" for name in _OTHERS.split()}
+
+
+class _Decorated(Protocol[T]):
+    """A class with ``@replicated``, as type checkers see it."""
+
+    def remote(self, *args: Any, **kwargs: Any) -> Handle[T]: ...
+
+
+@overload
+def proxy(handle: object, cls: _Decorated[T]) -> T: ...
+
+
+@overload
+def proxy(handle: object, cls: Callable[..., T]) -> T: ...
+
+
+def proxy(handle: object, cls: Any) -> Any:
+    """Return a stand-in for a replicated object, for code that expects the object itself.
+
+    **Results are copies,** as with the managers of ``multiprocessing``, so ``graph[1][2]["weight"] = 5`` changes
+    nothing. That suits a storage backend, and not a container that hands out live parts.
+
+    ```python
+    import collections
+
+    handle = concoord.replicated(collections.deque).remote([1, 2], maxlen=3)
+    recent = concoord.proxy(handle, collections.deque)
+    recent += [3, 4]
+    print(isinstance(recent, collections.deque), list(recent), recent.maxlen)  # True [2, 3, 4] 3
+    ```
+
+    Each use of a public method, attribute, property or operator is one linearizable call. Plain methods block, and
+    async methods are awaited. Private names raise AttributeError. A generator that is passed as an argument is first
+    read to its end.
+
+    Like a handle, a proxy can be passed to tasks and actors, and keeps an unnamed object alive. Replicated methods
+    cannot use a proxy: pass them the handle.
+
+    Args:
+        handle: The object's handle.
+        cls: The object's class, or one of its base classes.
+
+    Returns:
+        A proxy, for which ``isinstance(proxy, cls)`` is true.
+
+    Raises:
+        TypeError: If the object is not an instance of ``cls``, or is a shipped object such as a ``Lock``.
+        OtherVersion: If the ensemble runs a release before 1.0.0rc3.
+    """
+    cls = get_origin(cls) or cls  # As in ``deque[int]``.
+    if not isinstance(handle, Handle) or not isinstance(cls, type):
+        raise TypeError(f"proxy({handle!r}, {cls!r}): pass the handle of a replicated object, and then its class.")
+    info = handle.concoord_info()
+    if info.is_family:
+        raise TypeError(f"{handle!r} is not one object. Write concoord.proxy(family[key], {cls.__name__}).")
+    if shipped_class_of(info):
+        raise TypeError(f"{handle!r} is a shipped object, which has no proxy. Use the handle itself.")
+    kinds = _ProxyMethod(handle, PROXY_DESCRIBE, MethodFlag.READONLY)(cls)
+    if kinds is None:
+        raise TypeError(
+            f"The object of {handle!r} is not an instance of {cls.__module__}.{cls.__qualname__}. Pass the object's "
+            f"class, or one of its base classes."
+        )
+    return make_proxy(handle, cls, kinds)
+
+
+def make_proxy(handle: Handle[Any], cls: type, kinds: dict[str, str]) -> Any:
+    """Return a proxy, without a call. ``kinds`` is the result of ``PROXY_DESCRIBE``."""
+    operators = frozenset((name, kinds[name]) for name in _OPERATORS.intersection(kinds))
+    made: Any = object.__new__(_with_operators(cls.__name__, operators))
+    for slot, value in (("_concoord_handle", handle), ("_concoord_class", cls), ("_concoord_kinds", kinds)):
+        object.__setattr__(made, slot, value)
+    return made
+
+
+class _ProxyMethod(Method[..., Any]):
+    """One of the calls that only proxies make. An ensemble of an earlier release is not sent them."""
+
+    __slots__ = ()
+
+    @override
+    def _command(self, *args: Any, **kwargs: Any) -> Call:
+        return replace(super()._command(*args, **kwargs), addition="proxy")
+
+
+class _Proxy:
+    """The base of all proxies. It has no public name, since that would hide a name of the object."""
+
+    __slots__ = ("__weakref__", "_concoord_class", "_concoord_handle", "_concoord_kinds")
+    _concoord_class: type
+    _concoord_handle: Handle[Any]
+    _concoord_kinds: dict[str, str]
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return self._concoord_class
+
+    def __getattr__(self, name: str) -> Any:
+        _check_public(self, name)
+        flags = self._concoord_handle.concoord_info().methods.get(name)
+        if flags is None:
+            kind, value = _method_for(self, PROXY_GET)(name)
+            if kind == "value":
+                return _result(self, value)
+            method = functools.partial(_CALLS[kind], self, name)
+            vars(method)["__name__"] = name
+            return method
+        if flags & MethodFlag.PROPERTY:
+            return _call(self, name)
+        method = functools.partial(_CALLS[self._concoord_kinds.get(name, "plain")], self, name)
+        return functools.update_wrapper(method, _method_for(self, name))  # Libraries inspect a backend's signatures.
+
+    def __setattr__(self, name: str, value: object) -> None:
+        _check_public(self, name)
+        _call(self, "__setattr__", name, value)
+
+    def __delattr__(self, name: str) -> None:
+        _check_public(self, name)
+        _call(self, "__delattr__", name)
+
+    def __repr__(self) -> str:
+        return f"<proxy of {self._concoord_handle!r}>"
+
+    def __eq__(self, other: object) -> bool:
+        return self._concoord_handle == other._concoord_handle if isinstance(other, _Proxy) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(self._concoord_handle)
+
+    def __reduce_ex__(self, _: object) -> tuple[Any, ...]:
+        # The handle makes the proxy, because a replica has another kind of handle, which refuses.
+        make = operator.methodcaller("concoord_proxy", self._concoord_class, self._concoord_kinds)
+        return make, (self._concoord_handle,)
+
+    def __deepcopy__(self, _: object = None) -> _Proxy:
+        # Libraries copy configurations that contain a backend, and a local copy would silently lose the writes. But
+        # code that copies a container may change the copy.
+        if issubclass(type(self), Sized):
+            raise TypeError(
+                f"A copy of the proxy of {self._concoord_handle!r} would be the same container. For a local copy, call "
+                f"its copy(), or dict(...) or list(...). To share the container, pass its handle."
+            )
+        return self
+
+    __copy__ = __deepcopy__
+
+
+@functools.cache
+def _with_operators(class_name: str, operators: frozenset[tuple[str, str]]) -> type:
+    """Return a class of proxies with these operators, each with its kind. Python looks them up only on the class."""
+    members = {name: functools.partialmethod(_operate, name, kind) for name, kind in operators}
+    return type(class_name, (_Proxy,), {**members, "__slots__": (), "__hash__": _Proxy.__hash__})
+
+
+def _check_public(stand_in: _Proxy, name: str) -> None:
+    if name.startswith("_"):
+        raise AttributeError(f"A proxy has only the public attributes of its {type(stand_in).__name__}, not {name!r}.")
+
+
+def _method_for(stand_in: _Proxy, name: str) -> Callable[..., Any]:
+    """Return the callable that makes a call, with an ``aio`` form for an async method. See ``_prepare``."""
+    handle = stand_in._concoord_handle
+    methods = handle.concoord_info().methods
+    if name in methods:  # ``getattr`` would find the handle's own ``name`` or ``__enter__``.
+        return vars(handle)[name] if name in vars(handle) else handle.__getattr__(name)  # type: ignore[no-any-return]
+    may_wait = any_has(methods, MethodFlag.SUSPENDS)  # The call may be async, or be queued behind an async call.
+    return _ProxyMethod(handle, name, int(MethodFlag.PARKS | MethodFlag.SUSPENDS) if may_wait else 0)
+
+
+def _prepare(stand_in: _Proxy, name: str, args: Any, kwargs: dict[str, Any]) -> tuple[Any, Any, dict[str, Any]]:
+    """Return the ``Method`` and the arguments for a call of the object's attribute ``name``."""
+    args = tuple(map(_sendable, args))
+    kwargs = {keyword: _sendable(argument) for keyword, argument in kwargs.items()}
+    if name in stand_in._concoord_handle.concoord_info().methods:
+        return _method_for(stand_in, name), args, kwargs
+    return _method_for(stand_in, PROXY_CALL), (name, *args), kwargs
+
+
+def _sendable(argument: Any) -> Any:
+    return iter(list(argument)) if type(argument) is GeneratorType else argument
+
+
+def _result(stand_in: _Proxy, result: Any) -> Any:
+    """Return a call's result. The object's ``self`` has arrived as its handle, and becomes the proxy."""
+    return stand_in if isinstance(result, Handle) and result == stand_in._concoord_handle else result
+
+
+def _call(stand_in: _Proxy, name: str, /, *args: Any, **kwargs: Any) -> Any:
+    method, args, kwargs = _prepare(stand_in, name, args, kwargs)
+    return _result(stand_in, method(*args, **kwargs))
+
+
+async def _call_async(stand_in: _Proxy, name: str, /, *args: Any, **kwargs: Any) -> Any:
+    method, args, kwargs = _prepare(stand_in, name, args, kwargs)
+    return _result(stand_in, await method.aio(*args, **kwargs))
+
+
+async def _iterate_async(stand_in: _Proxy, name: str, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+    for item in await _call_async(stand_in, name, *args, **kwargs):
+        yield item
+
+
+#: The function that calls a method, by the method's kind.
+_CALLS: dict[str, Callable[..., Any]] = {"plain": _call, "async": _call_async, "async generator": _iterate_async}
+
+
+def _operate(stand_in: _Proxy, name: str, kind: str, /, *args: Any, **kwargs: Any) -> Any:
+    """Call a special method."""
+    if name in _BINARY and isinstance(args[0], _Proxy):
+        other = args[0]._concoord_handle
+        if name in ("__eq__", "__ne__") and other == stand_in._concoord_handle:  # A copy might be stale already.
+            return name == "__eq__"
+        args = (_ProxyMethod(other, PROXY_COPY, MethodFlag.READONLY)(), *args[1:])
+    if name in ("__exit__", "__aexit__"):
+        args = (*args[:2], None)  # A traceback cannot be pickled.
+    result = _CALLS[kind](stand_in, name, *args, **kwargs)
+    # For the operators that handles have, a replica sends None in place of ``self``.
+    return stand_in if result is None and name == "__enter__" else result

@@ -1,0 +1,259 @@
+"""``concoord.proxy`` stands in for its object."""
+
+from __future__ import annotations
+
+import abc
+import asyncio
+import collections
+import copy
+import functools
+import gc
+import inspect
+import pickle
+from collections.abc import Callable, Iterable, Iterator, MutableMapping
+from typing import Any
+
+import pytest
+
+import concoord_ray as concoord
+from concoord_ray import testing
+
+
+@pytest.fixture(autouse=True, params=[False, True], ids=["running", "restarting"])
+def local(request: pytest.FixtureRequest) -> Iterator[testing.LocalEnsemble]:
+    with testing.local(restart_every_call=request.param) as ensemble:
+        yield ensemble
+
+
+class Backend(abc.ABC):
+    @abc.abstractmethod
+    def put(self, items: Iterable[int], *, more: Iterable[int] = ()) -> Backend: ...
+
+
+class Store(Backend):
+    unit = "kg"
+
+    def __init__(self) -> None:
+        self.items: list[int] = []
+        self.limit = 3
+        self.key = round_down
+        self.exits: list[object] = []
+        self._label = "new"
+        self._filled = asyncio.Event()
+        self.append = self.items.append
+        self.closure = lambda item: self.items.append(item)  # noqa: PLW0108
+        self.put_seven = functools.partial(self.put, [7])
+        self.wait_too = self.wait
+
+    def put(self, items: Iterable[int], *, more: Iterable[int] = ()) -> Store:
+        """Add items."""
+        self.items += [*items, *more]
+        self._filled.set()
+        return self
+
+    async def wait(self) -> list[int]:
+        await self._filled.wait()
+        return self.items
+
+    @property
+    def label(self) -> str:
+        return self._label
+
+    @label.setter
+    def label(self, label: str) -> None:
+        self._label = label.upper()
+
+    @property
+    def total(self) -> int:
+        return sum(self.items)
+
+    def __enter__(self) -> Store:
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> bool:
+        self.exits.append(kind)
+        return kind is KeyError
+
+    async def __aenter__(self) -> Store:
+        return self
+
+    async def __aexit__(self, kind: object, *_: object) -> None:
+        self.exits.append(kind)
+
+
+def round_down(number: float) -> int:
+    return int(number)
+
+
+@concoord.replicated
+class SharedStore(Store):
+    pass
+
+
+@concoord.replicated
+class Tally(collections.Counter[str]):
+    pass
+
+
+@concoord.replicated
+class Row(list[int]):
+    pass
+
+
+def new_store() -> Any:
+    return concoord.proxy(SharedStore.remote(), Store)
+
+
+def new_tally(text: str = "") -> Any:
+    return concoord.proxy(Tally.remote(text), collections.Counter)
+
+
+def test_a_proxy_is_an_instance_of_the_class_or_of_a_base() -> None:
+    handle = SharedStore.remote()
+    classes: list[Any] = [SharedStore, Store, Backend]
+    assert all(isinstance(concoord.proxy(handle, cls), cls) for cls in classes)
+    assert isinstance(concoord.proxy(Tally.remote(), MutableMapping[str, int]), MutableMapping)
+
+
+@pytest.mark.parametrize("cls", [dict, Tally, type("Store", (), {})])
+def test_another_class_is_refused(cls: type) -> None:
+    with pytest.raises(TypeError, match=f"is not an instance of .*{cls.__name__}"):
+        concoord.proxy(SharedStore.remote(), cls)
+
+
+def test_only_one_object_of_a_users_class_has_a_proxy() -> None:
+    with pytest.raises(TypeError, match="is a shipped object"):
+        concoord.proxy(concoord.Map.remote(), concoord.Map)
+    with pytest.raises(TypeError, match="pass the handle of a replicated object"):
+        concoord.proxy(Store(), Store)
+    family = SharedStore.options(name="stores").keyed()
+    with pytest.raises(TypeError, match=r"proxy\(family\[key\], Store\)"):
+        concoord.proxy(family, Store)
+    store = concoord.proxy(family["a"], Store)
+    store.limit = 5
+    assert store.put([1]) is store
+    assert [concoord.proxy(family[key], Store).limit for key in "ab"] == [5, 3]
+
+
+def test_attributes_and_properties_are_read_and_assigned() -> None:
+    store = new_store()
+    store.limit += 1
+    store.label = "old"
+    store.items += [2, 3]
+    store.added = None
+    assert (store.limit, store.label, store.total, store.unit, store.added) == (4, "OLD", 5, "kg", None)
+    assert store.key.__name__ == "round_down"
+    del store.added
+    assert not hasattr(store, "added")
+    with pytest.raises(AttributeError, match=r"no setter|can't set"):
+        store.total = 1
+
+
+def test_results_are_copies() -> None:
+    store = new_store()
+    store.items.append(1)
+    assert store.items == []
+
+
+@pytest.mark.parametrize("use", [getattr, delattr, lambda store, name: setattr(store, name, 1)])
+def test_private_names_raise(use: Callable[[object, str], object]) -> None:
+    store = new_store()
+    with pytest.raises(AttributeError, match="only the public attributes of its Store, not '_label'"):
+        use(store, "_label")
+    assert store.label == "new"
+
+
+def test_methods_that_the_instance_has_created_act_on_the_object() -> None:
+    store = new_store()
+    store.append(1)
+    store.closure(2)
+    store.put_seven()
+    assert store.items == [1, 2, 7]
+
+
+def test_methods_have_their_signatures() -> None:
+    store = new_store()
+    assert list(inspect.signature(store.put).parameters) == ["items", "more"]
+    assert (store.put.__name__, store.put.__doc__) == ("put", "Add items.")
+    assert [inspect.iscoroutinefunction(method) for method in (store.put, store.wait)] == [False, True]
+
+
+@pytest.mark.parametrize("name", ["wait", "wait_too"])
+def test_an_async_method_leaves_the_loop_running(local: testing.LocalEnsemble, name: str) -> None:
+    store: Any = concoord.proxy(SharedStore.remote(), Backend)  # Only the subclass has async methods.
+
+    async def main() -> Any:
+        waiting = asyncio.create_task(getattr(store, name)())
+        await asyncio.to_thread(local.wait_for_waiters)
+        store.put([1])
+        return await asyncio.wait_for(waiting, 60)
+
+    assert asyncio.run(main()) == [1]
+
+
+def test_generators_among_the_arguments_are_read_in_the_caller() -> None:
+    store = new_store()
+    store.put((item for item in (1, 2)), more=(item for item in (3,)))
+    assert store.items == [1, 2, 3]
+
+
+def test_operators_work() -> None:
+    tally = same = new_tally()
+    assert not tally
+    tally["a"] += 2
+    tally += collections.Counter("b")
+    assert tally is same
+    assert tally
+    assert tally == {"a": 2, "b": 1} == tally
+    assert tally != {"a": 2}
+    assert dict(tally - collections.Counter("a")) == {"a": 1, "b": 1}
+    assert (len(tally), list(tally), "a" in tally, repr(tally)) == (2, ["a", "b"], True, "Tally({'a': 2, 'b': 1})")
+    with pytest.raises(TypeError, match="unsupported operand"):
+        tally + 1
+
+
+def test_proxies_compare_as_their_objects() -> None:
+    first, second, third = (concoord.proxy(Row.remote(items), list) for items in ([1], [1], [2]))
+    assert first == second != third
+    assert first + third == [1, 2]
+    store = new_store()
+    assert store
+    assert {store} == {pickle.loads(pickle.dumps(store))} != {new_store()}
+
+
+def test_with_blocks_work() -> None:
+    store = new_store()
+    with store as entered:
+        raise KeyError
+
+    async def main() -> None:
+        async with store as entered:
+            assert entered is store
+
+    asyncio.run(main())
+    assert entered is store
+    assert store.exits == [KeyError, None]
+
+
+def test_a_proxy_keeps_an_unnamed_object_alive() -> None:
+    store = pickle.loads(pickle.dumps(new_store()))
+    gc.collect()
+    assert store.put([1]).total == 1
+
+
+def test_a_container_passes_a_proxy_on_and_a_method_refuses_it() -> None:
+    store = new_store()
+    queue = concoord.Queue[Any].remote()
+    queue.put(store)
+    queue.get().put([1])
+    with pytest.raises(TypeError, match="A replicated method cannot use the proxy of"):
+        store.put(new_tally())
+    assert store.items == [1]
+
+
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy])
+def test_a_copy_of_a_backend_is_the_backend_and_a_container_refuses(duplicate: Callable[[Any], Any]) -> None:
+    store = new_store()
+    assert duplicate(store) is store
+    with pytest.raises(TypeError, match="would be the same container"):
+        duplicate(new_tally())
