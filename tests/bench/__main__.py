@@ -29,7 +29,7 @@ import ray
 import ray.util.queue
 
 import concoord_ray as concoord
-from tests.bench import network
+from tests.bench import event_loops, network
 from tests.bench.async_methods import async_methods
 from tests.bench.comparisons import comparisons
 from tests.bench.durable_maps import durable_maps
@@ -378,7 +378,12 @@ def main() -> None:
     parser.add_argument("--objects", nargs="?", const="all", choices=["all", *MEASURES], help="only objects' calls")
     parser.add_argument("--others", action="store_true", help="only calls next to actors, etcd, ZooKeeper and Redis")
     parser.add_argument("--network", type=float, nargs="?", const=40, metavar="MS", help="only a delayed network")
+    parser.add_argument("--loop", nargs="*", choices=event_loops.PARTS, help="only .remote() on an event loop")
     options = parser.parse_args()
+    if options.loop is not None:
+        for part in options.loop or event_loops.PARTS:
+            event_loops.event_loops(options.rounds, part)
+        return
     if options.network:
         os.environ.update({network.ROUND_TRIP_MS: str(options.network), network.ROUNDS: str(options.rounds)})
         with tempfile.TemporaryDirectory(prefix="bench-") as directory:

@@ -21,10 +21,10 @@ _FIRST_CALL_TARGET = 4.0
 _CONTENDED_TARGET = 1.1
 
 
-def bare_actor(**options: Any) -> Any:
+def bare_actor(permits: int = 1, **options: Any) -> Any:
     class Bare:  # Pickled by value, like ``Fresh``, so that using it imports nothing.
         def __init__(self) -> None:
-            self.permits = asyncio.Semaphore(1)
+            self.permits = asyncio.Semaphore(permits)
 
         async def acquire(self) -> bool:
             return await self.permits.acquire()
