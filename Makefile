@@ -44,7 +44,7 @@ test: $(DEV)
 
 # With fresh examples and seeds. pytest prints the seed, and CONCOORD_TEST_SEED repeats a run.
 test-all: $(DEV)
-	CONCOORD_TEST_SEED=$${CONCOORD_TEST_SEED:-$$(date +%s)000} tests/isolated.sh $(BIN)/python -m pytest --all $(ARGS)
+	CONCOORD_TEST_SEED=$${CONCOORD_TEST_SEED:-fresh} tests/isolated.sh $(BIN)/python -m pytest --all $(ARGS)
 
 # In an environment of their own: with Ray's libraries installed, every node of the other tests would start more slowly.
 examples:
@@ -111,7 +111,7 @@ constraints: | $(BIN)/python
 	  --custom-compile-command "make constraints" --output-file constraints.txt pyproject.toml
 
 clean:
-	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis .grimp_cache
+	rm -rf $(VENV) .tox build dist .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis .grimp_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(BIN)/python:

@@ -76,6 +76,8 @@ MAIN_TESTS = (
     "formats/scenes",
 )
 
+_TIME_LIMIT = pytest.StashKey[object]()
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="if no path is given, run all tests and not only the main ones")
@@ -88,6 +90,18 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     if report.skipped and item.config.getoption("--no-skips"):
         report.outcome = "failed"
     return report
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_timeout_set_timer(item: pytest.Item, settings: object) -> None:
+    item.stash[_TIME_LIMIT] = settings
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Give the retry of a test its time limit too. pytest-timeout cancels the limit at the first failure."""
+    if getattr(item, "execution_count", 1) > 1:
+        item.config.hook.pytest_timeout_set_timer(item=item, settings=item.stash[_TIME_LIMIT])
 
 
 def pytest_report_header() -> str:

@@ -1,4 +1,4 @@
-# What .ci/run checks of each change, with a machine for each part. And the README's two commands on macOS.
+# What .ci/run checks of each change, with a machine for each job of tox.ini. And the README's two commands on macOS.
 name: test
 
 on:
@@ -18,13 +18,9 @@ env:
 
 jobs:
   make:
-    name: make ${{ matrix.target }}
+    name: make test
     runs-on: ubuntu-latest
     timeout-minutes: 40
-    strategy:
-      fail-fast: false
-      matrix:
-        target: [lint, docs, test]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -35,7 +31,7 @@ jobs:
           python-version: "3.11"
           cache: pip
           cache-dependency-path: constraints.txt
-      - run: make ${{ matrix.target }}
+      - run: make test
   macos:
     name: make ${{ matrix.target }} on macOS
     runs-on: macos-latest
@@ -53,14 +49,16 @@ jobs:
         with:
           python-version: "3.11"
       - run: make ${{ matrix.target }}
-  deep:
-    name: .ci/run ${{ matrix.section }}
+  gate:
+    name: ${{ matrix.job }}
     runs-on: ubuntu-latest
     timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
-        section: [on-ray, without-ray, python-3.10, python-3.11, python-3.12, python-3.14, simulator, library-updates]
+        job:
+          [3.13-ray, 3.13-noray, 3.11-runtime, 3.10-runtime, 3.12-runtime, 3.14-runtime, 3.13-simulator, 3.11-updates,
+           lint, docs]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -70,4 +68,4 @@ jobs:
         with:
           python-version: "3.11"
       - uses: mamba-org/setup-micromamba@v2
-      - run: sudo --preserve-env env "PATH=$PATH" .ci/run setup-3.11 packages ${{ matrix.section }} # Namespaces need root.
+      - run: sudo --preserve-env env "PATH=$PATH" .ci/run ${{ matrix.job }} # Namespaces need root.

@@ -13,6 +13,10 @@ T = TypeVar("T")
 PATIENCE_S = 150.0
 
 
+class WaitTimeout(AssertionError):
+    """A condition did not become true in time. Unlike a wrong result, this is retried once (``tox.ini``)."""
+
+
 def until(condition: Callable[[], T | None], timeout_s: float = PATIENCE_S, interval_s: float = 0.05) -> T:
     """Poll until ``condition()`` is true, and return its value. A timeout shows the last value."""
     give_up_s = time.monotonic() + timeout_s
@@ -20,7 +24,8 @@ def until(condition: Callable[[], T | None], timeout_s: float = PATIENCE_S, inte
         found = condition()
         if found:
             return found
-        assert time.monotonic() < give_up_s, f"after {timeout_s} s it is still {found!r}"
+        if time.monotonic() >= give_up_s:
+            raise WaitTimeout(f"after {timeout_s} s it is still {found!r}")
         time.sleep(interval_s)
 
 
@@ -28,5 +33,6 @@ async def until_async(condition: Callable[[], object], timeout_s: float = 30.0) 
     """Poll until ``condition()`` is true, and let the event loop run meanwhile."""
     give_up_s = time.monotonic() + timeout_s
     while not condition():
-        assert time.monotonic() < give_up_s, f"after {timeout_s} s it is still false"
+        if time.monotonic() >= give_up_s:
+            raise WaitTimeout(f"after {timeout_s} s it is still false")
         await asyncio.sleep(0.002)

@@ -6,6 +6,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+import yaml
+
 ROOT = Path(__file__).resolve().parents[2]
 
 #: The file with a scenario on Ray for each row of the README's "Fault tolerance", by the row's first words.
@@ -36,3 +39,16 @@ def test_the_main_scenarios_are_not_left_to_the_weekly_run() -> None:
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "ray and not weekly", *files]
     listed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=True).stdout
     assert {line.partition("::")[0] for line in listed.splitlines() if "::" in line} == files
+
+
+@pytest.mark.parametrize(("workflow", "label"), [("test.yml", "gate"), ("weekly.yml", "weekly")])
+def test_the_workflows_run_the_jobs_of_tox(workflow: str, label: str) -> None:
+    pytest.importorskip("tox")
+    path = ROOT / ".github" / "workflows" / workflow
+    if not path.exists():
+        pytest.skip("a source distribution has no workflows")
+    command = [sys.executable, "-m", "tox", "list", "--no-desc", "-m", label]
+    listed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=True).stdout
+    assert (
+        yaml.safe_load(path.read_text(encoding="utf-8"))["jobs"][label]["strategy"]["matrix"]["job"] == listed.split()
+    )

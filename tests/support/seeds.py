@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import os
+import time
 
+if os.environ.get("CONCOORD_TEST_SEED") == "fresh":
+    os.environ["CONCOORD_TEST_SEED"] = f"{time.time():.0f}000"  # Child processes inherit the same seed.
 SEED = int(os.environ.get("CONCOORD_TEST_SEED", "0"))
 #: The time limit of a test that runs many seeds.
 PATIENCE_S = 3600
