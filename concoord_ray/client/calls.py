@@ -118,7 +118,7 @@ def handles_in(reply: Reply) -> list[Any]:
 
     def make(ensemble: str, info: ObjectInfo) -> Any:
         handle = make_handle(ensemble, info)
-        if handle.name is None:  # Not ``info``, which is only an id if a caller has pickled the handle.
+        if handle.concoord_info().name is None:  # ``info`` is only an id if a caller has pickled the handle.
             handles.append(handle)
         return handle
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import warnings
+
 from concoord_ray.errors import IdempotencyError, NotDeterministic
 from concoord_ray.protocol.commands import Create, MethodFlag, ObjectInfo
 
@@ -40,6 +42,16 @@ def no_method(info: ObjectInfo, method: str) -> AttributeError:
         instead = _guess(info, method)
     # With a ``name``, Python's traceback would add a second guess.
     return AttributeError(f"{info.class_name!r} object has no public method {method!r}{since}{instead}", name=None)
+
+
+def warn_of_hidden_name(info: ObjectInfo) -> None:
+    """Warn the reader of ``handle.name`` if the object's class has a property or method of that name."""
+    if "name" in info.methods:
+        text = (
+            f"handle.name is the name for concoord.get, and hides {info.class_name}.name. For the latter, write "
+            f"concoord.proxy(handle, {info.class_name}).name. If you mean the former, filter this warning."
+        )
+        warnings.warn(text, stacklevel=3)
 
 
 def shipped_class_of(info: ObjectInfo | Create) -> str | None:

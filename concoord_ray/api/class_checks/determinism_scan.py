@@ -361,11 +361,16 @@ class _FunctionScan:
             after_call = next(later for later in self._instructions if later.offset > call_offset)
             if after_call.opname == "POP_TOP":  # A with block or a decorator would put the setting back.
                 self._check_ban(called, step)
-        else:
+        elif ban is None or ban.code_text != "sqlite3.connect()" or not self._is_in_memory(following):
             self._check_ban(called, step)
         is_given_now = following.op == "LOAD_CONST" and following.argument in ("now", "today")
         if step.argument == "datetime64" and is_given_now:
             self._note(step, f"numpy.datetime64({following.argument!r})", NUMPYS_CLOCK)
+
+    def _is_in_memory(self, argument: _Instruction) -> bool:
+        """Return whether an instruction loads the name of SQLite's private database in memory."""
+        name = self._globals.get(argument.argument) if argument.op == "LOAD_GLOBAL" else argument.argument
+        return type(name) is str and name == ":memory:"
 
     def _check_ban(self, value: Any, step: _Instruction) -> None:
         ban = self._scan.bans.get(id(value))

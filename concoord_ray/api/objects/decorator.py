@@ -48,6 +48,7 @@ from concoord_ray.runtime.methods import check_names, method_flags
 from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.function_caches import make_replicable
+from concoord_ray.runtime.pickling.values.class_resolution import is_of_library, package_of
 from concoord_ray.runtime.typed import Options, Typed
 
 if TYPE_CHECKING:
@@ -84,10 +85,7 @@ class _Attribute(OnClass):
 
 
 class _Constructor(OnClass):
-    """The ``__init__`` of a decorated class. It refuses ``Counter()`` where ``Counter.remote()`` is meant.
-
-    Unpickling does not call it.
-    """
+    """The ``__init__`` of a decorated class. It refuses ``Counter()`` where ``Counter.remote()`` is meant."""
 
     def __init__(self, cls: type) -> None:
         super().__init__(cls, "__init__")
@@ -118,9 +116,10 @@ def _has_only_new(cls: type) -> bool:
 def _may_construct(cls: type) -> bool:
     """Return whether ``cls(...)`` may create an ordinary, unreplicated object at this point of the call stack.
 
-    That is allowed in an executor, through ``cls.__wrapped__(...)``, and inside a method of any replicated class.
+    That is allowed in an executor, through ``cls.__wrapped__(...)``, inside a method of any replicated class, and
+    where an instance is copied.
     """
-    if executing() is not None:
+    if executing() is not None or _makes_copy(sys._getframe(2), cls):
         return True
     frame: FrameType | None = sys._getframe(2)
     while frame is not None:
@@ -131,6 +130,17 @@ def _may_construct(cls: type) -> bool:
             return True
         frame = frame.f_back
     return False
+
+
+def _makes_copy(frame: FrameType, cls: type) -> bool:
+    """Return whether the frame that calls ``cls`` does so to copy an instance, such as the result of ``copy()``."""
+    package = package_of(str(frame.f_globals.get("__name__")))
+    libraries = {package_of(base.__module__) for base in cls.__mro__ if not is_users_base(cls, base)}
+    if package in libraries and is_of_library(package):  # As in ``sklearn.clone``, which calls ``type(model)``.
+        return True
+    # A ``__reduce__`` may return the class itself. ``pickle.loads`` has no frame, so only its caller's names show it.
+    has_reduce = any(find_definition(cls.__mro__, name)[0] is not object for name in ("__reduce__", "__reduce_ex__"))
+    return has_reduce and (package in ("copy", "pickle") or not {"load", "loads"}.isdisjoint(frame.f_code.co_names))
 
 
 def _class_of_receiver(frame: FrameType) -> type:
@@ -242,7 +252,9 @@ def check_class(cls: type, determinism: Determinism, max_concurrency: int = 0) -
     unused = unused_class_methods(cls, methods)
     refused = {name: reason for name in unused if (reason := _why_refused(cls, name, methods[name], determinism))}
     methods = {name: flags for name, flags in methods.items() if name not in refused}
-    check_names(cls, methods)
+    # A library's method cannot be renamed. A proxy reaches it, and ``handle.name`` warns.
+    is_name_of_library = "name" in methods and not is_users_base(cls, find_definition(cls.__mro__, "name")[0] or cls)
+    check_names(cls, {name: flags for name, flags in methods.items() if name != "name" or not is_name_of_library})
     check_methods(cls, methods, partial(is_users_base, cls))
     _check_async(cls, determinism, skipped=_functions_of(cls, refused))
     check_determinism(cls, methods, determinism)

@@ -33,7 +33,7 @@ from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, ke
 from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime import block_calls
-from concoord_ray.runtime.accepted_calls import OPERATORS, check_has_truth, no_method
+from concoord_ray.runtime.accepted_calls import OPERATORS, check_has_truth, no_method, warn_of_hidden_name
 from concoord_ray.runtime.context import AlwaysPicklable, current, executing
 from concoord_ray.runtime.pickling.references import OF_ANOTHER_ENSEMBLE, Reference, family_keys, mark_of
 from concoord_ray.runtime.wait_limits import checked_timeout
@@ -96,15 +96,20 @@ class StoredHandle(Reference, AlwaysPicklable):
         number = f"#{self.concoord_key()[0]}"
         if info is None:
             return f"<concoord handle {number}>"
-        return f"<concoord handle {info.class_name} {number if info.name is None else repr(self.name)}>"
+        return f"<concoord handle {info.class_name} {number if info.name is None else repr(self._name_in(info))}>"
 
     @property
     def name(self) -> str | None:
         """The object's name; None if it has none, or is deleted."""
         info = self.concoord_info()
-        _, key_text = self.concoord_key()
         if info is None:
             return None
+        if not info.is_family or self.concoord_key()[1]:
+            warn_of_hidden_name(info)
+        return self._name_in(info)
+
+    def _name_in(self, info: ObjectInfo) -> str | None:
+        _, key_text = self.concoord_key()
         return keyed_name(info.name, key_text) if key_text else info.name
 
     def __getattr__(self, name: str) -> Any:

@@ -1,4 +1,4 @@
-"""Warn of a method that uses a file, connects or starts a program, as ``df.to_csv(path)`` does inside a library.
+"""Warn of a method that uses a file, connects, or starts a program or a thread, as a library may do for it.
 
 Every replica does that, and does it again in a replay. The decorator reads only the user's own code, so an audit hook
 (PEP 578) watches what happens. It misses native code that asks the operating system itself.
@@ -35,6 +35,9 @@ _HARMLESS = frozenset({"logging", "loguru", "structlog", "tempfile", "ctypes", "
 _HARMLESS_READERS = ("linecache", "importlib.metadata", "mimetypes", is_installed.__module__)
 #: Devices, the kernel's files and time zones, as ``_safe_text`` writes their paths.
 _OF_THE_SYSTEM = re.compile(r"^'/(dev/(?!shm/)|proc/|sys/|etc/localtime)|/zoneinfo/")
+#: These start a pool whose work the method waits for, or a thread that only draws a progress bar.
+_HARMLESS_THREADS = ("concurrent.", "multiprocessing.", "tqdm.")
+_STARTS_THREAD = "starts a thread"
 _UNKNOWN = "..."
 _READS = "reads the file"
 
@@ -88,6 +91,12 @@ def _describe_program(program: Any, *_: Any) -> str:
     return f"starts the program {_safe_text(program)}"
 
 
+def _describe_thread(*_: Any) -> str:
+    modules = (str(frame.f_globals.get("__name__")) for frame in _frames_of_call())
+    starter = next((module for module in modules if module not in (__name__, "threading")), "")
+    return "" if starter.startswith(_HARMLESS_THREADS) else f"{_STARTS_THREAD} in {starter}"
+
+
 #: By audit event: a function of the event's arguments that says what the method does, or "" if that is harmless.
 _EVENTS: dict[str, Callable[..., str]] = {
     "open": _describe_open,
@@ -100,6 +109,8 @@ _EVENTS: dict[str, Callable[..., str]] = {
     "os.system": _describe_program,
     "os.exec": _describe_program,
     "os.posix_spawn": _describe_program,
+    "_thread.start_new_thread": _describe_thread,
+    "_thread.start_joinable_thread": _describe_thread,  # From Python 3.13 on.
     "os.fork": lambda: "starts a process",
 }
 
@@ -128,6 +139,11 @@ def _warn_once(machine: StateMachine, call: CallContext, action: str, warned: se
     advice = "Do it in a Ray task, or in the caller"
     if action.startswith(_READS):
         advice = "If the file is gone by then, the object is quarantined. Read it in the caller, and pass the data"
+    elif action.startswith(_STARTS_THREAD):
+        advice = (
+            "If the thread changes the object, the replicas differ. In a subclass, override the method that starts "
+            "the thread, and do its work in that method or with concoord.call_later"
+        )
     if is_readonly or (record.code.id, method, advice) in warned:
         return
     frames = list(_frames_of_call())

@@ -91,7 +91,13 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, home_of, key_of, keyed_name, text_of_key
 from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.protocol.version_compatibility import addition_in
-from concoord_ray.runtime.accepted_calls import OPERATORS, check_constructor_arguments, check_has_truth, no_method
+from concoord_ray.runtime.accepted_calls import (
+    OPERATORS,
+    check_constructor_arguments,
+    check_has_truth,
+    no_method,
+    warn_of_hidden_name,
+)
 from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
 from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray_tasks
 from concoord_ray.runtime.pickling.references import Placeholder, Reference, check_ensemble, family_keys
@@ -627,6 +633,8 @@ class Handle(HandleBase, Reference, Generic[T]):
     @property
     def name(self) -> str | None:
         """The object's name for ``concoord.get``, None if it has none."""
+        if not self._info.is_family:
+            warn_of_hidden_name(self._info)
         return self._info.name
 
     @property

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import collections
+import copy
 import importlib
 import itertools
+import pickle
+import sqlite3
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
+import ray
 from ray import cloudpickle
 
 import concoord_ray as concoord
@@ -48,6 +53,9 @@ class Store:
     def size(self):
         return len(self.items)
 
+    def name(self):
+        return "the store"
+
     def each(self, start=0):
         yield from self.items[start:]
 
@@ -75,6 +83,9 @@ class Store:
 
     def __iter__(self):
         return itertools.count()
+
+def clone(store):
+    return type(store)(store.items)
 """
 
 _numbers = itertools.count()
@@ -181,3 +192,63 @@ def test_an_endless_generator_ends_in_an_error(library: Any, method: str, args: 
     with pytest.raises(concoord.ResultTooLarge, match=f"Store.{method} was stopped after yielding (65|100,001) items"):
         getattr(store, method)(*args)
     assert store.size() == 1
+
+
+def test_a_result_of_the_replicated_class_can_be_copied(library: Any) -> None:
+    cls: Any = concoord.replicated(type("Own", (library.Store,), {"__module__": __name__}))
+    store = cls.remote([1])
+    result = store.copy()
+    assert type(result) is cls
+    copies = [ray.get(store.copy.remote()), copy.deepcopy(result), result.copy(), library.clone(result)]
+    assert [each.items for each in copies] == [[1]] * 4
+    assert _unpickled(cloudpickle.dumps(result)).items == [1]
+    with pytest.raises(TypeError, match="Own is replicated"):
+        cls()
+
+
+def _unpickled(data: bytes) -> Any:
+    return pickle.loads(data)
+
+
+def test_reading_a_handles_name_warns_if_that_hides_the_classs(library: Any) -> None:
+    @concoord.replicated
+    class Person:
+        @property
+        def name(self) -> str:
+            return "Ada"
+
+        def name_of(self, other: Any) -> Any:
+            return other.name
+
+        def itself(self) -> Any:
+            return self
+
+    person, store = Person.remote(), concoord.replicated(library.Store).options(name="store").remote()
+    with pytest.warns(UserWarning, match=r"hides Person\.name.*concoord\.proxy\(handle, Person\)\.name") as caught:
+        assert person.name is None
+    assert caught[0].filename == __file__
+    with pytest.warns(UserWarning, match=r"hides Store\.name"):
+        assert store.name == "store"
+    with pytest.warns(UserWarning, match=r"hides Store\.name"):
+        assert person.name_of(store) == "store"
+    assert ray.get(person.itself.remote()) == person
+    assert Person.options(name="people").keyed().name == "people"
+
+
+DATABASE = ":memory:"
+
+
+def test_a_database_in_memory_is_no_input_or_output() -> None:
+    class Calculator:
+        def add(self) -> Any:
+            with closing(sqlite3.connect(":memory:")) as first, closing(sqlite3.connect(database=DATABASE)):
+                return first.execute("select 1 + 2").fetchone()
+
+    class Saver:
+        def save(self) -> None:
+            sqlite3.connect("saved.db")
+
+    with local():
+        assert concoord.replicated(Calculator).remote().add() == (3,)
+    with pytest.raises(concoord.NotDeterministic, match="does input or output"):
+        concoord.replicated(Saver)

@@ -12,10 +12,12 @@ import sqlite3
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 import traceback
 import zoneinfo
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -116,6 +118,12 @@ def test_the_caller_is_warned_once(run: Callable[..., list[str]], tmp_path: Path
     assert run("do", action) == run("do", connect) == []
 
 
+def test_a_thread_is_warned_of(run: Callable[..., list[str]]) -> None:
+    (line,) = run("do", lambda _: threading.Timer(0, int).start())
+    assert line.startswith(f"(Fresh) Warning: Fresh.do starts a thread in {__name__} at {__file__}:")
+    assert "the replicas differ" in line
+
+
 def test_a_constructor_that_reads_a_file_is_warned_of(
     here: Members, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -149,6 +157,7 @@ def test_imports_logging_installed_files_and_readonly_methods_draw_no_warning(
         lambda _: traceback.format_stack(),
         lambda _: np.save(io.BytesIO(), np.ones(1)),
         lambda _: sqlite3.connect(":memory:").close(),
+        lambda _: ThreadPoolExecutor(1).submit(int).result(),
         lambda _: tempfile.TemporaryFile().close(),
         lambda _: Path("/dev/null").write_bytes(b"nothing"),
     ]
