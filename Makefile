@@ -80,6 +80,7 @@ dist:
 lint: $(DEV)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(BIN)/pydoclint concoord_ray
 	$(BIN)/mypy
 	$(BIN)/lint-imports --config import-contracts.toml
 

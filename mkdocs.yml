@@ -16,6 +16,9 @@ plugins:
       handlers:
         python:
           options:
+            docstring_style: google
+            docstring_options: { returns_multiple_items: false, returns_named_value: false }
+            docstring_section_style: table
             extensions: [griffe_sphinx] # Reads the `#:` comments of attributes.
             filters: ["!^_", "!^concoord_(?!ensemble|faults|local|call_once)", "!^(object_id|chosen|of_caller)$"]
             group_by_category: false

@@ -32,12 +32,16 @@ _TEST_SETTINGS = ("snapshot_log_bytes", "disk_retry_s", "truncate_slots", "diges
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
-    """Settings of one ensemble. Units are the last word of each name.
+    """The settings of an ensemble.
 
-    ```py
-    ensemble = concoord.init(session_ttl_s=30)  # Give the settings to init, as keywords.
-    print(ensemble.config.session_ttl_s)
-    ```
+    Pass them as keywords to ``init`` or ``restart``, and read them from ``Ensemble.config``. Names that end in ``_s``
+    are in seconds, and names that end in ``_bytes`` are in bytes.
+
+    Examples:
+        ```py
+        ensemble = concoord.init(session_ttl_s=30)  # Give the settings to init, as keywords.
+        print(ensemble.config.session_ttl_s)
+        ```
     """
 
     # Members.
@@ -53,7 +57,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     label_selector: dict[str, str] = {}
     #: A label of nodes, such as "ray.io/availability-zone", over whose values the members are spread.
     failure_domain: str = ""
-    #: Ray's runtime environment for the members. Without one they have the cluster's environment, not a job's.
+    #: The Ray runtime environment of the members. By default they use the cluster's environment, not a job's.
     runtime_env: dict[str, Any] = {}
     #: The lowest and the highest TCP port at which members and gateways may listen. If it is empty, they choose among
     #: the ports that Ray has for the workers of their node.
@@ -68,16 +72,17 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     # The archive.
     #: The URL of the archive, where the state outlives the cluster: s3://, gs://, az:// or file://. Empty for none.
     archive: str = ""
-    #: How far back a restore from the archive can go, in time that the ensemble has run. Older data are deleted.
+    #: How far back a point-in-time restore can go, counting only time in which the ensemble ran. Older data is deleted.
     archive_retention_s: float = 7 * 24 * 3600.0
-    #: Another run may take the archive over if the run that owns it has not written to it for this long, and does not
-    #: answer. An idle run writes three times in this period.
+    #: How long the cluster that owns the archive may be unresponsive, and not write to it, before another cluster may
+    #: take over. An idle owner writes three times in this period.
     archive_takeover_s: float = 30.0
 
     # Logs.
     #: The "host:port" of a ``concoord logdaemon`` to which every member also sends its log messages; empty for none.
     log_to: str = ""
-    #: "DEBUG", "INFO", ...; empty for CONCOORD_LOG_LEVEL of each node, or WARNING if that is not set.
+    #: The members' log level, such as "DEBUG" or "INFO". Defaults to each node's CONCOORD_LOG_LEVEL, or else to
+    #: WARNING.
     log_level: str = ""
 
     # Timeouts. A closed connection is noticed at once, so these are for members and processes that hang.
@@ -85,7 +90,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     heartbeat_interval_s: float = 0.1
     #: Another replica takes over when the leader has been silent for a random time between this and twice this.
     election_timeout_s: float = 1.5
-    #: A process that has been silent for so long loses its locks and all else that it holds.
+    #: How long a process may be unresponsive before it loses its locks and other grants.
     session_ttl_s: float = 10.0
     #: Time without a leader before a call fails with QuorumLost.
     quorum_timeout_s: float = 15.0
@@ -98,16 +103,17 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     slow_method_s: float = 0.1
 
     # Calls in flight. Beyond these limits calls wait, or fail with Overloaded.
-    #: The largest message. An argument or result must be a little smaller; see FrameTooLarge and ResultTooLarge.
+    #: The maximum size of a message. Arguments and results must be slightly smaller; see FrameTooLarge and
+    #: ResultTooLarge.
     max_frame_bytes: int = 64 << 20
-    #: The most unfinished calls of one process. The limit applies separately to calls that may be parked, such as
-    #: ``acquire``, and to all other calls.
+    #: The maximum number of unfinished calls of one process. Calls that can wait, such as ``acquire``, and all other
+    #: calls are counted separately.
     max_calls_per_process: int = 100_000
-    #: Size of the arguments of one process's unfinished calls, counted separately in the same way.
+    #: The maximum total size of the arguments of one process's unfinished calls, counted separately in the same way.
     max_bytes_per_process: int = 256 << 20
-    #: Clients and gateways that one member serves.
+    #: The maximum number of clients and gateways that one member serves.
     max_client_connections: int = 20_000
-    #: Commands, and reads, that the leader has accepted and not yet executed.
+    #: The maximum number of commands, and of reads, that the leader has accepted but not yet executed.
     max_queued_commands: int = 100_000
 
     # The log.
@@ -115,20 +121,22 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     max_log_bytes: int = 256 << 20
 
     # The replicated state. Beyond these limits new calls fail with Overloaded.
-    #: Processes that use the ensemble at once.
+    #: The maximum number of processes that use the ensemble at once.
     max_sessions: int = 50_000
+    #: The maximum number of objects in the ensemble.
     max_objects: int = 1_000_000
-    #: Calls that wait, for a lock for example. Each takes some 2 kB on every replica.
+    #: The maximum number of waiting calls, such as those waiting for a lock. Each takes about 2 kB on every replica.
     max_parked_calls: int = 200_000
-    #: Total size of the results that one process has not yet acknowledged. Each result counts 200 bytes extra.
+    #: The maximum total size of the results that one process has not yet acknowledged, plus 200 bytes for each.
     max_unacknowledged_bytes: int = 256 << 20
 
     # Idempotency keys.
-    #: How long a key is kept after its first call. Time in which the ensemble is stopped does not count.
+    #: How long an idempotency key is kept after its first call. Time in which the ensemble is stopped does not count.
     idempotency_ttl_s: float = 86_400.0
-    #: Keys of all objects together. Beyond this limit, calls with a new key fail with Overloaded.
+    #: The maximum number of idempotency keys of all objects together. Beyond it, calls with a new key raise Overloaded.
     max_idempotency_keys: int = 1_000_000
-    #: Total size of the results that are kept for keys. Beyond it the oldest results are dropped, but not their keys.
+    #: The maximum total size of the results that are kept for idempotency keys. Beyond it, the oldest results are
+    #: evicted, but their keys are kept.
     max_idempotency_bytes: int = 256 << 20
 
     # For the package's own tests (``_TEST_SETTINGS``).

@@ -147,7 +147,7 @@ class _Recent(logging.Handler):
 
 
 class ConsoleLogger(logging.StreamHandler):  # type: ignore[type-arg]  # Python 3.10 takes no type here.
-    """Prints log messages to standard error. For an actor, Ray keeps that in a log file on its node."""
+    """A ``logging`` handler that prints to standard error, which Ray saves in a log file on the actor's node."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -155,15 +155,21 @@ class ConsoleLogger(logging.StreamHandler):  # type: ignore[type-arg]  # Python 
 
 
 class NetworkLogger(SocketHandler):
-    """Sends log messages to a ``concoord logdaemon``.
+    """A ``logging`` handler that sends log messages to a ``concoord logdaemon``.
 
-    It is Python's ``SocketHandler``, with JSON instead of pickles, and with a thread that does the sending.
+    It is Python's ``SocketHandler`` with JSON instead of pickles, and with a background thread that does the sending.
+    Members install it themselves when the ensemble has the setting ``log_to``.
+
+    Args:
+        where: The daemon's host and port.
+        encoder: Converts each log record to a line of JSON.
+        recent: Lines to send first, which were logged before this handler existed.
+        gives_up: Whether the handler removes itself after 30 seconds without a connection.
     """
 
     def __init__(
         self, where: Address, encoder: _Encoder, recent: Iterable[bytes] = (), *, gives_up: bool = False
     ) -> None:
-        """Start the thread. With ``gives_up`` the handler removes itself after 30 s without a connection."""
         super().__init__(*where)
         self.retryStart, self.retryMax = _RECONNECT_S
         self._where = where

@@ -18,13 +18,17 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture
-def concoord_local(request: pytest.FixtureRequest) -> Iterator[LocalEnsemble]:
-    """A new ensemble in the test's own process, without Ray. ``advance(seconds)`` skips time on its clock.
+def concoord_local(request: pytest.FixtureRequest) -> Iterator[LocalEnsemble]:  # noqa: DOC101, DOC103
+    """Pytest fixture: a fresh in-process ensemble for fast unit tests, without Ray.
 
-    ```py
-    def test_a_visit_is_counted(concoord_local):
-        assert concoord.Counter.remote().increment() == 1
-    ```
+    Yields:
+        A ``LocalEnsemble``, whose ``advance(seconds)`` moves the clock forward.
+
+    Examples:
+        ```py
+        def test_a_visit_is_counted(concoord_local):
+            assert concoord.Counter.remote().increment() == 1
+        ```
     """
     from concoord_ray.testing import local  # noqa: PLC0415
 
@@ -43,31 +47,39 @@ def _concoord_shared() -> Iterator[SharedEnsembles]:
 
 
 @pytest.fixture
-def concoord_ensemble(_concoord_shared: SharedEnsembles, request: pytest.FixtureRequest) -> Iterator[Ensemble]:
-    """An ensemble on Ray, without earlier tests' objects. It is the default in the test and its tasks and actors.
+def concoord_ensemble(_concoord_shared: SharedEnsembles, request: pytest.FixtureRequest) -> Iterator[Ensemble]:  # noqa: DOC101, DOC103
+    """Pytest fixture: a real ensemble on Ray, without the objects of earlier tests.
 
-    ```py
-    def test_a_task_counts_a_visit(concoord_ensemble):
-        count = ray.remote(lambda counter: counter.increment())
-        assert ray.get(count.remote(concoord.Counter.remote())) == 1
-    ```
+    It is the default ensemble in the test, and in the test's tasks and actors.
+
+    Yields:
+        The ensemble.
+
+    Examples:
+        ```py
+        def test_a_task_counts_a_visit(concoord_ensemble):
+            count = ray.remote(lambda counter: counter.increment())
+            assert ray.get(count.remote(concoord.Counter.remote())) == 1
+        ```
     """
     with _concoord_shared.lend(3 if "concoord_faults" in request.fixturenames else 1) as ensemble:
         yield ensemble
 
 
 @pytest.fixture
-def concoord_faults(concoord_ensemble: Ensemble) -> Faults:
-    """Faults to inject into ``concoord_ensemble``: ``kill_leader()``, ``kill_acceptor()``, ``expire_session()``.
+def concoord_faults(concoord_ensemble: Ensemble) -> Faults:  # noqa: DOC101, DOC103
+    """Pytest fixture: fault injection for ``concoord_ensemble``, which then has three acceptors and three replicas.
 
-    ```py
-    def test_the_count_outlives_the_leader(concoord_faults):
-        visits = concoord.Counter.remote(10)
-        concoord_faults.kill_leader()
-        assert visits.increment() == 11
-    ```
+    Returns:
+        A ``Faults``, with ``kill_leader()``, ``kill_acceptor()`` and ``expire_session()``.
 
-    With this fixture, that ensemble has three acceptors and three replicas.
+    Examples:
+        ```py
+        def test_the_count_outlives_the_leader(concoord_faults):
+            visits = concoord.Counter.remote(10)
+            concoord_faults.kill_leader()
+            assert visits.increment() == 11
+        ```
     """
     from concoord_ray.testing import Faults  # noqa: PLC0415
 

@@ -23,10 +23,10 @@ class ConcoordError(Exception):
 
 
 class ConfigurationError(ConcoordError):
-    """The ensemble, the decorated class or the process is set up in a way that cannot work now.
+    """The ensemble, the class or the process is configured in a way that cannot work.
 
-    As a rule, a retry helps only after you have changed something. If the cause may pass by itself, the message says
-    to try again.
+    Usually, a retry helps only after you have changed something. If the cause may be temporary, the message says to try
+    again.
     """
 
 
@@ -35,18 +35,18 @@ class NoEnsemble(ConfigurationError):
 
 
 class OtherVersion(ConfigurationError):
-    """This process and the ensemble have different releases of this package, or different versions of Python.
+    """This process and the ensemble have incompatible releases of this package, or different Python versions.
 
-    The request needs more than they have in common, and was not sent. The message names both, and says which to update.
-    It is also raised for saved state that needs another release. That state is left as it was.
+    The request was not sent. The message names both versions, and says which to update. The error is also raised for
+    saved state that only another release can read. That state is left unchanged.
     """
 
 
 class NoSuchObject(ConcoordError, LookupError):
-    """No object of that name or id exists in the ensemble (any more).
+    """The object does not exist, or was deleted.
 
-    As in Ray, the error for an unknown name is also a ValueError, and that for a call of a deleted object is an
-    ``ActorDiedError`` instead.
+    As in Ray, the error for an unknown name is also a ValueError, and the error for a call to a deleted object is also
+    an ``ActorDiedError``.
     """
 
 
@@ -64,19 +64,25 @@ UnknownName.__name__ = UnknownEnsemble.__name__ = NoSuchObject.__name__
 
 
 class ObjectExists(ConcoordError, ValueError):
-    """The name is taken by another object. ``get_if_exists=True`` returns that object, if it has the same class."""
+    """Another object already has this name.
+
+    To use the existing object if it has the same class, pass ``get_if_exists=True``.
+    """
 
 
 class ItemsFailed(ConcoordError):
-    """Some items of a ``durable_map`` have failed, and all others are done. Run it again to retry only the failed."""
+    """Some items of a ``durable_map`` have failed, and all others are done.
+
+    Call ``durable_map`` again to retry only the failed items.
+    """
 
     def __init__(
         self, text: str = "", failures: dict[Any, str] | None = None, results: dict[Any, Any] | None = None
     ) -> None:
         super().__init__(text)
-        #: The traceback of each item that has failed, by the item.
+        #: A dict from each failed item, or its key, to its traceback.
         self.failures = failures or {}
-        #: The result of each other item, by the item.
+        #: A dict from each successful item, or its key, to its result.
         self.results = results or {}
 
 
@@ -85,43 +91,53 @@ class NotDeterministic(ConcoordError):
 
 
 class UpgradeRefused(ConcoordError, TypeError):
-    """The new class would break the object, so nothing has changed. The message lists all reasons, with remedies."""
+    """The new class would break the object, so the upgrade changed nothing.
+
+    The message lists every reason, with its remedy.
+    """
 
 
 class Quarantined(ConcoordError):
-    """The object's code has crashed, hung or answered differently in a replay, or its state cannot be saved or loaded.
+    """The object is out of service because of a fault in its code or state.
 
-    The call was not executed, or it was waiting and has been ended. Other objects are not affected. A retry fails in
-    the same way until ``concoord.upgrade`` or ``concoord.resume`` ends the quarantine.
+    Its code has crashed, hung or returned a different result in a replay, or its state cannot be saved or loaded. The
+    call was not executed, or it was waiting and has been ended. Other objects are not affected. A retry fails in the
+    same way until ``concoord.upgrade`` or ``concoord.resume`` ends the quarantine.
     """
 
 
 class SessionExpired(ConcoordError):
-    """This process was silent for longer than the session TTL, or an operator has ended its session.
+    """This process's session has ended, and its locks and other grants were released.
 
-    Each process also gets this error once after a sudden loss or a recovery. It then says how much was kept.
+    The process was unresponsive for longer than ``session_ttl_s``, or an operator ended its session. Each process also
+    gets this error once after a recovery or the sudden loss of a cluster, and the message then says how much state was
+    kept.
 
-    The session's unfinished calls were not executed, or no longer wait. The locks and other grants that the process
-    held were released. The process's next call opens a new session.
+    The session's unfinished calls were not executed, or are no longer waiting. The process's next call opens a new
+    session.
     """
 
 
 class OutcomeUnknown(ConcoordError):
-    """The call may or may not have been executed, or may still be. Check the object before a retry.
+    """The call may or may not have been executed, and may still be executed later.
 
-    It is also raised if a method has begun, and has not caught an error such as NoSuchObject or CallTimeout from a call
-    of its own. That error is then the ``__cause__``, and a repeat with the same idempotency key gets this one again.
+    Retry only with an idempotency key, or after checking the object's state.
+
+    The error is also raised if a method has started, and then failed to catch an error such as NoSuchObject or
+    CallTimeout from a call of its own. That error is then the ``__cause__``, and a retry with the same idempotency key
+    raises the same OutcomeUnknown.
     """
 
 
 class GrantLost(ConcoordError, RuntimeError):
-    """A lock, a permit or a delivery ended before its holder gave it back; the message says why.
+    """A lock, a permit or a delivery was lost before its holder released it.
 
-    Another caller may have had it since, so the holder's last work may have overlapped with that caller's. The end of
-    a ``with`` block raises this, as do a late ``release`` and a late ``extend``. Do not release again.
+    Another caller may have acquired it since, so the holder's latest work may not have been exclusive. The error is
+    raised at the end of a ``with`` block, and by a late ``release`` or ``extend``. The message gives the reason. Do not
+    release again.
 
     If the cause is itself an error, such as SessionExpired, the exception is an instance of that class too. If it
-    escapes from a replicated method, that method's caller gets only a GrantLost.
+    escapes from a replicated method, that method's caller gets a plain GrantLost.
     """
 
 
@@ -164,75 +180,85 @@ def inner(error: BaseException) -> BaseException:
 
 
 class ObjectHeld(ConcoordError):
-    """The object was not deleted or reset, because somebody holds a lock, a permit or a delivery of it."""
+    """The object was not deleted or reset, because a caller holds its lock, or one of its permits or deliveries."""
 
 
 class QuorumLost(ConcoordError):
-    """No leader was found, and the call was not proposed; the message says why. Safe to retry once a leader exists."""
+    """The ensemble has no leader, usually because too many members are down or unreachable.
+
+    The call was not executed, so it is safe to retry once there is a leader. The message gives the reason.
+    """
 
 
 class Overloaded(ConcoordError):
-    """A limit of the ensemble or this process is reached. The call was not executed: safe to retry later.
+    """A limit of the ensemble or of this process was reached.
 
-    Where possible, a call first waits for room under the limit. A blocking method of your own may have been executed up
-    to the point where it had to wait. So write such a method to wait first, and to change the object only afterwards.
+    The call was not executed, so it is safe to retry later. Where possible, a call first waits for capacity.
+
+    One exception: a blocking method of your own may have run up to the point where it had to wait. Write such a method
+    so that it waits first, and changes the object only afterwards.
     """
 
 
 class CallCancelled(ConcoordError):
-    """The call was cancelled. If it had begun or even ended by then, its method's changes are not undone."""
+    """The call was cancelled.
+
+    If its method had already started or finished, the method's changes are not undone.
+    """
 
 
 class CallTimeout(ConcoordError, TimeoutError):
-    """No answer came within the ``timeout`` given to ``.options(timeout=...)``. The call was cancelled.
+    """The call did not finish within its timeout, such as that of ``.options(timeout=...)``, and was cancelled.
 
-    Safe to retry if the call had not run, or if its method only waits, as ``acquire`` does. Changes that a method made
-    before it began to wait are not undone: for example, ``Condition.wait`` has released its lock. The message says
-    which case applies.
+    It is safe to retry if the call had not started, or if its method only waits, as ``acquire`` does. Changes that a
+    method made before it began to wait are not undone: for example, ``Condition.wait`` has released its lock. The
+    message says which case applies.
     """
 
 
 class IdempotencyError(ConcoordError):
-    """The idempotency key was used for another method or other arguments, or the method cannot have a key.
+    """The idempotency key was already used for a different call, or the method does not accept a key.
 
-    A release also raises this error if its key is used up while its caller holds a grant, which then stays held.
-
+    A release also raises this error if its key was already used while its caller holds a grant, which then stays held.
     A retry fails in the same way. The call was not executed, unless the message says that its changes remain.
     """
 
 
 class HistoryLost(ConcoordError):
-    """The object's history lacks the changes that a watch needs next. Start a new watch, and read the object again."""
+    """A watch has fallen behind, and the changes that it needs next are no longer in the object's history.
+
+    Start a new watch, and then read the object again.
+    """
 
 
 class Unauthorized(ConcoordError):
-    """A peer could not prove that it knows the ensemble's secret."""
+    """Authentication failed: a peer could not prove that it knows the ensemble's secret."""
 
 
 class FrameTooLarge(ConcoordError):
-    """An argument or message is larger than ``max_frame_bytes``, and the call was not executed.
+    """An argument or message is larger than ``max_frame_bytes``, so the call was not executed.
 
-    This does not catch ``ResultTooLarge``, whose call was executed.
+    Catching this error does not catch ``ResultTooLarge``, whose call was executed.
     """
 
 
 class ResultTooLarge(ConcoordError):
-    """The call **was executed**, and its changes stay, but its result is larger than ``max_frame_bytes``, and is lost.
+    """The call **was executed**, but its result is larger than ``max_frame_bytes``, and was discarded.
 
-    A retry executes the method again, unless the call has an idempotency key. A retry with a key also raises this error
-    if the result of the first call was dropped because of ``max_idempotency_bytes``.
+    The call's changes remain. A retry executes the method again, unless the call has an idempotency key. A retry with a
+    key also raises this error if the first call's result was evicted because of ``max_idempotency_bytes``.
     """
 
 
 class UnreadableValue(ConcoordError):
-    """This process cannot unpickle a value that it was sent, for example because it lacks the value's library.
+    """This process cannot unpickle a value that it received, for example because it lacks the value's library.
 
-    If a call raises this error, the call **was executed**, and its changes stay. A ``Delivery``, a ``DeadLetter`` and a
-    ``Change`` arrive all the same, and raise it only when their ``item`` or ``value`` is read.
+    If a call raises this error, the call **was executed**, and its changes remain. A ``Delivery``, a ``DeadLetter`` or
+    a ``Change`` still arrives, and raises the error only when its ``item`` or ``value`` is read.
     """
 
-    #: If only some of a container's values are at fault, as in ``get_many``: the whole result, with an UnreadableValue
-    #: in place of each of them. Otherwise None.
+    #: If only some values in a container are unreadable, as in ``get_many``: the whole result, with an UnreadableValue
+    #: in place of each such value. Otherwise None.
     result: Any = None
 
 
@@ -245,7 +271,10 @@ class Diverged(ConcoordError):
 
 
 class StorageError(ConcoordError):
-    """A data directory cannot be used: it is in use, or belongs to another member or Python version."""
+    """Saved state cannot be used, for example because its directory is in use or belongs to another member.
+
+    This is the base class of all errors about disks, archives and backups.
+    """
 
 
 class StorageBusy(StorageError):
@@ -253,9 +282,10 @@ class StorageBusy(StorageError):
 
 
 class StorageCorrupt(StorageError):
-    """Data on disk differ from what was written, or are partly missing. None of them are used.
+    """Saved data is damaged or incomplete, and none of it is used.
 
-    Move the damaged data away, so that the member starts as a new one. The rest of the ensemble has what was lost.
+    If it is one member's data, move the directory away, so that the member starts as a new one and copies the state
+    from the rest of the ensemble.
     """
 
 
@@ -264,10 +294,10 @@ class ArchiveUnavailable(StorageError):
 
 
 class StorageFailed(StorageError):
-    """The disk refused a write (full, failing, no permission). What was acknowledged before is safe.
+    """A write to disk failed, because the disk is full, faulty or not writable.
 
-    This process writes nothing more: after a failed fsync the kernel may report success for data that it has dropped.
-    Repair the disk and start again.
+    Calls that were acknowledged earlier are safe. The process stops writing, because after a failed fsync the kernel
+    may report success for data that it has dropped. Repair the disk, and restart the process.
     """
 
 

@@ -86,35 +86,39 @@ class Sizes(msgspec.Struct, frozen=True):
 
 
 class MethodTime(msgspec.Struct, frozen=True):
-    """The time that one method has taken in an executor.
+    """The execution time of one method, as listed in ``ExecutorLoad.methods``.
 
-    ```py
-    for each in concoord.status().load.methods:
-        print(each.method, each.share)
-    ```
+    Examples:
+        ```py
+        for each in concoord.status().load.methods:
+            print(each.method, each.share)
+        ```
     """
 
     #: "Class.method", or a description of other user code, such as a timer.
     method: str
-    #: Its share of the period, from 0 to 1.
+    #: The fraction of the period that the method ran for, from 0 to 1.
     share: float
-    #: Its longest call in seconds, if a call was slower than ``slow_method_s``; else 0.
+    #: The duration of its longest call in seconds, if a call was slower than ``slow_method_s``. Otherwise 0.
     longest_s: float
 
 
 class ExecutorLoad(msgspec.Struct, frozen=True):
-    """The load of an executor in about the last half minute. It executes one call at a time.
+    """The recent load of a replica's executor, the process that runs all methods, one call at a time.
 
-    ```py
-    print(f"busy for {concoord.status().load.busy:.0%} of the time")
-    ```
+    Examples:
+        ```py
+        print(f"busy for {concoord.status().load.busy:.0%} of the time")
+        ```
     """
 
+    #: The length of the measured period in seconds, about half a minute.
     period_s: float = 0.0
-    #: The share of the period in which it had work, from 0 to 1.
+    #: The fraction of the period in which the executor was busy, from 0 to 1.
     busy: float = 0.0
     #: The methods that took most of the period, the largest share first: at most five, each with 1 % or more.
     methods: tuple[MethodTime, ...] = ()
-    #: The five objects and the five processes whose calls took most of the period, as (description, share).
+    #: The five objects whose calls took the most time, as (description, fraction of the period).
     objects: tuple[tuple[str, float], ...] = ()
+    #: The five processes whose calls took the most time, as (description, fraction of the period).
     callers: tuple[tuple[str, float], ...] = ()

@@ -16,71 +16,84 @@ MOST_BYTES = 1 << 20
 @stored("Holder")
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """A holder of a lock or a permit.
+    """A caller that holds a lock or a permit, as reported by ``inspect`` and ``ps``.
 
-    ```python
-    lock = concoord.Lock.remote()
-    with lock.holding(name="nightly build") as token:
-        holder = lock.inspect().holders[0]
-        print(holder.name, holder.token == token)  # nightly build True
-    ```
+    ``task``, ``actor``, ``file`` and ``function`` are empty if they do not apply, or if the acquiring method is not
+    marked as blocking.
 
-    ``process`` names the holder's program, pid and host, and ``owner`` names its thread or task in that process.
-    ``task``, ``actor``, ``file`` and ``function`` are empty if there is none, or if the method that acquired is not
-    marked as one that may wait. A detached grant has the ``session`` 0.
-
-    If the holder is a replicated object, ``process`` has its class and name, and ``owner`` its asyncio task.
+    Examples:
+        ```python
+        lock = concoord.Lock.remote()
+        with lock.holding(name="nightly build") as token:
+            holder = lock.inspect().holders[0]
+            print(holder.name, holder.token == token)  # nightly build True
+        ```
     """
 
+    #: The holder's program, pid and host. For a replicated object, its class and name.
     process: str
+    #: The number of the holder's session, for ``kill_session``. It is 0 for a detached grant.
     session: int
+    #: The holder's thread or asyncio task.
     owner: str
-    #: Seconds since it became the holder.
+    #: How long it has held the grant, in seconds.
     for_s: float
     #: The fencing token of its grant, if there is one.
     token: int | None = None
     #: How many times the holder has acquired an RLock, or how many permits of a semaphore it holds.
     depth: int = 1
-    #: The name that it gave when it acquired, None if none.
+    #: The ``name`` that it passed when it acquired the grant, or None.
     name: str | None = None
-    #: The name of its Ray task, which is that of the task's function unless ``options(name=...)`` gave another.
+    #: The name of its Ray task, which defaults to the name of the task's function.
     task: str = ""
     #: The name of its Ray actor, or the actor's class if it has no name.
     actor: str = ""
-    #: The line of the caller's code that acquired, and the function that has this line.
+    #: The source file of the acquiring call.
     file: str = ""
+    #: The line number of the acquiring call.
     line: int = 0
+    #: The function that made the acquiring call.
     function: str = ""
-    #: Whether that line entered a ``with`` block.
+    #: Whether the grant was acquired by entering a ``with`` block.
     in_block: bool = False
 
 
 @stored("Waiting")
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """One waiting call, and for how many seconds it has waited. The fields that ``Holder`` has too mean the same.
+    """A call that is waiting in an object, as reported by ``inspect`` and ``ps``.
 
-    ```python
-    permits = concoord.Semaphore.remote(0)
-    attempt = permits.acquire.remote(name="importer")
-    print(permits.inspect().waiting[0].name)  # importer
-    ```
+    Examples:
+        ```python
+        permits = concoord.Semaphore.remote(0)
+        attempt = permits.acquire.remote(name="importer")
+        print(permits.inspect().waiting[0].name)  # importer
+        ```
     """
 
+    #: The caller's program, pid and host. For a replicated object, its class and name.
     process: str
+    #: The number of the caller's session, for ``kill_session``.
     session: int
+    #: The caller's thread or asyncio task.
     owner: str
+    #: How long the call has waited, in seconds.
     for_s: float
-    #: The name that it gave when it began to wait, None if none. For an async method, the line of its await.
+    #: The ``name`` that the caller passed, or None. For an async method, the line of its ``await``.
     name: str | None = None
     #: The method called.
     method: str = ""
+    #: The name of the caller's Ray task, if any.
     task: str = ""
+    #: The name or class of the caller's Ray actor, if any.
     actor: str = ""
+    #: The source file of the call.
     file: str = ""
+    #: The line number of the call.
     line: int = 0
+    #: The function that made the call.
     function: str = ""
-    #: Whether the caller does nothing else until the call ends. False if it only started the call, as by ``.remote()``.
+    #: Whether the caller is blocked until the call ends. False if it only started the call, as with ``.remote()``.
     is_blocked: bool = False
     #: Whether the call has a timeout, as an argument of the method or in ``options``.
     has_timeout: bool = False
@@ -89,21 +102,24 @@ class Waiting:
 @stored("Inspection")
 @dataclass(frozen=True, slots=True)
 class Inspection:
-    """The holders and waiting calls of one primitive. ``waiting`` is in the order in which calls will be served.
+    """The holders and waiting calls of a lock or another primitive, as returned by its ``inspect()`` method.
 
-    ```python
-    lock = concoord.Lock.remote()
-    with lock:
-        inspection = lock.inspect()
-        print(len(inspection.holders), len(inspection.waiting))  # 1 0
-    ```
+    Examples:
+        ```python
+        lock = concoord.Lock.remote()
+        with lock:
+            inspection = lock.inspect()
+            print(len(inspection.holders), len(inspection.waiting))  # 1 0
+        ```
     """
 
     #: The primitive's repr.
     primitive: str
+    #: The callers that hold a grant.
     holders: tuple[Holder, ...] = ()
+    #: The waiting calls, in the order in which they will be served.
     waiting: tuple[Waiting, ...] = ()
-    #: Calls that wait for the loss of the present grant.
+    #: The calls of ``lost``, which wait for a grant to end.
     awaiting_loss: tuple[Waiting, ...] = ()
 
 
@@ -111,27 +127,28 @@ class Inspection:
 class ObjectUse:
     """The holders of one object, and the calls that wait in it.
 
-    ```python
-    with concoord.Lock.options(name="books").remote():
-        use = concoord.ps().used[0]
-        print(use.name, use.n_holders, use.n_waiting)  # books 1 0
-    ```
-
-    ``n_holders`` and ``n_waiting`` are the full counts. ``holders`` and ``waiting`` may list only the first few.
+    Examples:
+        ```python
+        with concoord.Lock.options(name="books").remote():
+            use = concoord.ps().used[0]
+            print(use.name, use.n_holders, use.n_waiting)  # books 1 0
+        ```
     """
 
+    #: The object's id.
     object_id: int
-    #: None if the object is nameless.
+    #: The object's name, or None if it is unnamed.
     name: str | None
-    #: Empty if the object is deleted, while a primitive that it contained is still held or waited for.
     class_name: str
+    #: The total number of holders. ``holders`` may list only the first few.
     n_holders: int = 0
+    #: The total number of waiting calls. ``waiting`` may list only the first few.
     n_waiting: int = 0
-    #: Sorted by how long they have held, the longest first.
+    #: The holders, longest-standing first.
     holders: tuple[Holder, ...] = ()
-    #: In the order in which they will be served.
+    #: The waiting calls, in the order in which they will be served.
     waiting: tuple[Waiting, ...] = ()
-    #: If a call has waited ten seconds for more permits than there are, a text that names it. Otherwise empty.
+    #: Describes a call that has waited ten seconds for more permits than exist, if there is one. Otherwise empty.
     obstacle: str = ""
 
 
@@ -147,8 +164,8 @@ class Deadlock:
 
     #: The objects in the cycle. Each lists and counts only the holders and waiters that are part of the cycle.
     objects: tuple[ObjectUse, ...]
-    #: Why the cycle may end by itself, such as a timeout. If this is empty, the deadlock is certain: it lasts until one
-    #: of the callers is interrupted or ended, or somebody else releases its lock.
+    #: Why the cycle may resolve itself, such as a timeout. If this is empty, the deadlock is certain: it lasts until
+    #: one of the callers is interrupted or killed, or another caller releases its lock.
     doubt: str = ""
 
 
@@ -178,47 +195,55 @@ class WaitGraph:
 
 @dataclass(frozen=True, slots=True)
 class OutgoingCall:
-    """A call of a Ray task or actor that a replicated object has made, and whose outcome is not in the log yet.
+    """An unfinished call from a replicated object to a Ray task, an actor or another object.
 
-    A call of another object is listed only until it is executed. If it then has to wait, it is a ``Waiting``.
+    A call to another object is listed only until it is executed. If it then has to wait, it appears as a ``Waiting``.
 
-    ```py
-    for call in concoord.inspect("ingest").outgoing:
-        print(call.target, call.state, call.age_s)
-    ```
+    Examples:
+        ```py
+        for call in concoord.inspect("ingest").outgoing:
+            print(call.target, call.state, call.age_s)
+        ```
     """
 
+    #: The id of the calling object.
     object_id: int
-    #: The object's name, None if it has none; and its class.
+    #: The name of the calling object, or None if it is unnamed.
     name: str | None
+    #: The name of the calling object's class.
     class_name: str
     #: The task, or the actor's class and method, as in "embed" or "Worker.step".
     target: str
+    #: The time since the call was made, in seconds.
     age_s: float
-    #: 1 at first, and one more each time that the call was lost with its dispatcher or its cluster.
+    #: The attempt number. It starts at 1, and increases each time the call is lost with its dispatcher or its cluster.
     attempt: int
     #: "queued" until a dispatcher has taken the call, and then "submitted"; "held" while it waits for ``resume``;
     #: "waits for files" until a job with a ``working_dir`` or ``py_modules`` takes the object over.
     state: str
-    #: The line that has called ``.remote()``.
+    #: The source file of the ``.remote()`` call.
     file: str
+    #: The line number of the ``.remote()`` call.
     line: int
 
 
 @dataclass(frozen=True, slots=True)
 class OlderTasks:
-    """The calls or background tasks of an object that began before an upgrade, and wait at one place in older code."""
+    """The calls or background tasks of an object that are suspended at one ``await`` in code from before an upgrade."""
 
-    #: The object, or the family for the tasks of all its keys; its name, None if it has none; and its class.
+    #: The id of the object. For the tasks of a family's keys, the id of the family.
     object_id: int
+    #: The object's name, or None if it is unnamed.
     name: str | None
+    #: It is empty if the object was deleted while a primitive inside it is still in use.
     class_name: str
     #: The method that was called, or the function that was started.
     method: str
-    #: False for a background task.
+    #: True for calls, and False for background tasks.
     is_call: bool
-    #: The await, as "Class.method at file:line".
+    #: The location of the ``await``, as "Class.method at file:line".
     place: str
+    #: The number of calls or tasks that are suspended there.
     count: int
 
     def __str__(self) -> str:
@@ -230,19 +255,22 @@ class OlderTasks:
 class UpgradeReport:
     """The result of ``concoord.upgrade(..., dry_run=True)``. ``print`` shows what the upgrade would do."""
 
-    #: The object's version before and after. They are equal if it has this version of the class, or has had it.
+    #: The object's version before the upgrade.
     old_version: int
+    #: The object's version after the upgrade. It equals ``old_version`` if the object has or had this version of the
+    #: class.
     new_version: int
-    #: For how many objects ``migrate`` runs: one, or one for each key of a family.
+    #: The number of objects for which ``migrate`` runs: one, or one for each key of a family.
     n_migrated: int = 0
-    #: Whether the object was upgraded to this class without this ``migrate`` function, which now does not run.
+    #: Whether ``migrate`` is skipped, because the object was already upgraded to this class without it.
     skips_migrate: bool = False
-    #: The calls and tasks that go on with older code.
+    #: The calls and tasks that continue with older code.
     older: tuple[OlderTasks, ...] = ()
-    #: The number of calls and tasks that are cancelled: those that another version of Python has suspended, and one
-    #: that has hung or crashed and would keep older code.
+    #: The number of calls and tasks that are cancelled, because they were suspended under another Python version, or
+    #: because they hung or crashed and would keep the old code.
     n_cancelled: int = 0
-    #: Whether the object has had this version of its class, or of one in ``classes``, and keeps its later one.
+    #: Whether the object keeps its current version, because it already had this version of its class, or of a class in
+    #: ``classes``, before a later upgrade.
     keeps_later: bool = False
 
     def __str__(self) -> str:
@@ -270,29 +298,33 @@ class UpgradeReport:
 
 @dataclass(frozen=True, slots=True)
 class Uses:
-    """Holders and waiters in an ensemble at one moment.
+    """The holders, waiters and deadlocks of a whole ensemble, as returned by ``concoord.ps``.
 
-    ```python
-    with concoord.Lock.remote():
-        uses = concoord.ps()
-        print(uses.n_used, uses.n_waiting, uses.deadlocks)  # 1 0 ()
-    ```
+    Examples:
+        ```python
+        with concoord.Lock.remote():
+            uses = concoord.ps()
+            print(uses.n_used, uses.n_waiting, uses.deadlocks)  # 1 0 ()
+        ```
     """
 
-    #: Counts of objects, sessions (client processes), and waiting calls.
+    #: The number of objects in the ensemble.
     n_objects: int
+    #: The number of sessions (client processes).
     n_sessions: int
+    #: The number of waiting calls.
     n_waiting: int
-    #: Number of objects held or waited for.
+    #: The number of objects that are held or waited for.
     n_used: int
-    #: The first of those objects, most waiting calls first.
+    #: Up to ``limit`` of the objects in use, those with the most waiting calls first.
     used: tuple[ObjectUse, ...]
-    #: The deadlocks among all objects, also those that ``used`` leaves out. The certain ones come first.
+    #: The deadlocks among all objects, including objects that ``used`` omits. Certain deadlocks come first.
     deadlocks: tuple[Deadlock, ...] = ()
     #: True if thousands of holders were waiting, so that not all were searched for deadlocks.
     may_miss_deadlocks: bool = False
-    #: The number of unfinished calls of Ray tasks and actors, and the oldest of them.
+    #: The number of unfinished calls from objects to Ray tasks and actors.
     n_outgoing: int = 0
+    #: The oldest of the unfinished outgoing calls.
     outgoing: tuple[OutgoingCall, ...] = ()
     #: The calls and tasks that run an older version of their object's class; ``limit`` places at most.
     older: tuple[OlderTasks, ...] = ()
@@ -300,19 +332,24 @@ class Uses:
 
 @dataclass(frozen=True, slots=True)
 class SessionUses:
-    """The objects that one session holds or waits for.
+    """The objects that one session holds or waits for, as returned by ``kill_session``.
 
-    ```py
-    ended = concoord.kill_session(42)
-    print(ended.process, [use.name for use in ended.used])
-    ```
+    Examples:
+        ```py
+        ended = concoord.kill_session(42)
+        print(ended.process, [use.name for use in ended.used])
+        ```
     """
 
+    #: The session number.
     session: int
     #: The process's program, pid and host; or the object's class and name.
     process: str
+    #: The number of its waiting calls.
     n_waiting: int
+    #: The number of objects that it holds or waits for.
     n_used: int
+    #: Up to ``limit`` of the objects that it holds or waits for.
     used: tuple[ObjectUse, ...]
 
 
@@ -338,18 +375,20 @@ def has_text(described: ListedObject | ObjectInfo, text: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class TimerFailure:
-    """The last exception that a callback of an object's timers has raised.
+    """The most recent exception from a callback of an object's timers.
 
-    ```py
-    if failure := concoord.inspect("auction").timer_failure:
-        print(failure.count, failure.traceback)
-    ```
+    Examples:
+        ```py
+        if failure := concoord.inspect("auction").timer_failure:
+            print(failure.count, failure.traceback)
+        ```
     """
 
-    #: How many times the object's timers have raised in all.
+    #: The total number of exceptions that the object's timers have raised.
     count: int
     #: The Unix time of the last exception.
     at_s: float
+    #: The traceback of the last exception.
     traceback: str
 
 
@@ -367,42 +406,48 @@ class StateEntry:
 
 @dataclass(frozen=True, slots=True)
 class ObjectReport:
-    """A description of one object: its class, its state as text, its size, and who holds or waits for it.
+    """An object's class, state, size, holders and waiters, as returned by ``concoord.inspect``.
 
-    ```python
-    concoord.Map.options(name="prices").remote({"tea": 3, "milk": 1})
-    print([entry.text for entry in concoord.inspect("prices").state])  # ['3', '1']
-    ```
+    Examples:
+        ```python
+        concoord.Map.options(name="prices").remote({"tea": 3, "milk": 1})
+        print([entry.text for entry in concoord.inspect("prices").state])  # ['3', '1']
+        ```
     """
 
+    #: The object's id, name, class name and methods.
     info: ObjectInfo
     #: "module.Class" of the object.
     origin: str
     #: The shortened ``repr``; its attributes if it has no repr of its own.
     text: str
-    #: Size in a snapshot, None if that is more than ``MOST_BYTES``, or if there is a fault.
+    #: The object's size in a snapshot. None if it is larger than 1 MiB, or if there is a ``fault``.
     size_bytes: int | None
+    #: The object's holders and waiting calls.
     use: ObjectUse
-    #: The reason why the object cannot be in a snapshot, if measuring its size has shown one. Otherwise empty.
+    #: Why the object cannot be saved in a snapshot, if measuring its size revealed a reason. Otherwise empty.
     fault: str = ""
-    #: None if none of its timers has raised.
+    #: The last exception from the object's timers, or None if there has been none.
     timer_failure: TimerFailure | None = None
     #: The deadlocks that the object is part of.
     deadlocks: tuple[Deadlock, ...] = ()
-    #: The warning of the status, if the object differs between the replicas. Otherwise empty.
+    #: A warning if the object's state differs between replicas. Otherwise empty.
     difference: str = ""
-    #: The number of unfinished calls of Ray tasks and actors, and the oldest of them.
+    #: The number of the object's unfinished calls to Ray tasks and actors.
     n_outgoing: int = 0
+    #: The oldest of the unfinished outgoing calls.
     outgoing: tuple[OutgoingCall, ...] = ()
-    #: The first attributes or entries of the object, and the number of all.
+    #: The object's first attributes, or the first entries of a map or set, each with a ``name`` and a shortened
+    #: ``text``.
     state: tuple[StateEntry, ...] = ()
+    #: The total number of attributes or entries.
     n_state: int = 0
     #: The calls and tasks that run an older version of the class; ``limit`` places at most.
     older: tuple[OlderTasks, ...] = ()
 
     @property
     def version(self) -> int:
-        """1 at first, and one more with each upgrade."""
+        """The object's version, which starts at 1 and increases with each upgrade."""
         return self.info.version
 
 

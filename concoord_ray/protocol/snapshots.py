@@ -18,16 +18,18 @@ from concoord_ray.protocol.executor_results import Sizes
 
 
 class SnapshotFailed(ConcoordError):
-    """A snapshot could not be taken, or an object that is to be upgraded could not be pickled. Nothing has changed.
+    """A snapshot could not be taken, or an object could not be pickled for an upgrade.
 
-    ``object_id`` is the object that contains the unpicklable value, or None if no such object was found.
+    Nothing has changed.
     """
 
     def __init__(self, text: str, object_id: int | None = None, class_name: str = "", path: str = "") -> None:
         super().__init__(text)
+        #: The id of the object that contains the unpicklable value, or None if no such object was found.
         self.object_id = object_id
+        #: The name of that object's class.
         self.class_name = class_name
-        #: Path from the object to what cannot be pickled, as in ``self.jobs[3].lock``.
+        #: The path from the object to the unpicklable value, as in ``self.jobs[3].lock``.
         self.path = path
 
 
@@ -41,9 +43,9 @@ _PREFIX = struct.Struct(">4sHI")
 
 
 class SnapshotUnusable(StorageError):
-    """This process cannot restore the snapshot: it is damaged, of another format, or of another ensemble.
+    """A snapshot cannot be loaded, because it is damaged, has another format, or belongs to another ensemble.
 
-    Nothing was changed.
+    Nothing has changed.
     """
 
 

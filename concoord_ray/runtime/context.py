@@ -146,60 +146,74 @@ class CallContext:
 
 @stored("now")
 def now() -> float:
-    """Return the Unix time in seconds, in a replicated method. There ``time.time()`` returns the same.
+    """Return the current time inside a replicated method. It is the same on every replica.
 
-    ```python
-    @concoord.replicated
-    class Offer:
-        def __init__(self, seconds):
-            self.ends_at = concoord.now() + seconds
+    In a replicated method, ``time.time()`` returns the same value. It comes from the leader's clock, and increases by
+    at least a microsecond with each call. It goes backwards only if that clock is set back by more than a second, or if
+    a new leader's clock is that far behind. To act after a delay regardless of clock changes, use ``call_later``.
 
-        def is_open(self):
-            return concoord.now() < self.ends_at
+    A ``@readonly`` method gets the leader's current time, even if the ensemble has been idle. Such a read takes about
+    as long as a write.
 
-    print(Offer.remote(3600).is_open())  # True
-    ```
+    Returns:
+        The Unix time, in seconds.
 
-    The time is the same on every replica, and comes from the clock of the leader's node. It goes back only if that
-    clock is set back by over a second, or the next leader's is that far behind. Otherwise each call has a later
-    time than the one before, by a microsecond at least. To act after some seconds whatever the clocks do, use
-    ``call_later``.
+    Examples:
+        ```python
+        @concoord.replicated
+        class Offer:
+            def __init__(self, seconds):
+                self.ends_at = concoord.now() + seconds
 
-    A ``@readonly`` method gets the leader's current time, even if no command has been executed lately. Such a read
-    takes about as long as a command.
+            def is_open(self):
+                return concoord.now() < self.ends_at
+
+        print(Offer.remote(3600).is_open())  # True
+        ```
     """
     return current().wall_ns / 1e9
 
 
 @stored("random")
 def random() -> Random:
-    """Return a ``random.Random`` that draws the same numbers on every replica; for replicated methods.
+    """Return a random number generator for use inside a replicated method.
 
-    ```python
-    @concoord.replicated
-    class Die:
-        def roll(self):
-            return concoord.random().randint(1, 6)
+    Returns:
+        A ``random.Random`` that draws the same numbers on every replica.
 
-    print(1 <= Die.remote().roll() <= 6)  # True
-    ```
+    Examples:
+        ```python
+        @concoord.replicated
+        class Die:
+            def roll(self):
+                return concoord.random().randint(1, 6)
+
+        print(1 <= Die.remote().roll() <= 6)  # True
+        ```
     """
     return current().effects.random()
 
 
 @stored("key")
 def key() -> str | int:
-    """Return the key of this object in its family, in a method or constructor. Raises RuntimeError if it has none.
+    """Return the key of the current object in its family, inside a method or the constructor.
 
-    ```python
-    @concoord.replicated
-    class Visitor:
-        def greet(self):
-            return f"Hello, {concoord.key()}"
+    Returns:
+        The key, such as "Ada" for ``family["Ada"]``.
 
-    visitors = Visitor.options(name="visitors").keyed()
-    print(visitors["Ada"].greet())  # Hello, Ada
-    ```
+    Raises:
+        RuntimeError: If the object was created with ``remote()``, not with ``keyed()``.
+
+    Examples:
+        ```python
+        @concoord.replicated
+        class Visitor:
+            def greet(self):
+                return f"Hello, {concoord.key()}"
+
+        visitors = Visitor.options(name="visitors").keyed()
+        print(visitors["Ada"].greet())  # Hello, Ada
+        ```
     """
     call = current()
     info = call.effects.find_object(call.object_id)

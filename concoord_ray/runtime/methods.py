@@ -51,25 +51,32 @@ COMMAND = "_concoord_command"
 
 
 def readonly(method: _F) -> _F:
-    """Mark a method that changes nothing. Its calls bypass the log, and are still linearizable.
+    """Mark a method as read-only, so that its calls bypass the log and are faster.
 
-    ```python
-    @concoord.replicated
-    class Account:
-        def __init__(self, balance):
-            self._balance = balance
+    The calls are still linearizable, and are safe to retry. The method runs only on the leader, after a majority of
+    acceptors has confirmed the leadership, so any change that it made would be lost in a failover. ``@replicated``
+    therefore refuses a read-only method that assigns to an attribute of ``self``, and under ``concoord_local`` a call
+    that modifies its object raises NotDeterministic.
 
-        @concoord.readonly
-        def balance(self):
-            return self._balance
+    Args:
+        method: A method that does not modify its object.
 
-    print(Account.remote(100).balance())  # 100
-    ```
+    Returns:
+        The same method.
 
-    The method runs only on the leader, after a majority of acceptors has confirmed the leadership. A retry is safe.
+    Examples:
+        ```python
+        @concoord.replicated
+        class Account:
+            def __init__(self, balance):
+                self._balance = balance
 
-    A change that such a method makes would be lost with the leader. So ``@replicated`` refuses one that assigns to an
-    attribute of ``self``, and in ``concoord_local`` a call raises NotDeterministic if it has changed its object.
+            @concoord.readonly
+            def balance(self):
+                return self._balance
+
+        print(Account.remote(100).balance())  # 100
+        ```
     """
     setattr(method, _READONLY, True)
     return method
@@ -86,57 +93,73 @@ def may_wait(method: Callable[..., Any]) -> bool:
 
 
 def blocking(method: _F) -> _F:
-    """Mark a method that may wait. A method with a ``_concoord_command`` parameter does not need this mark.
+    """Mark a method that may wait in a primitive, such as a ``DEvent`` or ``DLock`` in an attribute.
 
-    ```python
-    from concoord_ray.threadingobject import DEvent
+    The mark lets ``ray.cancel`` remove a waiting call from its queue. A method with a ``_concoord_command`` parameter
+    does not need it.
 
-    @concoord.replicated
-    class Gate:
-        def __init__(self):
-            self.opened = DEvent()
+    Args:
+        method: A method that returns the result of the primitive's waiting call.
 
-        @concoord.blocking
-        def wait(self, timeout=None):
-            return self.opened.wait(timeout)
+    Returns:
+        The same method.
 
-    print(Gate.remote().wait(timeout=0.01))  # False
-    ```
+    Examples:
+        ```python
+        from concoord_ray.threadingobject import DEvent
 
-    The mark lets the caller's process notice ``ray.cancel`` of such a call, and remove the call from its wait queue.
+        @concoord.replicated
+        class Gate:
+            def __init__(self):
+                self.opened = DEvent()
+
+            @concoord.blocking
+            def wait(self, timeout=None):
+                return self.opened.wait(timeout)
+
+        print(Gate.remote().wait(timeout=0.01))  # False
+        ```
     """
     setattr(method, _BLOCKING, True)
     return method
 
 
 def takes(method: _F) -> _F:
-    """Mark a blocking method that takes something for its caller: a lock, a permit, an item of a queue.
+    """Mark a blocking method that acquires something for its caller, such as a lock, a permit or a queue item.
 
-    ```python
-    @concoord.replicated
-    class Inbox:
-        def __init__(self):
-            self.letters = asyncio.Queue()
+    If the caller never saw the result, what the call acquired would be leaked. So for a marked method, dropping the
+    ``ObjectRef`` of an unfinished call cancels the call, like ``ray.cancel``. Calls of other methods continue when
+    their refs are dropped, as on a Ray actor.
 
-        def put(self, letter):
-            self.letters.put_nowait(letter)
+    The decorator does not release anything when a holder dies, or when a call is cancelled after it has run. Only the
+    primitives do that, so keep permits in a ``DSemaphore`` from ``concoord_ray.threadingobject``, not in a plain
+    counter.
 
-        @concoord.takes
-        async def take(self):
-            return await self.letters.get()
+    Args:
+        method: The acquiring method.
 
-    inbox = Inbox.remote()
-    letter = inbox.take.remote()
-    inbox.put("hello")
-    print(ray.get(letter))  # hello
-    ```
+    Returns:
+        The same method.
 
-    If the caller never sees the result, whatever the call took is lost to all other callers. So dropping the
-    ``ObjectRef`` of an unfinished call cancels the call, as ``ray.cancel`` does. Calls of other methods go on when
-    their refs are dropped, as calls of a Ray actor do.
+    Examples:
+        ```python
+        @concoord.replicated
+        class Inbox:
+            def __init__(self):
+                self.letters = asyncio.Queue()
 
-    This decorator does not release anything when a holder ends, or when a call is cancelled after it has run. Only
-    primitives do that. So store permits in a ``DSemaphore`` of ``concoord_ray.threadingobject``, not in a plain count.
+            def put(self, letter):
+                self.letters.put_nowait(letter)
+
+            @concoord.takes
+            async def take(self):
+                return await self.letters.get()
+
+        inbox = Inbox.remote()
+        letter = inbox.take.remote()
+        inbox.put("hello")
+        print(ray.get(letter))  # hello
+        ```
     """
     setattr(method, _TAKES, True)
     return blocking(method)
@@ -154,37 +177,43 @@ def undoable(method: _F) -> _F:
 
 
 def gives_back(method: _F) -> _F:
-    """Mark a method that gives back a grant, such as ``release``. The method must not wait.
+    """Mark a method that releases something, such as a lock or a permit, so that its calls are never abandoned.
 
-    ```python
-    from concoord_ray.threadingobject import DSemaphore
+    The client retries such a call until it is executed or the session ends. No timeout, cancellation, Ctrl-C or missing
+    leader stops it. The call is executed once, so do not retry it yourself after OutcomeUnknown. The ensemble never
+    calls the method on its own, not even for a holder that has died.
 
-    @concoord.replicated
-    class CarPark:
-        def __init__(self, places):
-            self.places = DSemaphore(places)
+    The call is executed even while its object is quarantined, unless a ``@gives_back`` method caused the quarantine. If
+    the quarantined object's state is unavailable, the call returns None, and the method runs when the quarantine ends.
+    Any exception that it raises then is lost.
 
-        @concoord.takes
-        def enter(self):
-            return self.places.acquire()
+    Args:
+        method: The releasing method, which must not wait.
 
-        @concoord.gives_back
-        def leave(self):
-            self.places.release()
+    Returns:
+        The same method.
 
-    car_park = CarPark.remote(2)
-    print(car_park.enter())  # True
-    car_park.leave()
-    ```
+    Examples:
+        ```python
+        from concoord_ray.threadingobject import DSemaphore
 
-    The caller's process sends such a call until it is executed or the session has ended: no timeout, cancellation,
-    Ctrl-C or lack of a leader cancels it. The call is executed once. Do not repeat it after OutcomeUnknown.
+        @concoord.replicated
+        class CarPark:
+            def __init__(self, places):
+                self.places = DSemaphore(places)
 
-    The call is executed even if its object is suspended, unless a call of a ``@gives_back`` method caused that
-    quarantine. If the object is frozen, the call returns None, and the method runs later, when the
-    quarantine ends. An exception that the method raises then is lost.
+            @concoord.takes
+            def enter(self):
+                return self.places.acquire()
 
-    The ensemble never calls the method by itself, not even for a holder that was killed.
+            @concoord.gives_back
+            def leave(self):
+                self.places.release()
+
+        car_park = CarPark.remote(2)
+        print(car_park.enter())  # True
+        car_park.leave()
+        ```
     """
     setattr(method, _GIVES_BACK, True)
     return method
@@ -308,43 +337,53 @@ class Block(Protocol[_T_co]):
 
 
 class Grant(Block[_T_co], Protocol):
-    """One grant of a lock or semaphore, as ``holding(...)`` returns it. Enter it by ``with``, or call ``acquire``.
+    """One acquisition of a lock or semaphore, as returned by ``holding(...)``.
 
-    ```python
-    connections = concoord.Semaphore.remote(3)
-    grant = connections.holding(ttl=30)
-    grant.acquire()
-    grant.extend(60)
-    grant.release()
-    print(connections.value())  # 3
-    ```
+    Use it in a ``with`` block, or call ``acquire`` and ``release``. Each method also has an ``.aio`` form. For another
+    acquisition, call ``holding`` again.
 
-    Its methods mean this grant from any thread or task and, once it is acquired, from any process that it is passed to.
-    They never touch another. The thread or task that acquires it stays its holder, so the grant still ends with that
-    process or Ray task. Each method has an ``.aio`` form. For another grant, call ``holding`` again.
+    Its methods affect only this grant, so a late release cannot free another holder's lock. They work from any thread
+    or task and, once the grant is acquired, from any process that it is passed to. The grant still ends with the
+    process or Ray task that acquired it.
 
-    With ``detach=True``, the grant outlives its holder, and may be released again and again, as by a retried task. Once
-    it is over, ``release`` frees nothing, and raises GrantLost only if the grant's expiry is still on record.
+    With ``detach=True``, the grant outlives that process or task, and ``release`` is idempotent, so a retried task may
+    call it. After the grant has ended, ``release`` frees nothing, and raises GrantLost only if the grant's expiry is
+    still on record.
+
+    Examples:
+        ```python
+        connections = concoord.Semaphore.remote(3)
+        grant = connections.holding(ttl=30)
+        grant.acquire()
+        grant.extend(60)
+        grant.release()
+        print(connections.value())  # 3
+        ```
     """
 
-    #: Acquires, and returns True; or False after the ``timeout`` that was given to ``holding``. Then a retry is safe.
+    #: ``acquire()`` waits for the grant and returns True. After the ``timeout`` that was given to ``holding``, it
+    #: returns False, and is safe to retry.
     acquire: DirectMethod[[], bool]
-    #: Lets the ``ttl`` end so many seconds from now. Raises GrantLost if the grant is over. A retry is safe.
+    #: ``extend(seconds)`` renews the ``ttl``, counted from now. It raises GrantLost if the grant has ended. Safe to
+    #: retry.
     extend: DirectMethod[[float], bool]
-    #: Waits until the grant ends, and returns False if it was released meanwhile. True if it is lost, or already over.
+    #: ``lost()`` waits until the grant ends. It returns False if the grant was released during the wait, and True if it
+    #: was lost or had already ended.
     lost: DirectMethod[[], bool]
-    #: Releases, also before the end of the ``with`` block. Raises GrantLost if a grant that is not detached is over.
+    #: ``release()`` releases the grant, even before the end of its ``with`` block. It raises GrantLost if the grant has
+    #: already ended and is not detached.
     release: DirectMethod[[], None]
 
 
 class FencedGrant(Grant[int], Protocol):
-    """The ``Grant`` of a ``Lock``, an ``RLock`` or a ``MultiLock``.
+    """The ``Grant`` of a ``Lock``, an ``RLock`` or a ``MultiLock``, which also has a fencing token.
 
-    ```python
-    grant = concoord.Lock.remote().holding(ttl=30)
-    with grant as token:
-        print(grant.token == token)  # True
-    ```
+    Examples:
+        ```python
+        grant = concoord.Lock.remote().holding(ttl=30)
+        with grant as token:
+            print(grant.token == token)  # True
+        ```
     """
 
     #: The fencing token, once the grant is acquired.

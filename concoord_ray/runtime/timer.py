@@ -20,32 +20,35 @@ LONGEST_DELAY_S = 1e9
 
 @stored("Timer")
 class Timer(Primitive):
-    """A callback scheduled by ``concoord.call_later``. Store the timer in an attribute if you may need to cancel it.
+    """A callback that was scheduled with ``concoord.call_later``.
 
-    ```python
-    @concoord.replicated
-    class Reservation:
-        def __init__(self):
-            self.state = "reserved"
-            self.timer = concoord.call_later(600, self._lapse)
+    Store the timer in an attribute if you may need to cancel it.
 
-        def _lapse(self):
-            self.state = "lapsed"
+    Examples:
+        ```python
+        @concoord.replicated
+        class Reservation:
+            def __init__(self):
+                self.state = "reserved"
+                self.timer = concoord.call_later(600, self._lapse)
 
-        def pay(self):
-            if self.state == "reserved":
-                self.timer.cancel()
-                self.state = "paid"
-            return self.state
+            def _lapse(self):
+                self.state = "lapsed"
 
-    print(Reservation.remote().pay())  # paid
-    ```
+            def pay(self):
+                if self.state == "reserved":
+                    self.timer.cancel()
+                    self.state = "paid"
+                return self.state
+
+        print(Reservation.remote().pay())  # paid
+        ```
     """
 
     #: The ``Effects.clock_ahead_ns`` of the call that has set the timer.
     _lead_ns = 0
 
-    def __init__(self, seconds: float, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
+    def __init__(self, seconds: float, callback: Callable[..., object], args: tuple[Any, ...]) -> None:  # noqa: DOC101, DOC103
         effects = current().effects
         self._lead_ns = effects.clock_ahead_ns(self.object_id)
         self._callback = callback
@@ -97,37 +100,45 @@ def refuse_if_remote(callback: object, function: str, when: float) -> None:
 
 @stored("call_later")
 def call_later(seconds: float, callback: Callable[..., object], *args: Any) -> Timer:
-    """Run ``callback(*args)`` once, after ``seconds``.
+    """Schedule a durable timer that runs a callback once, from inside a replicated method.
 
-    ```python
-    @concoord.replicated
-    class Alarm:
-        def __init__(self, seconds):
-            self.rung = asyncio.Event()
-            concoord.call_later(seconds, self._ring)
+    The timer is part of the replicated state, so it survives failovers and restarts. It never fires early, and time in
+    which the whole ensemble was stopped does not count. Deleting the object cancels it.
 
-        def _ring(self):
-            self.rung.set()
+    The callback has no caller, so it cannot wait. If it raises an exception, its changes remain and the object stays
+    usable. The traceback is logged and shown by ``concoord.inspect``, and the status names the object.
 
-        async def wait(self):
-            return await self.rung.wait()
+    After ``concoord.upgrade``, a callback that is a method runs the new code, while a lambda keeps its old code. An
+    upgrade is refused if the new class lacks the method of a pending timer, or if that method does not accept ``args``.
 
-    print(Alarm.remote(0.01).wait())  # True
-    ```
+    Args:
+        seconds: The delay.
+        callback: A function that is not async, usually a method of ``self``. To call another object later, pass
+            ``other.method.remote``.
+        *args: The arguments for the callback.
 
-    Call this function from a replicated method. The callback is usually a method of ``self``. To call another object
-    later, pass ``other.method.remote``.
+    Returns:
+        The timer, which you can cancel.
 
-    Every replica runs the callback in the same slot, like a call, even if members have failed in the meantime.
-    The callback never runs early, and the time in which the whole ensemble was stopped is not counted. If the object
-    is deleted first, the callback does not run.
+    Raises:
+        TypeError: If ``callback`` is async, or is a Ray task or a handle's method without ``.remote``.
 
-    The callback has no caller, so it cannot wait. If the callback raises, its changes remain and the object stays
-    usable, as after a method that raises. The traceback is logged, and ``concoord.inspect`` shows it.
-    The status names the object.
+    Examples:
+        ```python
+        @concoord.replicated
+        class Alarm:
+            def __init__(self, seconds):
+                self.rung = asyncio.Event()
+                concoord.call_later(seconds, self._ring)
 
-    After ``concoord.upgrade``, a callback that is a method runs with the new code, while a lambda keeps its old code.
-    An upgrade is refused if the new class lacks the method of a pending timer, or that method does not accept ``args``.
+            def _ring(self):
+                self.rung.set()
+
+            async def wait(self):
+                return await self.rung.wait()
+
+        print(Alarm.remote(0.01).wait())  # True
+        ```
     """
     if inspect.iscoroutinefunction(callback) or not callable(callback):
         raise TypeError(f"call_later takes a function that is not async, such as self.expire; not {callback!r}")

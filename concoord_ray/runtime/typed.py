@@ -28,14 +28,15 @@ T_co = TypeVar("T_co", covariant=True)
 class Options(TypedDict, total=False):
     """The options of ``@replicated(...)`` and ``.options(...)``.
 
-    ```python
-    concoord.Counter.options(name="visits", namespace="shop", get_if_exists=True).remote()
-    print(concoord.list_objects())  # ['shop/visits']
-    ```
+    Ray's other actor options are accepted if a replicated object already behaves that way, as with ``max_restarts``.
+    Options about an actor's own process, such as ``scheduling_strategy``, are ignored with one warning. All others,
+    such as ``num_gpus``, raise a ConfigurationError that says what to write instead.
 
-    Ray's other options are accepted if they ask for something that a replicated object does anyway, such as
-    ``max_restarts``. Those for an actor's own process, such as ``scheduling_strategy``, are ignored with one warning.
-    All remaining options, such as ``num_gpus``, raise ConfigurationError, which says what to write instead.
+    Examples:
+        ```python
+        concoord.Counter.options(name="visits", namespace="shop", get_if_exists=True).remote()
+        print(concoord.list_objects())  # ['shop/visits']
+        ```
     """
 
     #: The name by which ``concoord.get`` finds the object. A named object exists until it is deleted. An unnamed object
@@ -43,21 +44,23 @@ class Options(TypedDict, total=False):
     name: str | None
     #: Makes the full name "namespace/name". By default there is no namespace, whatever the job's Ray namespace is.
     namespace: str | None
-    #: If an object called ``name`` exists, use it unchanged. A warning is issued if the object has another version of
-    #: this class, or was created with other arguments. If the object has a different class, ObjectExists is raised.
+    #: Whether to return the existing object if ``name`` is taken. A warning is issued if that object has another
+    #: version of the class, or was created with different arguments. If it has a different class, ObjectExists is
+    #: raised.
     get_if_exists: bool
-    #: "detached" keeps even an object without a name until it is deleted. "non_detached" deletes an object with a
-    #: name when the process that has created it ends, whoever else uses it.
+    #: "detached" keeps even an unnamed object until it is deleted. "non_detached" deletes a named object when the
+    #: process that created it exits, even if other processes still use it.
     lifetime: Literal["detached", "non_detached"] | None
-    #: The name of the ensemble that keeps the object. ``keyed()`` also takes a list, and spreads the keys over these.
+    #: The name of the ensemble that stores the object. ``keyed()`` also accepts a list, and shards the keys across it.
     ensemble: str | Sequence[str] | None
-    #: For ``keyed()``: the object for a key is deleted when it has had no call for this many seconds.
+    #: For ``keyed()``: delete a key's object after it has had no call for this many seconds.
     idle_ttl: float | None
-    #: The most calls of the object that are under way at once. The others wait in order. Reads, releases, timers,
-    #: background tasks and waits in a primitive do not count. By default there is no limit.
+    #: The maximum number of the object's calls that are in progress at once. Further calls wait in order. Reads,
+    #: releases, timers, background tasks and calls that wait in a primitive do not count. By default there is no limit.
     max_concurrency: int | None
-    #: Whether a caller's later calls may pass one whose ``ObjectRef`` arguments are not ready. The default is False
-    #: with ``max_concurrency=1``, and True with a higher limit. With none, it is True if a method is async or can wait.
+    #: Whether a caller's later calls may overtake a call whose ``ObjectRef`` arguments are not ready. The default is
+    #: False with ``max_concurrency=1``, and True with a higher limit. Without a limit, it is True if any method is
+    #: async or can wait.
     allow_out_of_order_execution: bool | None
 
 
@@ -66,15 +69,18 @@ class Keys(Iterator[str | int], AsyncIterator[str | int]):
 
 
 class Family(Protocol[T_co]):
-    """One object for each key, as ``Class.options(name=...).keyed(...)`` returns it. It can be pickled, like a handle.
+    """A collection of replicated objects of one class, with one object for each key (virtual actors).
 
-    ```python
-    visits = concoord.Counter.options(name="visits").keyed()
-    visits["ann"].increment()
-    print("ann" in visits, "bob" in visits, list(visits.keys()))  # True False ['ann']
-    ```
+    ``Class.options(name=...).keyed(...)`` returns it. ``family[key]`` is the handle for a string or integer key, whose
+    object is created on its first call. A family can be pickled, like a handle. ``delete``, ``upgrade`` and ``get``
+    accept a family, or its name, in place of an object.
 
-    ``delete``, ``upgrade`` and ``get`` take a family, or its name, as they take an object.
+    Examples:
+        ```python
+        visits = concoord.Counter.options(name="visits").keyed()
+        visits["ann"].increment()
+        print("ann" in visits, "bob" in visits, list(visits.keys()))  # True False ['ann']
+        ```
     """
 
     @property
@@ -90,21 +96,26 @@ class Family(Protocol[T_co]):
 
     @property
     def contains(self) -> TypedMethod[[str | int], bool]:
-        """Return whether a key has an object now, as ``in`` does. This creates none, and does not count as its call."""
+        """Return whether a key currently has an object, like ``key in family``.
+
+        This neither creates the object nor resets its ``idle_ttl``.
+        """
         ...
 
     @property
     def configure(self) -> TypedMethod[..., None]:
-        """Replace all of the constructor's arguments, for the objects that any process creates from now on.
+        """Replace all constructor arguments for the objects that are created from now on, by any process.
 
-        Raises what ``keyed`` would, and then changes nothing. A retry is safe.
+        It takes the same arguments as ``keyed``, and raises the same errors, in which case nothing changes. Safe to
+        retry.
         """
         ...
 
     def keys(self) -> Keys:
-        """Return an iterator over the keys that have an object, the oldest first. It reads them in pages.
+        """Return an iterator over the keys that have an object, oldest first.
 
-        No key comes twice. One whose object is created or deleted meanwhile may be missing.
+        The keys are read in pages, and none is repeated. A key whose object is created or deleted during the iteration
+        may be missing.
         """
         ...
 
@@ -117,7 +128,7 @@ class TypedCreator(Protocol[P, T_co]):
         ...
 
     async def aio(self, /, *args: P.args, **kwargs: P.kwargs) -> T_co:
-        """Do the same as ``remote``, for asyncio."""
+        """Create an object without blocking the event loop, and return its handle."""
         ...
 
     def keyed(self, /, *args: P.args, **kwargs: P.kwargs) -> Family[T_co]:
@@ -131,22 +142,26 @@ class TypedCreator(Protocol[P, T_co]):
 
 @stored("Typed")
 class Typed:
-    """A base class that tells type checkers what ``@replicated`` adds. Annotate handles with the class itself.
+    """An optional base class that lets mypy and pyright check how a replicated class is created and called.
 
-    ```python
-    @concoord.replicated
-    class Tally(concoord.Typed):
-        def __init__(self, total: int) -> None:
-            self._total = total
+    It has no effect at run time. Mark the methods with ``@concoord.method``, and annotate handles with the class
+    itself.
 
-        @concoord.method
-        def add(self, n: int) -> int:
-            self._total += n
-            return self._total
+    Examples:
+        ```python
+        @concoord.replicated
+        class Tally(concoord.Typed):
+            def __init__(self, total: int) -> None:
+                self._total = total
 
-    tally: Tally = Tally.remote(10)  # A type checker would refuse Tally.remote("ten").
-    print(tally.add(2))  # 12
-    ```
+            @concoord.method
+            def add(self, n: int) -> int:
+                self._total += n
+                return self._total
+
+        tally: Tally = Tally.remote(10)  # A type checker would refuse Tally.remote("ten").
+        print(tally.add(2))  # 12
+        ```
     """
 
     __slots__ = ()
@@ -160,7 +175,7 @@ class Typed:
 
         @classmethod
         async def aio(cls: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-            """Do the same as ``remote``, for asyncio."""
+            """Create an object without blocking the event loop, and return its handle."""
             ...
 
         @classmethod
@@ -170,7 +185,7 @@ class Typed:
 
         @classmethod
         def options(cls: Callable[P, T], /, **options: Unpack[Options]) -> TypedCreator[P, T]:
-            """Return the class with other ``Options``, such as a name."""
+            """Return a copy of the class that creates objects with these ``Options``, such as a name."""
             ...
 
         @classmethod
@@ -221,19 +236,28 @@ def method(function: Callable[Concatenate[Any, P], T]) -> TypedMethod[P, T]: ...
 
 
 def method(function: Callable[..., Any]) -> Any:
-    """Tell type checkers that a method has ``remote``, ``aio`` and ``options``. Put it above other decorators.
+    """Tell type checkers that a method has ``remote``, ``aio`` and ``options`` on a handle.
 
-    ```python
-    @concoord.replicated
-    class Greeter(concoord.Typed):
-        @concoord.method
-        @concoord.readonly
-        def greet(self, name: str) -> str:
-            return f"Hello, {name}"
+    The decorator has no effect at run time. Put it above other decorators.
 
-    ref = Greeter.remote().greet.remote("Ada")  # A type checker knows that this is an ObjectRef[str].
-    print(ray.get(ref))  # Hello, Ada
-    ```
+    Args:
+        function: A method of a ``Typed`` class.
+
+    Returns:
+        The same method.
+
+    Examples:
+        ```python
+        @concoord.replicated
+        class Greeter(concoord.Typed):
+            @concoord.method
+            @concoord.readonly
+            def greet(self, name: str) -> str:
+                return f"Hello, {name}"
+
+        ref = Greeter.remote().greet.remote("Ada")  # A type checker knows that this is an ObjectRef[str].
+        print(ray.get(ref))  # Hello, Ada
+        ```
     """
     return function
 

@@ -21,43 +21,67 @@ _POLL_S = 0.05
 
 
 class Faults:
-    """Injects faults into an ensemble.
+    """Injects faults into a real ensemble, to test how your program survives them.
 
-    ```py
-    def test_a_lock_outlives_an_acceptor(concoord_faults):
-        lock = concoord.Lock.remote()
-        with lock:
-            concoord_faults.kill_acceptor()
-            assert lock.locked()
-    ```
+    Get it from the fixture ``concoord_faults``. Each ``kill_*`` method first waits until all members are up, so
+    repeated kills never lose state.
 
-    Each ``kill_*`` method first waits until the ensemble is at full strength, so repeated kills never lose state.
+    Args:
+        target: The ensemble, as returned by ``concoord.init``.
+
+    Examples:
+        ```py
+        def test_a_lock_outlives_an_acceptor(concoord_faults):
+            lock = concoord.Lock.remote()
+            with lock:
+                concoord_faults.kill_acceptor()
+                assert lock.locked()
+        ```
     """
 
     def __init__(self, target: ensemble.Ensemble) -> None:
-        #: The ensemble that gets the faults.
+        #: The ensemble into which the faults are injected.
         self.ensemble = target
 
     def kill_leader(self) -> MemberStatus:
-        """Kill the leader's process, and return its last status once it is dead. Ray restarts it as a follower."""
+        """Kill the leader's process, and wait until it is dead. Ray restarts it as a follower.
+
+        Returns:
+            The member's last status before it was killed.
+        """
         return self._kill(next(replica for replica in self.wait_ready().replicas if replica.is_leader))
 
     def kill_acceptor(self) -> MemberStatus:
-        """Kill an acceptor's process, and return its last status once it is dead. Ray restarts it with its votes."""
+        """Kill an acceptor's process, and wait until it is dead. Ray restarts it with its data.
+
+        Returns:
+            The member's last status before it was killed.
+        """
         return self._kill(self.wait_ready().acceptors[0])
 
     def expire_session(self, session: int | None = None) -> None:
-        """End a session, by default this process's. Pass ``lock.inspect().holders[0].session`` to end a holder's.
+        """End a session, as if its process had hung for too long.
 
         Everything that the session held is released, and its waiting calls raise SessionExpired. If no call is waiting,
         the process's next call that is not read-only raises SessionExpired.
+
+        Args:
+            session: The session number, such as ``lock.inspect().holders[0].session``. Defaults to this process's
+                session.
         """
         client = connection_to(self.ensemble.name).client
         client.wait_until_open(_PATIENCE_S)
         kill_session(session or client.tracker.session_id or 0, ensemble=self.ensemble.name)
 
     def wait_ready(self) -> EnsembleStatus:
-        """Wait until the ensemble is at full strength, and return its status. Raises CallTimeout after two minutes."""
+        """Wait until all members are up and have caught up.
+
+        Returns:
+            The ensemble's status.
+
+        Raises:
+            CallTimeout: If the ensemble is not ready within two minutes.
+        """
         return self._wait_until(lambda status: status.is_ready)
 
     def _kill(self, member: MemberStatus) -> MemberStatus:

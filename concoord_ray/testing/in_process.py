@@ -216,35 +216,45 @@ class _Ensembles:
 
 
 class LocalEnsemble:
-    """Controls the time and the faults of a local ensemble. If a test uses several, it controls them all together.
+    """Controls the clock and the faults of an in-process test ensemble.
 
-    ```python
-    with concoord.testing.local() as ensemble:
-        cache = concoord.Map.remote({"page": "<html>"}, ttl=600)
-        ensemble.restart()
-        ensemble.advance(601)
-        print("page" in cache)  # False
-    ```
+    Get it from ``local()``, or from the fixture ``concoord_local``. If a test uses several ensembles, this object
+    controls all of them together.
 
-    Get it from ``local()``, or from the fixture ``concoord_local``.
+    Examples:
+        ```python
+        with concoord.testing.local() as ensemble:
+            cache = concoord.Map.remote({"page": "<html>"}, ttl=600)
+            ensemble.restart()
+            ensemble.advance(601)
+            print("page" in cache)  # False
+        ```
     """
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock) -> None:  # noqa: DOC101, DOC103
         self._clock = clock
 
     @property
     def now(self) -> float:
-        """The Unix time in seconds that ``concoord.now()`` returns in methods, less a microsecond for each call.
+        """The simulated Unix time, in seconds.
 
-        It stands still until ``advance`` moves it, or until a caller has waited for a deadline in real time.
+        It stands still until ``advance`` moves it, or until a caller has waited for a deadline in real time. In
+        methods, ``concoord.now()`` returns this time plus a microsecond for each call.
         """
         return (self._clock.began_ns + self._clock.time_ns) / 1e9
 
     def advance(self, seconds: float) -> None:
-        """Move the clock forward, at once. Timers fire and waiting calls time out in order, each at its own time.
+        """Move the clock forward without waiting.
 
-        If a timer's callback raises, the clock goes on, as in a real ensemble. This method then raises ConcoordError
-        at its end, with the callback's traceback. Raises ValueError if ``seconds`` is negative.
+        Timers fire and waiting calls time out in order, each at its own simulated time.
+
+        Args:
+            seconds: How far to move the clock.
+
+        Raises:
+            ConcoordError: If a timer's callback raised an exception. As in a real ensemble, the clock still moves on,
+                so this is raised at the end, with the callback's traceback.
+            ValueError: If ``seconds`` is negative.
         """
         if not 0 <= seconds <= LONGEST_DELAY_S:
             raise ValueError(f"advance({seconds!r}): give a number of seconds from 0 to {LONGEST_DELAY_S:.0e}")
@@ -254,18 +264,27 @@ class LocalEnsemble:
         self._clock.check_snapshots()
 
     def restart(self) -> None:
-        """Write the whole state to a snapshot, and go on from that snapshot, as a replica does after a crash.
+        """Save the whole state to a snapshot and reload it, as a replica does after a crash.
 
-        Handles, held locks, waiting calls, timers and idempotency keys all stay. Raises SnapshotFailed, and changes
-        nothing, if an object cannot be pickled or unpickled; the message says which.
+        Handles, held locks, waiting calls, timers and idempotency keys are preserved.
+
+        Raises:
+            SnapshotFailed: If an object cannot be pickled or unpickled. The message names it, and nothing changes.
         """
         for replica in self._clock.replicas:
             replica.restart()
 
     def wait_for_waiters(self, count: int = 1, timeout: float = 60.0) -> None:
-        """Block until at least ``count`` calls wait in the ensemble. Use it before ``advance`` if other threads call.
+        """Block until enough calls are waiting in the ensemble.
 
-        Raises CallTimeout after ``timeout`` seconds of real time.
+        Call it before ``advance`` if other threads make the calls that should time out.
+
+        Args:
+            count: The minimum number of waiting calls.
+            timeout: The maximum time to wait, in seconds of real time.
+
+        Raises:
+            CallTimeout: If fewer calls are waiting after ``timeout``.
         """
         until_s = time.monotonic() + timeout
         while True:
@@ -291,28 +310,35 @@ class LocalEnsemble:
 
 @contextlib.contextmanager
 def local(*, restart_every_call: bool = False, **settings: Any) -> Iterator[LocalEnsemble]:
-    """Run a new ensemble in this process for the length of a ``with`` block. It does not start Ray.
+    """Run a fresh ensemble in this process, without Ray, for the duration of a ``with`` block.
 
-    ```python
-    with concoord.testing.local(restart_every_call=True):
-        print(concoord.Counter.remote().increment())  # 1
-    ```
+    Inside the block, on all threads, every ensemble name refers to a local ensemble, which starts on first use. Methods
+    run on their caller's thread, so coverage and debuggers work. The clock stands still until ``advance`` moves it, or
+    until a caller has waited for a deadline in real time. An object that a module created at import time is recreated
+    here, and the module's handle points to it.
 
-    Within the block, on all threads, every name of an ensemble stands for a local one, which starts when it is first
-    used. Methods run on their caller's thread, so coverage and debuggers work. The clock stands still until ``advance``
-    moves it, or until a caller has waited for a deadline in real time. If a module created an object when it was
-    imported, that object is created again here, and the module's handle points to it.
+    ``ray.get``, ``ray.wait`` and ``ray.cancel`` are patched to accept the refs of ``.remote()``. Real Ray tasks and
+    actors cannot reach this ensemble. The tasks and actors that methods start run on threads of this process, and
+    ``advance`` waits up to 2 seconds for their calls.
 
-    ``ray.get``, ``ray.wait`` and ``ray.cancel`` are replaced meanwhile, so that they accept the refs of ``.remote()``.
-    Ray tasks and actors cannot reach this ensemble. ``settings`` are fields of ``Config``, and take
-    precedence over those of ``concoord.init``.
+    Args:
+        restart_every_call: Whether to save and reload a snapshot after every call, timer and round of tasks, to check
+            that your objects survive a restart.
+        **settings: Fields of ``Config``. They take precedence over the arguments of ``concoord.init``.
 
-    The tasks that methods call, and the actors that they create, run on threads of this process. ``advance`` waits up
-    to 2 s for their calls.
+    Yields:
+        The object that controls the ensemble's clock and faults.
 
-    With ``restart_every_call``, the ensemble goes on from a snapshot after every call, timer and round of tasks.
-    If that fails, SnapshotFailed is raised by the next blocking call or ``advance`` to end, or else by the block.
-    A task in a global or a class attribute raises it in the same way, also without that option.
+    Raises:
+        SnapshotFailed: If a snapshot fails under ``restart_every_call``, or if an asyncio task is stored in a global or
+            a class attribute. It is raised by the next blocking call or ``advance`` to finish, or else at the end of
+            the block.
+
+    Examples:
+        ```python
+        with concoord.testing.local(restart_every_call=True):
+            print(concoord.Counter.remote().increment())  # 1
+        ```
     """
     with (
         without_warnings_of_old_states() if restart_every_call else contextlib.nullcontext(),

@@ -99,35 +99,50 @@ def durable_map(
     timeout: float | None = None,
     chunksize: int = 1,
 ) -> dict[Any, Any]:
-    """Return ``{item: function(item)}``, computed on Ray by a replicated object with this ``name``.
+    """Run a function over many items on Ray, as a resumable batch job.
 
-    The work goes on if this process dies. A later call with the same name skips the items that are done, and waits for
-    those that are running. It runs all others with its own function and environment. ``concoord.delete(name)`` stops
-    the work, and forgets the results. An item may run twice if its process or its cluster is lost.
+    A replicated object drives the job and stores its results, so the job continues if this process dies. Calling
+    ``durable_map`` again with the same name skips finished items, waits for running items, and runs the rest with the
+    new call's function and environment. So the call is safe to retry after any error, although each retry applies
+    ``redo`` again.
 
-    ``function`` is a function or a Ray task. It may also be a class, with or without ``@ray.remote``, or a
-    ``functools.partial`` of one: then up to ``max_in_flight`` actors each have an instance, and call it with the items.
-    An item is known by its value, or by ``key(item)``, which is then the key of its result too. That has to be
-    hashable. Results are kept in the replicas' memory. An item that has changed under its key keeps its old result. If
-    the change is in a plain part, such as a number or a string, a warning is logged at the end.
+    An item may run twice if its worker or its cluster is lost. Results are kept in the replicas' memory, so keep them
+    small. Progress is printed to ``sys.stderr``. ``concoord.delete(name)`` stops the job and discards its results.
 
-    ``redo`` lists items, or their keys, whose results are to be forgotten, and computed again. True forgets all results
-    of the name. False keeps all, and from then on takes them to be those of this function and of these items.
+    Args:
+        function: A function or Ray task that takes one item. It may also be a class, with or without ``@ray.remote``,
+            or a ``functools.partial`` of a class: a pool of up to ``max_in_flight`` actors then each create an
+            instance, and call it with the items.
+        items: The inputs.
+        name: The name of the job, which is the name of its replicated object.
+        key: A function that returns a hashable key for an item. By default, the item is its own key. An item that
+            changes but keeps its key keeps its old result. If the change is in a plain value, such as a number or a
+            string, a warning is logged at the end.
+        redo: Items, or their keys, whose results should be discarded and recomputed. True discards all the job's
+            results. False reuses the results even if the function or the items have changed.
+        max_in_flight: The maximum number of Ray calls that run at once. The default follows the cluster's CPUs.
+        retries: How many times to retry an item that raises an exception or times out. The backoff doubles from 1 to 60
+            seconds.
+        timeout: The maximum running time of each item, in seconds, or None for no limit.
+        chunksize: The number of items in each Ray call.
 
-    One call of Ray runs ``chunksize`` items, and ``max_in_flight`` such calls are under way at once. By default that
-    follows the cluster's CPUs. An item that raises, or runs for more than ``timeout`` seconds from its own start, is
-    tried ``retries`` more times, after pauses that double from 1 s to 60 s. Progress goes to ``sys.stderr``.
+    Returns:
+        A dict from each item, or its key, to its result.
 
-    Raises ItemsFailed when all items have ended and some have failed, and the constructor's error if no actor can
-    start. Raises ObjectExists if the name has results or running items of a function with another name or other
-    bound arguments, or is that of another kind of object. A warning names the arguments that cannot be compared. Raises
-    UnreadableValue if this process cannot unpickle a result, and NoSuchObject if the object is deleted meanwhile. It is
-    safe to repeat after any error, but each repeat forgets again what ``redo`` names.
+    Raises:
+        ItemsFailed: If some items failed, once all items have finished. The error has the other results. If no actor of
+            a pool can start, the constructor's exception is raised instead.
+        ObjectExists: If the name belongs to another kind of object, or to a job that has results or running items from
+            a function with a different name or different bound arguments. A warning names any arguments that cannot be
+            compared.
+        UnreadableValue: If this process cannot unpickle a result.
+        NoSuchObject: If the job is deleted during the call.
 
-    ```python
-    lengths = concoord.durable_map(len, ["tea", "coffee"], name="lengths")
-    print(lengths)  # {'tea': 3, 'coffee': 6}
-    ```
+    Examples:
+        ```python
+        lengths = concoord.durable_map(len, ["tea", "coffee"], name="lengths")
+        print(lengths)  # {'tea': 3, 'coffee': 6}
+        ```
     """
     _check_numbers(max_in_flight, retries, timeout, chunksize)
     own = MapItems(items, key)

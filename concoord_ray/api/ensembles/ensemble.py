@@ -49,19 +49,21 @@ logger = logging.getLogger(__name__)
 
 
 class Ensemble:
-    """A running ensemble. It outlives this process, as long as Ray runs.
+    """A reference to a running ensemble, the group of Ray actors that stores your replicated objects.
 
-    ```py
-    ensemble = concoord.init()
-    ensemble.resize(acceptors=5)
-    print(ensemble.status().is_healthy)
-    ```
+    ``init`` returns it. The ensemble outlives this process, and runs as long as the Ray cluster does. The reference can
+    only stop or resize the run for which it was returned. After a shutdown or a recovery, use the reference that the
+    next ``init`` or ``recover`` returns, even if the state and the id are the same.
 
-    This object stops or resizes only the run that ``init`` has started or found. After a shutdown or a recovery, use
-    the object that the next ``init`` or ``recover`` returns, even if the state and the id are the same.
+    Examples:
+        ```py
+        ensemble = concoord.init()
+        ensemble.resize(acceptors=5)
+        print(ensemble.status().is_healthy)
+        ```
     """
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: Plan) -> None:  # noqa: DOC101, DOC103
         # Not the plan itself: it has the secret, and a user's class or argument may carry this object into the log.
         self._name = plan.name
         self._id = plan.ensemble
@@ -87,9 +89,13 @@ class Ensemble:
         return self._config
 
     def status(self) -> EnsembleStatus:
-        """Return the state of the ensemble and its members, as ``concoord.status`` does.
+        """Report the health of the ensemble and its members, like ``concoord.status``.
 
-        Raises ConfigurationError if no ensemble with this ``id`` runs.
+        Returns:
+            The current status.
+
+        Raises:
+            ConfigurationError: If no ensemble with this ``id`` is running.
         """
         current = status(self.name)
         # The id of this object's own run can change too: a guest goes on to a new ensemble if the owner is lost.
@@ -100,16 +106,24 @@ class Ensemble:
     def resize(
         self, *, replicas: int | None = None, acceptors: int | None = None, timeout_s: float = 120.0
     ) -> EnsembleStatus:
-        """Change the number of acceptors and replicas without interrupting calls, and wait until that is done.
+        """Change the number of replicas and acceptors without interrupting calls, and wait until that is done.
 
-        If ``replicas`` or ``acceptors`` is omitted, the number last asked for applies, even if that resize was
-        interrupted. The resize is a view change: a majority of the old view agrees to the new one, and from then on
-        only majorities of the new view count. Actors of removed members are stopped.
+        The resize is a Paxos reconfiguration, and the actors of removed members are stopped. If several resizes run at
+        once, the last one determines the size, and all of them wait for that size. Safe to retry.
 
-        Raises ConfigurationError if the numbers are impossible, Ray cannot place the new members, or this run was shut
-        down: then nothing has changed. Raises CallTimeout after ``timeout_s``: then the ensemble continues towards the
-        new size by itself. If several resizes run at once, the last one decides the size, and all of them wait for that
-        size. Safe to repeat.
+        Args:
+            replicas: The new number of replicas. None keeps the number that was last requested, even by a resize that
+                was interrupted.
+            acceptors: The new number of acceptors. None keeps the number that was last requested.
+            timeout_s: The maximum time to wait, in seconds.
+
+        Returns:
+            The status after the resize.
+
+        Raises:
+            ConfigurationError: If the numbers are invalid, Ray cannot place the new members, or the ensemble was shut
+                down. Nothing has changed.
+            CallTimeout: After ``timeout_s``. The resize continues in the background.
         """
         check_has_members("resize()")
         if (plan := self._own_plan()) is None:
@@ -117,7 +131,13 @@ class Ensemble:
         return in_cluster(resize, plan, replicas, acceptors, timeout_s)
 
     def shutdown(self, *, force: bool = False, timeout_s: float = 120.0) -> None:
-        """Stop the ensemble, as ``concoord.shutdown`` does. No effect if this run has ended already."""
+        """Stop the ensemble, like ``concoord.shutdown``. Does nothing if this run has already ended.
+
+        Args:
+            force: Whether to stop even if the final upload to the archive fails, **which loses the calls that are not
+                archived yet**.
+            timeout_s: The maximum time to wait, in seconds.
+        """
         if (plan := self._own_plan()) is not None:
             _shut_down(plan, force=force, timeout_s=timeout_s)
 
@@ -153,60 +173,65 @@ def init(
     name: str | None = None,
     **settings: Any,
 ) -> Ensemble:
-    """Start an ensemble, or attach to it if it runs.
+    """Start an ensemble, or attach to it if it is already running.
 
-    ```py
-    concoord.init()  # The default ensemble. Its state ends with the Ray cluster.
-    concoord.init("shop", storage="~/concoord_data", archive="s3://my-bucket/concoord")
-    ```
+    An ensemble is the group of Ray actors that stores your replicated objects. This function also starts Ray if needed.
+    It is idempotent, and any process may call it.
 
-    Here and in all other functions, ``ensemble`` is the ensemble's name. It defaults to ``$CONCOORD_ENSEMBLE``, or else
-    to "default". The functions that act on a whole ensemble also take it as ``name``, its spelling before 1.0.
+    A setting that you omit is taken from its environment variable, such as ``CONCOORD_STORAGE``, then from the running
+    ensemble, and then from the defaults in ``Config``. The manual covers [persistence](../docs/keeping-state.md),
+    [placement](../docs/placement.md) and [several clusters](../docs/two-clusters.md) in detail.
 
-    A setting that is not given comes from the environment (``CONCOORD_STORAGE``, ``CONCOORD_REPLICAS``, ...), else from
-    the existing ensemble, else from ``Config``: three acceptors, three replicas, one registry, SPREAD, no storage.
+    Args:
+        ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
+        replicas: The number of members that execute calls (default 3). All but one may fail.
+        acceptors: The number of members that store the log (default 3). Any minority of them may fail.
+        registries: The number of members that keep the members' addresses (default 1).
+        storage: A directory on the local disk of every node. Each call is then synced to disk before it is
+            acknowledged, and the same ``init`` restores the state after a full restart. **Start Ray on all nodes
+            first:** if no node with data is up, an empty ensemble starts. **Never copy or restore an acceptor's
+            directory.** Without ``storage``, the state survives the crash of processes, but the nodes of a majority of
+            acceptors and of one replica must stay up.
+        archive: The URL of object storage in which the state outlives the cluster: ``s3://bucket/prefix``, ``gs://``,
+            ``az://`` or ``file://``. Calls are uploaded within two seconds, and a new cluster resumes from the archive.
+            After an unclean shutdown, ``init`` waits until the previous cluster has been silent for
+            ``archive_takeover_s``, and warns of calls that may be missing. If another cluster is running the ensemble,
+            this cluster becomes its guest: it calls the other cluster's members, and takes over when they stop.
+        takeover: Whether this cluster may take over the archive (default True, or ``$CONCOORD_TAKEOVER``). With False
+            it starts no members and is only a client, so ``init`` waits until another cluster runs the ensemble. It has
+            no effect on a cluster that already has members.
+        placement: Ray's placement strategy for the members. With "SPREAD" (the default), members share nodes only while
+            there are too few nodes. With "STRICT_SPREAD" they never do. Under an autoscaler, members stay on the head
+            node, unless you set "STRICT_SPREAD", ``label_selector`` or ``failure_domain``, or Ray's GCS is
+            fault-tolerant.
+        label_selector: Restricts the members to nodes with these labels, in Ray's syntax. Among the matching nodes,
+            those that have no GPUs and are not spot instances are preferred.
+        failure_domain: A node label, such as "ray.io/availability-zone", across whose values the members are spread.
+        runtime_env: The Ray runtime environment of the members, for the libraries that your methods import. Members do
+            not inherit the ``runtime_env`` of the calling job.
+        ports: The inclusive range ``(low, high)`` of TCP ports on which members and gateways listen, one port each.
+            Defaults to Ray's worker ports.
+        session_ttl_s: How long a process may be unresponsive before it loses its locks and other grants, in seconds
+            (default 10).
+        timeout_s: The maximum time to wait for the ensemble to start, in seconds.
+        name: An older alias of ``ensemble``.
+        **settings: Any other fields of ``Config``, such as ``method_timeout_s``.
 
-    ``acceptors`` store the log, and any minority of them may die; ``replicas`` execute calls, and all but one may die.
-    ``registries`` keep the members' addresses. A process that is silent for ``session_ttl_s`` loses its locks and other
-    grants.
+    Returns:
+        The running ensemble.
 
-    ``storage`` is a directory on the disk of every node. With it, everything is on disk before it is acknowledged.
-    After all actors, or all of Ray, have stopped, the same call starts the ensemble again as it was, on the nodes that
-    have its data; it waits until enough of those nodes are up. Start Ray on all nodes first: if no node with data is
-    up, nothing shows that there was an ensemble, and an empty one begins. Never restore or copy an acceptor's
-    directory: an acceptor that has forgotten a promise can undo decisions. Rename the directory instead, as in
-    ``acceptor-0.bad``, and a view change adds a new acceptor. Without ``storage``, members keep unsynced files in their
-    node's Ray directory. These files survive the death of the members' processes, but not the end of the node. So the
-    nodes of a majority of the acceptors, and of one replica, must stay up.
+    Raises:
+        ConfigurationError: If the settings are invalid or conflict with the running ensemble, or if a port that the
+            ensemble needs is unreachable. Also if, within ``timeout_s``, the members cannot be placed, too few nodes
+            with data are up, or a recovery has not finished.
+        ArchiveUnavailable: If the archive cannot be reached.
+        StorageCorrupt: If the archive is damaged.
 
-    ``archive`` is a URL (``s3://bucket/prefix``, ``gs://``, ``az://`` or ``file://``) under which the state outlives
-    the cluster. The log is uploaded within two seconds, and a start on an empty cluster continues from the archive. If
-    the run that last wrote to the archive did not shut down cleanly, ``init`` waits until that run has been silent for
-    ``archive_takeover_s``, and warns of what may be missing. Raises ArchiveUnavailable or StorageCorrupt if the archive
-    cannot be read. If another cluster runs the ensemble, this cluster becomes its guest: its clients call the other
-    cluster's members, and it takes over when that cluster's run ends. With ``takeover=False``, or
-    ``CONCOORD_TAKEOVER=0``, it starts no members and is only a client, so ``init`` waits until some cluster runs the
-    ensemble. That has no effect on a cluster that has members already.
-
-    Members are kept on separate nodes, also as nodes come and go. With ``placement="SPREAD"`` members share nodes while
-    there are too few nodes; with ``STRICT_SPREAD`` they never do. ``label_selector`` restricts the nodes, in Ray's
-    syntax; among the matching nodes, those that are not spot instances and have no GPUs are preferred.
-    ``failure_domain`` names a node label, such as the zone; members are spread over its values too. Members run in the
-    cluster's environment plus the ``runtime_env`` given here, not in the ``runtime_env`` of the calling job. Under an
-    autoscaler, members stay on the head node so that they keep no worker alive. They spread to worker nodes only with
-    ``STRICT_SPREAD``, a ``label_selector`` or a ``failure_domain``, or if Ray's GCS is fault-tolerant.
-
-    Each member, and each node's gateway, listens at one TCP port. By default that is a free one of Ray's worker ports,
-    so the ensemble works wherever Ray's workers reach each other. ``ports=(low, high)`` gives another range, with both
-    ends included. If a member's port cannot be reached, ``init`` raises ConfigurationError within seconds, or warns if
-    the ensemble works without that connection.
-
-    ``settings`` are fields of ``Config``; for example ``log_to="host:port"`` sends the log messages
-    of all members to a ``concoord logdaemon``. Starts Ray if this process has not, as Ray's own calls do.
-
-    Raises ConfigurationError if the settings cannot work or contradict the existing ensemble, or if within
-    ``timeout_s`` the members cannot be placed, too few of the nodes with data are up, or a recovery has not ended. Safe
-    to repeat, from any process.
+    Examples:
+        ```py
+        concoord.init()  # The default ensemble. Its state ends with the Ray cluster.
+        concoord.init("shop", storage="~/concoord_data", archive="s3://my-bucket/concoord")
+        ```
     """
     settings.update(replicas=replicas, acceptors=acceptors, registries=registries, session_ttl_s=session_ttl_s)
     settings.update(placement=placement, label_selector=label_selector, failure_domain=failure_domain)
@@ -220,19 +245,31 @@ def init(
 def take_over(
     ensemble: str | None = None, *, timeout_s: float = 120.0, name: str | None = None, **settings: Any
 ) -> Ensemble:
-    """Have the cluster that owns the ensemble's archive hand it over to this one now, and wait until this one serves.
+    """Move an ensemble from the cluster that owns its archive to this cluster, and wait until it serves here.
 
-    ```py
-    concoord.take_over(archive="s3://my-bucket/concoord")
-    ```
+    Use it when this cluster's classes need libraries that the other cluster lacks. No call is lost, and callers in both
+    clusters keep their sessions and notice only a pause. If no other cluster owns the archive, this is the same as
+    ``init``. Safe to retry.
 
-    Use it when this cluster's classes need libraries that the other cluster lacks. The hand-over is an orderly one: no
-    call is lost, and callers in both clusters keep their sessions and notice only a pause. The other cluster becomes a
-    guest, so it takes over again if this one ends, unless it has an earlier release of this package. If it has another
-    Python, its callers get errors.
+    The other cluster becomes a guest, and takes over again if this cluster stops, unless it has an older release of
+    this package. If it has a different Python version, its callers get errors.
 
-    This does what ``init`` does with these ``settings``, and no more if no other cluster owns the archive. Raises
-    ConfigurationError without an archive, or if the hand-over has not ended after ``timeout_s``. Safe to repeat.
+    Args:
+        ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
+        timeout_s: The maximum time to wait for the hand-over, in seconds.
+        name: An older alias of ``ensemble``.
+        **settings: The ensemble's settings, as for ``init``, including ``archive``.
+
+    Returns:
+        The ensemble, now running in this cluster.
+
+    Raises:
+        ConfigurationError: If no archive is configured, or if the hand-over has not finished within ``timeout_s``.
+
+    Examples:
+        ```py
+        concoord.take_over(archive="s3://my-bucket/concoord")
+        ```
     """
     return start_or_attach(ensemble_or_name(ensemble, name), settings, {}, timeout_s, DesiredState.OWN)
 
@@ -284,27 +321,35 @@ def _has_terminal() -> bool:
 def shutdown(
     ensemble: str | None = None, *, force: bool = False, timeout_s: float = 120.0, name: str | None = None
 ) -> None:
-    """Stop the ensemble. No effect if there is none.
+    """Stop an ensemble. Does nothing if it is not running.
 
-    ```py
-    concoord.shutdown("shop")
-    ```
+    **Its state is lost, unless it has ``storage`` or an ``archive``,** from which ``init`` restores it. To delete saved
+    state, remove ``<storage>/<ensemble>`` on every node, and ``<archive>/<ensemble>``.
 
-    Its state is lost, unless it has ``storage`` or an ``archive``: then ``init`` starts it again as it was. To remove
-    the state, delete ``<storage>/<ensemble>`` on every node, and ``<archive>/<ensemble>``.
+    With an archive, the call returns once the whole state is uploaded and another cluster can take over. If that fails,
+    nothing is lost, and the call is safe to retry.
 
-    With an archive, ``shutdown`` returns once the archive has the whole state and has been released for another
-    cluster. If that cannot be done within ``timeout_s``, ``shutdown`` raises ArchiveUnavailable or QuorumLost; nothing
-    is lost, and it is safe to repeat. ``force=True`` stops the ensemble even then, **which loses what the archive
-    lacks**.
+    If a guest cluster takes over, this cluster remains its client while any local process holds a lock, a permit or a
+    delivery, and a warning names those processes. For their sake, the call waits up to half of ``timeout_s`` for a
+    guest that is still starting. A process that acquires something at the very moment of the shutdown gets GrantLost.
+    Without a guest, all holders lose their grants.
 
-    If a guest takes over, this cluster stays its client for as long as its processes hold a lock, a permit or a job,
-    and a warning names them. For their sake, ``shutdown`` waits up to half of ``timeout_s`` for a guest that is still
-    starting. The cluster ends at a moment when they hold nothing. A process that acquires something just then gets
-    ``GrantLost``, and nobody else gets that grant before its lease has run out. Without a guest, every holder loses
-    what it holds.
+    Args:
+        ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
+        force: Whether to stop even if the final upload to the archive fails, **which loses the calls that are not
+            archived yet**.
+        timeout_s: The maximum time to wait, in seconds.
+        name: An older alias of ``ensemble``.
 
-    Raises OtherVersion if the ensemble has another release of this package than this process.
+    Raises:
+        ArchiveUnavailable: If the final upload does not finish within ``timeout_s``.
+        QuorumLost: If the final upload is impossible because the ensemble has no leader.
+        OtherVersion: If the ensemble runs a different release of this package than this process.
+
+    Examples:
+        ```py
+        concoord.shutdown("shop")
+        ```
     """
     name = ensemble_or_name(ensemble, name)
     if (plan := current_plan(name)) is not None:
@@ -334,16 +379,25 @@ def _shut_down(plan: Plan, *, force: bool, timeout_s: float) -> None:
 
 
 def flush(ensemble: str | None = None, *, timeout_s: float = 60.0, name: str | None = None) -> None:
-    """Wait until the archive has every call that was acknowledged to any process before now. Safe to repeat.
+    """Wait until every call that has been acknowledged so far, to any process, is in the archive.
 
-    ```py
-    orders.put("order-17")
-    concoord.flush()  # Now the order survives even a sudden loss of the whole cluster.
-    ```
+    This takes about a second, and also verifies that no file that a restore needs is missing. Safe to retry.
 
-    That takes about a second, and includes a check that no file that a restore needs is missing. Raises
-    ArchiveUnavailable, with the reason, after ``timeout_s``; ConfigurationError if the ensemble has no archive;
-    OutcomeUnknown if it is stopped meanwhile.
+    Args:
+        ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
+        timeout_s: The maximum time to wait, in seconds.
+        name: An older alias of ``ensemble``.
+
+    Raises:
+        ArchiveUnavailable: If the upload does not finish within ``timeout_s``. The message gives the reason.
+        ConfigurationError: If the ensemble has no archive.
+        OutcomeUnknown: If the ensemble is stopped during the wait.
+
+    Examples:
+        ```py
+        orders.put("order-17")
+        concoord.flush()  # Now the order survives even a sudden loss of the whole cluster.
+        ```
     """
     if stand_in() is None:  # A test's local ensemble has nothing to wait for.
         client = connection_to(ensemble_or_name(ensemble, name)).client
@@ -352,13 +406,26 @@ def flush(ensemble: str | None = None, *, timeout_s: float = 60.0, name: str | N
 
 
 def status(ensemble: str | None = None, *, name: str | None = None) -> EnsembleStatus:
-    """Return the state of the ensemble and its members. Works while members are dead, but takes about a second then.
+    """Report the health of an ensemble and its members.
 
-    ```py
-    status = concoord.status()
-    if not status.is_healthy:
-        print(status.warnings)
-    ```
+    This also works while members are down, but then takes about a second.
+
+    Args:
+        ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
+        name: An older alias of ``ensemble``.
+
+    Returns:
+        The current status. Use its ``is_healthy`` and ``is_ready`` for health checks.
+
+    Raises:
+        ConfigurationError: If the ensemble is not running.
+
+    Examples:
+        ```py
+        status = concoord.status()
+        if not status.is_healthy:
+            print(status.warnings)
+        ```
     """
     check_has_members("status()")
     name = ensemble_or_name(ensemble, name)

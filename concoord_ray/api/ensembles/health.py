@@ -44,55 +44,73 @@ _DIRECTORY_TIMEOUT_S = 3.0
 
 @dataclass(frozen=True, slots=True)
 class MemberStatus:
-    """The state of one member. If it does not answer, the fields after ``index`` come from the view, or are None.
+    """The status of one member of an ensemble.
 
-    ```py
-    for member in concoord.status().replicas:
-        print(member.index, member.alive, member.is_leader)
-    ```
+    If the member does not respond, the fields after ``index`` come from the ensemble's membership list, or are None.
+
+    Examples:
+        ```py
+        for member in concoord.status().replicas:
+            print(member.index, member.alive, member.is_leader)
+        ```
     """
 
+    #: The member's role: "replica", "acceptor", "registry" or "gateway".
     role: str
     #: The member's index. It grows by 100 with each move to another node: replica 102 has replaced replica 2.
     index: int
+    #: Distinguishes the member from a predecessor with the same index. It changes when the member starts without data.
     incarnation: int | None
+    #: The id of the member's Ray node.
     node_id: str | None
+    #: The id of the member's process.
     pid: int | None
+    #: The host and port on which the member listens.
     address: Address | None
+    #: Whether the member responded.
     alive: bool
-    #: Whether the view includes this member. An acceptor that has restarted without its data votes only after a view
-    #: change has added it.
+    #: Whether the member belongs to the current membership (the view). An acceptor that restarted without its data
+    #: votes only after a reconfiguration has added it.
     in_view: bool
-    #: Replicas: every slot of the log below this one is applied.
+    #: For a replica, the first slot of the log that it has not applied yet.
     applied_slot: int | None = None
+    #: Whether the member is the leading replica.
     is_leader: bool = False
-    #: Replicas: the "object.method" that has been executing for longer than a second, if any.
+    #: For a replica, the "object.method" that has been running for longer than a second, if any.
     executing: str | None = None
-    #: The member's fault, if known. For a member that is not alive, this is usually a disk error. A live replica has a
-    #: fault if it cannot execute a slot, or if an object holds something that cannot be saved in a snapshot. In the
-    #: second case a lost replica may not come back, and the text names the object.
+    #: The member's fault, if known. For a dead member, this is usually a disk error. A live replica has a fault if it
+    #: cannot execute a slot, or if an object cannot be saved in a snapshot. In the second case the text names the
+    #: object, and a lost replica may be impossible to replace.
     fault: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class EnsembleStatus:
-    """The state of an ensemble at one moment, as reported by its members.
+    """The status of an ensemble, as returned by ``concoord.status``.
 
-    ```py
-    status = concoord.status()
-    print(status.has_quorum, status.tolerates_node_failures)
-    ```
+    Examples:
+        ```py
+        status = concoord.status()
+        print(status.has_quorum, status.tolerates_node_failures)
+        ```
     """
 
+    #: The ensemble's name.
     name: str
+    #: The ensemble's unique id.
     id: str
-    #: The epoch of the current view, -1 before the first.
+    #: The number of the current membership (the view), which grows with each reconfiguration. It is -1 before the
+    #: first.
     epoch: int
-    #: None while there is no leader.
+    #: The leading replica, or None while there is no leader.
     leader: MemberStatus | None
+    #: The members that execute calls.
     replicas: tuple[MemberStatus, ...]
+    #: The members that store the log.
     acceptors: tuple[MemberStatus, ...]
+    #: The members that keep the members' addresses.
     registries: tuple[MemberStatus, ...]
+    #: The actors, one on each node with callers, that supply the ObjectRefs of ``.remote()``.
     gateways: tuple[MemberStatus, ...]
     #: Number of acceptors in the view, None before the first view. More may run during a resize.
     voters: int | None = None
@@ -102,37 +120,35 @@ class EnsembleStatus:
     tolerates_node_failures: int = 0
     #: How many failure domains, such as zones, may fail at the same time. None if ``failure_domain`` is not set.
     tolerates_domain_failures: int | None = None
-    #: The reasons why the ensemble is not at full strength, short of memory, or less spread than the cluster allows;
-    #: the ports of running members that cannot be reached; ``near_limits``; and ``drifting``.
+    #: Problems that need attention: missing members, low memory, members that are less spread out than the cluster
+    #: allows, and unreachable ports. It includes ``near_limits`` and ``drifting``.
     warnings: tuple[str, ...] = ()
     #: Whether members stay on the head node because the cluster has an autoscaler. More nodes would not be used.
     stays_on_head: bool = False
     #: The ids of the nodes that the cluster's autoscaler cannot remove, because they have members.
     nodes_kept_alive: tuple[str, ...] = ()
-    #: Texts for operators, which do not affect ``is_ready``. They explain ``stays_on_head`` and ``nodes_kept_alive``
-    #: and how to change them, name each slow method that delays other calls, and say why the archive is behind.
-    #: They also name jumps of the clock, and the node of a present or former leader whose link is slow.
-    #: The last ones name members that are starved of CPU, and say what does not work with this version of Ray.
+    #: Information for operators that does not affect ``is_ready``: why members stay on the head node or keep nodes
+    #: alive, slow methods, why the archive lags, clock jumps, a leader's slow network link, members that are starved of
+    #: CPU, and features that do not work with this version of Ray.
     notes: tuple[str, ...] = ()
     #: How busy the leader's executor has been lately, and the methods that took most of its time.
     load: ExecutorLoad = ExecutorLoad()  # noqa: RUF009  # It is frozen.
-    #: For how many seconds the archive has lacked something that was acknowledged; 0 if it lacks nothing. None without
-    #: an archive, or without a leader.
+    #: The age in seconds of the oldest acknowledged call that is not in the archive yet, or 0 if there is none. None if
+    #: there is no archive or no leader.
     archive_lag_s: float | None = None
     #: Whether the members run in another cluster, which owns the archive. Only that cluster reports ``quarantined``.
     is_guest: bool = False
-    #: The members' release of this package; None if none answers.
+    #: The release of this package that the members run, or None if no member responds.
     release: str | None = None
     #: The number of processes with a session, by their release.
     callers: dict[str, int] = dataclasses.field(default_factory=dict, hash=False)
-    #: Those of the ``warnings`` that are about a limit that is 80 % used, a certificate in the last tenth of its
-    #: life, or many dispatchers of ended jobs. They do not affect ``is_ready``: a readiness probe that failed for them
-    #: would itself cause an outage.
+    #: The ``warnings`` about a limit that is 80% used, a certificate in the last tenth of its life, or many dispatchers
+    #: of finished jobs. They do not affect ``is_ready``, because a failing readiness probe would cause an outage.
     near_limits: tuple[str, ...] = ()
     #: The largest objects and families, as of the last snapshot. Empty in a guest's status.
     sizes: Sizes = Sizes()  # noqa: RUF009  # It is frozen.
-    #: Those of the ``warnings`` that name an object which differs between the replicas, so that its values may
-    #: change in a failover. They do not affect ``is_ready`` either: all other objects are safe.
+    #: The ``warnings`` about objects whose state differs between replicas, and so may change in a failover. They do not
+    #: affect ``is_ready``, because all other objects are safe.
     drifting: tuple[str, ...] = ()
 
     @property
@@ -148,7 +164,7 @@ class EnsembleStatus:
 
     @property
     def is_healthy(self) -> bool:
-        """Whether calls are executed: there is a leader and a quorum. Single objects may be ``quarantined``."""
+        """Whether the ensemble has a leader and a quorum, and so serves calls. Objects may still be ``quarantined``."""
         return self.leader is not None and self.has_quorum
 
 

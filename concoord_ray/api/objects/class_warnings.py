@@ -27,11 +27,11 @@ class EditedClassWarning(UserWarning):
 
 
 class ArgumentsIgnored(UserWarning):
-    """``get_if_exists=True`` found an object that was created with other arguments. The new arguments are ignored."""
+    """``get_if_exists=True`` found an object that was created with different arguments, and ignored the new ones."""
 
 
 class LibraryMismatch(UserWarning):
-    """A replicated class uses a library that the members lack, or that has another version or other settings there."""
+    """A replicated class uses a library that the members lack, or have with a different version or settings."""
 
 
 #: The settings of a process that change what a library computes, each with a test for its default.

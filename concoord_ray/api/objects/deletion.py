@@ -26,23 +26,32 @@ def delete(
     ensemble: str | None = None,
     no_restart: bool | None = None,
 ) -> None:
-    """Delete an object, given by name, id or handle. Waiting and later calls to it fail with NoSuchObject.
+    """Delete a replicated object and its state.
 
-    ```python
-    concoord.Counter.options(name="visits").remote()
-    concoord.delete("visits")
-    print(concoord.list_objects())  # []
-    ```
+    Waiting and later calls to the object raise NoSuchObject. Deleting a family deletes the objects of all its keys.
+    ``delete(family[key])`` deletes only that key's object, if it has one, and the next call to the key creates a new
+    object.
 
-    Raises ObjectHeld while somebody holds a lock, a permit or a delivery of the object, because a new object of the
-    same name could then have a second holder. ``force=True`` deletes it anyway, and the holders' blocks end with
-    GrantLost. Raises NoSuchObject if there is no such object.
+    Args:
+        target: The object's name, id or handle, or a family.
+        force: Whether to delete the object even while it is held. The holders' ``with`` blocks then raise GrantLost. A
+            single key of a family cannot be deleted while it is held, even with ``force``.
+        namespace: The namespace in which to look up a name.
+        ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
+        no_restart: For compatibility with ``ray.kill``. With True, it is not an error if the handle's object is already
+            deleted. False raises ConfigurationError.
 
-    A family is deleted with the objects of all its keys. After ``delete(family[key])`` the key's next call creates a
-    new object, and it is no error if the key had none. A key that is held cannot be deleted even with ``force``, since
-    its holder's release would reach the new object.
+    Raises:
+        ObjectHeld: If a caller holds a lock, a permit or a delivery of the object. A new object with the same name
+            could otherwise have a second holder.
+        NoSuchObject: If there is no such object.
 
-    ``no_restart=True`` is for a line that was written for ``ray.kill``. As there, the handle's object may be gone.
+    Examples:
+        ```python
+        concoord.Counter.options(name="visits").remote()
+        concoord.delete("visits")
+        print(concoord.list_objects())  # []
+        ```
     """
     if no_restart is not None and not no_restart:
         raise ConfigurationError(

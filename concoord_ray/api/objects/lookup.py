@@ -37,21 +37,31 @@ def get(name: str, cls: type[T], *, namespace: str | None = None, ensemble: str 
 
 
 def get(name: str, cls: Any = None, *, namespace: str | None = None, ensemble: str | None = None) -> Any:
-    """Return the handle of the object called ``name``. Linearizable, safe to retry.
+    """Look up a replicated object by name, like ``ray.get_actor``.
 
-    ```python
-    concoord.Counter.options(name="visits").remote(10)
-    print(concoord.get("visits").increment())  # 11
-    ```
+    This connects to Ray if needed. The lookup is linearizable, and safe to retry. Inside a replicated method, it finds
+    the objects of that method's own ensemble, and does not block.
 
-    Like ``ray.get_actor``, this connects to Ray if needed, and takes a namespace as its second argument. It raises a
-    NoSuchObject that is a ValueError, also if the ensemble has not been started.
+    Args:
+        name: The object's name.
+        cls: The object's class, so that type checkers know the handle's methods. The options in its decorator then
+            provide the defaults for ``namespace`` and ``ensemble``. A string in this position is a namespace, as in
+            Ray.
+        namespace: The object's namespace, if it has one.
+        ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
 
-    In a replicated method it finds the objects of that method's own ensemble, and does not block.
+    Returns:
+        The handle of the object or family.
 
-    With ``cls``, type checkers know the handle's methods, and ``namespace`` and ``ensemble`` default to the options in
-    the decorator of ``cls``. Raises TypeError if the object is of another class, and lacks some of the methods of
-    ``cls``.
+    Raises:
+        NoSuchObject: If no object has this name, or if the ensemble is not running. It is also a ValueError, as in Ray.
+        TypeError: If the object is of a different class that lacks some methods of ``cls``.
+
+    Examples:
+        ```python
+        concoord.Counter.options(name="visits").remote(10)
+        print(concoord.get("visits").increment())  # 11
+        ```
     """
     if isinstance(cls, str) and namespace is None:
         return get(name, namespace=cls, ensemble=ensemble)
@@ -112,15 +122,25 @@ def present_id(handle: Handle[Any]) -> int | None:
 
 
 def list_objects(*, namespace: str | None = None, ensemble: str | None = None) -> list[str]:
-    """Return the full names of all objects, or the names within a namespace, in order of creation. Safe to retry.
+    """List the names of the ensemble's named objects.
 
-    ```python
-    concoord.Counter.options(name="visits").remote()
-    concoord.Lock.options(name="books").remote()
-    print(concoord.list_objects())  # ['visits', 'books']
-    ```
+    The names are read in pages while other calls continue, so an object that is deleted in the meantime may be missing.
+    Safe to retry.
 
-    The names are read in pages, between which other calls go on. An object that is deleted meanwhile may be missing.
+    Args:
+        namespace: List only this namespace, and omit its prefix. By default, all names are listed in full, as
+            "namespace/name".
+        ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
+
+    Returns:
+        The names, in order of creation.
+
+    Examples:
+        ```python
+        concoord.Counter.options(name="visits").remote()
+        concoord.Lock.options(name="books").remote()
+        print(concoord.list_objects())  # ['visits', 'books']
+        ```
     """
     prefix = name_prefix(namespace)
     listed = list_all(reader_of(ensemble), ListObjects())

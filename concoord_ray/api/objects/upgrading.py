@@ -84,70 +84,81 @@ def upgrade(
     dry_run: bool = False,
     ensemble: str | None = None,
 ) -> Handle[Any] | UpgradeReport:
-    """Give an object a new class, as one command of the log, and return its handle.
+    """Atomically replace an object's class with a new version, and optionally migrate its state.
 
-    ```python
-    @concoord.replicated
-    class Till:
-        def __init__(self):
-            self.euros = 3
+    The object keeps its state, identity, holders and waiters, and all existing handles reach the new code. Globals and
+    class attributes take the values in the new source. A family is upgraded as a whole. [The
+    manual](../docs/changing-code.md) has the details.
 
-        def total(self):
-            return self.euros
+    The call is idempotent. If the object already has this version, ``migrate`` does not run again. If it had this
+    version earlier and has been upgraded since, as when a worker with old code restarts, it keeps the later version.
+    EditedClassWarning reports a version that was kept, and a ``migrate`` that never ran.
+
+    Suspended calls and background tasks finish with the code that they started with, and EditedClassWarning lists them.
+    Only a change of Python version cancels them. An upgrade to a new version also ends a quarantine, and replays any
+    calls that were kept for the object (see ``resume``) with the new class.
+
+    From now on, the Ray tasks that the object submits run in this Ray job, even if the class is unchanged. They stay in
+    the old job, with a warning, if this job has a ``runtime_env`` that the object had earlier, or lacks the old job's
+    ``working_dir`` or ``py_modules``.
+
+    Args:
+        name_or_handle: The object's name, id or handle, or a family.
+        cls: The new class.
+        migrate: A function ``migrate(obj)`` that adapts the object's attributes in place. It must be deterministic,
+            like a method. If it raises an exception, ``upgrade`` raises it too, and nothing changes. In a family, it
+            runs for each key's object.
+        classes: Classes of values in the object's state that should be upgraded too. Classes that ``cls`` uses are
+            included automatically. Other imported classes of the same package are upgraded along with them, but editing
+            only such a class does not make a new version.
+        force: Whether to upgrade and migrate even if the object has or had this version, for example to roll back. With
+            the current class and no ``migrate``, this reloads the classes, as may be needed after a library update. It
+            also moves the object's Ray tasks to this job in every case, and lets the replayed calls of a quarantined
+            object return different results than their callers got.
+        check: Whether to refuse an upgrade that would break the object.
+        dry_run: Whether to only migrate and check a copy. A dry run changes nothing, and raises whatever the upgrade
+            would raise.
+        ensemble: The ensemble's name. Defaults to the ``ensemble`` option of ``cls``, or else to the default ensemble.
+
+    Returns:
+        The object's handle, or with ``dry_run`` an ``UpgradeReport``.
+
+    Raises:
+        UpgradeRefused: If the object lacks an attribute that the new ``__init__`` assigns, a stored dataclass lacks a
+            new field, a suspended call or a timer needs a method that was removed, or the upgrade would reset a
+            modified global or class attribute.
+        NotDeterministic: If the new class or ``migrate`` fails the determinism check.
+        NoSuchObject: If there is no such object.
+
+    Examples:
+        ```python
+        @concoord.replicated
+        class Till:
+            def __init__(self):
+                self.euros = 3
+
+            def total(self):
+                return self.euros
 
 
-    @concoord.replicated
-    class TillWithCents:
-        def __init__(self):
-            self.cents = 0
+        @concoord.replicated
+        class TillWithCents:
+            def __init__(self):
+                self.cents = 0
 
-        def total(self):
-            return self.cents / 100
-
-
-    def to_cents(till):
-        till.cents = 100 * till.euros
-        del till.euros
+            def total(self):
+                return self.cents / 100
 
 
-    till = Till.remote()
-    concoord.upgrade(till, TillWithCents, migrate=to_cents)
-    print(till.total())  # 3.0
-    ```
+        def to_cents(till):
+            till.cents = 100 * till.euros
+            del till.euros
 
-    The object keeps its state, identity, holders and waiters, and all of its handles reach the new code.
-    ``migrate(obj)`` adapts the object's attributes, and must be deterministic, like a method. If ``migrate`` raises,
-    this call raises too, and nothing has changed. An upgrade to a new version ends a quarantine. If answered calls were
-    kept for the quarantined object (see ``resume``), they are executed with the new class.
 
-    A family is upgraded as a whole: ``migrate`` runs for the object of each key, and later keys get the new class.
-
-    A suspended call or task finishes with the code that it began with, and EditedClassWarning lists those. Only an
-    upgrade to another version of Python cancels them. Globals and class attributes are as the new source has them.
-
-    Raises UpgradeRefused if the object would break: if it lacks an attribute that the new ``__init__`` assigns, if a
-    stored dataclass lacks a new field, if a suspended call or a timer needs a method that is gone, or if a method has
-    changed a variable that would start anew.
-
-    ``check=False`` upgrades all the same. ``dry_run=True`` migrates and checks a copy, and changes nothing. It raises
-    what the upgrade would, and otherwise returns an ``UpgradeReport`` in place of the handle.
-
-    Values in the object's state are upgraded too, if their class is used by ``cls`` or is listed in ``classes``. Other
-    classes of the same package that this process has imported are upgraded along with these, but an edit of only such
-    a class makes no new version, and so upgrades nothing.
-
-    The Ray tasks that the object calls from now on run in this job, with its modules and variables, even if the class
-    is unchanged. They stay in the old job, with a warning, if this job has a ``runtime_env`` that the object had
-    earlier, or lacks the ``working_dir`` or ``py_modules`` that the old job had. ``force=True`` moves them anyway.
-
-    Safe to repeat: if the object has this version already, ``migrate`` does not run again; EditedClassWarning says so
-    if the object got this version without that function. If the object had this version earlier and has been upgraded
-    since, it keeps the later version, with the same warning. That happens when a worker with old code restarts.
-    ``force=True`` upgrades and migrates in both cases, for example to roll back. With the present class and no
-    ``migrate``, it loads the classes anew, as they may need after a library's update. It also lets the kept calls of a
-    quarantined object return other results than their callers got.
-
-    An object without a name may be given by its id. ``ensemble`` defaults to that of ``cls``.
+        till = Till.remote()
+        concoord.upgrade(till, TillWithCents, migrate=to_cents)
+        print(till.total())  # 3.0
+        ```
     """
     decorated = _with_options(cls)
     classes = tuple(classes)

@@ -24,16 +24,23 @@ from concoord_ray.runtime.pickling.values.opaque_values import decode_result
 
 
 def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
-    """Return who holds what in the ensemble, since when, who waits for it, and which callers are in a deadlock.
+    """Report which callers hold or wait for each lock or other object, and detect deadlocks.
 
-    ```python
-    with concoord.Lock.options(name="books").remote():
-        print([use.name for use in concoord.ps().used])  # ['books']
-    ```
+    This costs one read for every 2,000 objects in use, and one for the deadlocks. Safe to retry.
 
-    Objects with the most waiting calls come first. At most ``limit`` objects are listed, each with at most ``limit``
-    holders and ``limit`` waiters; the total numbers are always included, and ``limit`` does not affect
-    ``deadlocks``. This takes a cheap read for every 2,000 objects in use, and one for the deadlocks. Safe to retry.
+    Args:
+        ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
+        limit: The maximum number of objects to list, and of holders and of waiters for each object. It does not affect
+            the totals or ``deadlocks``.
+
+    Returns:
+        The objects in use, those with the most waiting calls first, and any deadlocks.
+
+    Examples:
+        ```python
+        with concoord.Lock.options(name="books").remote():
+            print([use.name for use in concoord.ps().used])  # ['books']
+        ```
     """
     uses = all_uses(reader_of(ensemble), ListUses(checked_positive(limit)), decode_uses)
     if not uses.n_waiting:
@@ -45,17 +52,27 @@ def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
 
 
 def inspect(name: str | int, *, ensemble: str | None = None, limit: int = 100) -> ObjectReport:
-    """Return a report on one object: its class, methods, state and size, its holders, waiters and deadlocks.
+    """Report an object's class, methods, state, size, holders, waiters and deadlocks.
 
-    ```python
-    concoord.Counter.options(name="visits").remote()
-    print(concoord.inspect("visits").use.class_name)  # Counter
-    ```
+    The ``__repr__`` of the object and of its values runs on the leader, like a ``@readonly`` method, unless they are
+    large. The read is linearizable, and safe to retry.
 
-    In place of a name it takes an id, as ``concoord ls --all`` shows them. ``state`` has the first ``limit``
-    attributes, or entries of a map or set, as shortened text; 200 at most. The ``__repr__`` of the object and of its
-    values runs on the leader, as a ``@readonly`` method does, unless they are large. Raises NoSuchObject if there is no
-    such object. Linearizable, safe to retry.
+    Args:
+        name: The object's name, or its id as shown by ``concoord ls --all``.
+        ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
+        limit: The maximum number of entries in each list of the report. Its ``state`` never has more than 200.
+
+    Returns:
+        The report. Its ``state`` has the object's attributes, or the entries of a map or set, as shortened text.
+
+    Raises:
+        NoSuchObject: If there is no such object.
+
+    Examples:
+        ```python
+        concoord.Counter.options(name="visits").remote()
+        print(concoord.inspect("visits").use.class_name)  # Counter
+        ```
     """
     if type(name) is int:
         object_id = checked_positive(name)

@@ -90,23 +90,38 @@ def restart(
     name: str | None = None,
     **settings: Any,
 ) -> Ensemble:
-    """Replace all members by new ones, and keep objects, sessions, holders, waiters, watches and refs.
+    """Replace all members of a running ensemble, to change its settings or update this package.
 
-    ```py
-    concoord.restart(method_timeout_s=120)  # Changes one setting, and keeps the others.
-    ```
+    Calls pause during the restart. Objects, sessions, held locks, waiting calls, watches and refs are preserved. The
+    new members run this process's release of the package, and reload the TLS certificate. After a change of release, a
+    warning says where the old release's last snapshot is kept.
 
-    Calls wait meanwhile. The new members have this process's release of the package, and read the TLS certificate anew.
-    ``settings`` are as for ``init``. Those that are not given stay, whatever the environment says. ``archive`` cannot
-    change, and ``max_frame_bytes`` can only rise. Processes that are connected already keep their own timeouts and
-    their lease. With ``new_secret=True`` they read the new secret from Ray; proxies and forked children cannot, and
-    lose their sessions.
+    If this process is interrupted or dies after the new members have started, the restart continues. A second restart
+    waits for the first. Safe to retry.
 
-    After a change of release, a warning says where the old release's last snapshot is kept.
+    Args:
+        ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
+        new_secret: Whether to rotate the ensemble's secret. Connected processes read the new secret from Ray. Proxies
+            and forked children cannot, and lose their sessions.
+        timeout_s: The maximum time to wait, in seconds.
+        name: An older alias of ``ensemble``.
+        **settings: The settings to change, as for ``init``. The others keep their values, regardless of environment
+            variables. ``archive`` cannot change, and ``max_frame_bytes`` can only increase. Processes that are already
+            connected keep their timeouts and their lease.
 
-    Raises ConfigurationError if the new members cannot start or cannot load the state within ``timeout_s``, and
-    QuorumLost if the old ones have no leader. The old members then go on. If this process is interrupted or dies, a
-    restart whose members have started goes on. A second restart waits for the first. Safe to repeat.
+    Returns:
+        The restarted ensemble.
+
+    Raises:
+        ConfigurationError: If the new members cannot start or load the state within ``timeout_s``. The old members keep
+            running.
+        QuorumLost: If the old members have no leader.
+        OtherVersion: If this process has an older release of this package than the ensemble.
+
+    Examples:
+        ```py
+        concoord.restart(method_timeout_s=120)  # Changes one setting, and keeps the others.
+        ```
     """
     check_has_members("restart()")
     name = ensemble_or_name(ensemble, name)

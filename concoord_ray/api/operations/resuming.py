@@ -20,23 +20,33 @@ logger = logging.getLogger(__name__)
 def resume(
     target: str | int | Handle[Any] | Typed | Family[Any], *, discard_calls: bool = False, ensemble: str | None = None
 ) -> Handle[Any]:
-    """End the quarantine of an object, given by name, id or handle, and of the objects that were quarantined with it.
+    """End the quarantine of an object, and of any objects that were quarantined with it.
 
-    ```py
-    print(concoord.inspect("orders").fault)  # Says why the object is quarantined.
-    orders = concoord.resume("orders")
-    ```
+    An object is quarantined when its code crashes or hangs, or its state cannot be saved or loaded. It resumes with the
+    same code, from its state before the faulty call. Holders whose sessions are alive keep their grants. Safe to retry.
 
-    The object continues with the same code from its last good state. That is the state before the faulty call.
-    Holders whose sessions are alive keep what they hold. Returns the handle. Safe to repeat.
+    This also sends the object's outgoing calls that were held back after ``restore``, or after a ``recover`` to an
+    earlier state. Calls that are waiting for a job's ``working_dir`` or ``py_modules`` are sent too, using this job's
+    if it has any.
 
-    If the fault appeared during a replay of the log, later calls to the object may have been answered already. These
-    calls were kept, and are executed first. ``discard_calls=True`` drops them instead, **which loses their changes**.
+    Args:
+        target: The object's name, id or handle, or a family.
+        discard_calls: If the fault occurred during a replay of the log, later calls to the object may have been
+            answered already. By default they are executed again first. True discards them, **which loses their
+            changes**.
+        ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
 
-    After ``restore``, or a ``recover`` that went back in time, this also lets the object's held calls leave.
-    Calls that wait for a job with files go too: with this job's files if it has any, and else without.
+    Returns:
+        The object's handle.
 
-    Raises Quarantined if the state still cannot be loaded, or a kept call still fails.
+    Raises:
+        Quarantined: If the state still cannot be loaded, or if a replayed call fails again.
+
+    Examples:
+        ```py
+        print(concoord.inspect("orders").fault)  # Says why the object is quarantined.
+        orders = concoord.resume("orders")
+        ```
     """
     handle = handle_of(target, ensemble)
     if isinstance(handle, SpreadHandle):

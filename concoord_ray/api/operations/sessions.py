@@ -15,16 +15,28 @@ from concoord_ray.protocol.reports import SessionUses, decode_session_uses
 
 
 def lease(seconds: float, *, ensemble: str | None = None) -> contextlib.AbstractContextManager[None]:
-    """Return a context manager that extends this process's lease to ``seconds`` for the duration of the block.
+    """Return a context manager that extends this process's session timeout for the duration of a block.
 
-    ```py
-    with lock, concoord.lease(300):
-        solve_in_native_code()
-    ```
+    Use it around native code that holds the GIL for longer than ``session_ttl_s``, which would stop the process's
+    heartbeats and cost it its locks. In exchange, if the process hangs or its node is lost inside the block, other
+    processes wait that long for its locks.
 
-    The process may then be silent for that long without losing its locks. Use it around a native call that holds the
-    GIL for longer than ``session_ttl_s``. If the process hangs or its node is lost meanwhile, other processes wait that
-    long for its locks. If blocks overlap, the longest lease applies. A lease never shortens ``session_ttl_s``.
+    Args:
+        seconds: How long the process may be unresponsive without losing its locks. If blocks overlap, the longest lease
+            applies. A value below ``session_ttl_s`` has no effect.
+        ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
+
+    Returns:
+        A context manager for ``with``.
+
+    Raises:
+        ConfigurationError: If ``seconds`` is not a positive number of at most 1e9.
+
+    Examples:
+        ```py
+        with lock, concoord.lease(300):
+            solve_in_native_code()
+        ```
     """
     if type(seconds) not in (int, float) or not 0 < seconds <= 1e9:
         raise ConfigurationError(f"lease({seconds!r}): give a positive number of seconds, at most 1e9.")
@@ -39,19 +51,30 @@ def session_uses(session: int, *, ensemble: str | None = None, limit: int = 100)
 
 
 def kill_session(session: int, *, ensemble: str | None = None, limit: int = 100) -> SessionUses:
-    """End a session as if its process had died, and return what the session held and waited for.
+    """End a process's session as if the process had died, which releases everything that it holds.
 
-    ```py
-    holder = concoord.get("books").inspect().holders[0]
-    concoord.kill_session(holder.session)
-    ```
+    The process itself keeps running. Its waiting calls, or else its next call, raise SessionExpired, and the call after
+    that opens a new session. Until then, only a fencing token stops it from acting as if it still held a lock.
 
-    ``session`` is the number that ``ps`` shows. Everything that the session held is released at once, and granted to
-    waiting calls. The process itself keeps running: its waiting calls, or else its next call, fail with SessionExpired,
-    and the call after that opens a new session. Until then only a fencing token keeps the process from writing as if it
-    still held a lock. Raises ConfigurationError if there is no such session.
+    If the session belongs to a replicated object, the object loses its grants and its calls that wait for a grant. Its
+    other calls continue.
 
-    A replicated object loses its grants, and its calls that wait for one. Its other calls go on.
+    Args:
+        session: The session number, as shown by ``ps`` and ``inspect``.
+        ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
+        limit: The maximum number of objects to list in the result.
+
+    Returns:
+        What the session held and waited for.
+
+    Raises:
+        ConfigurationError: If there is no such session.
+
+    Examples:
+        ```py
+        holder = concoord.get("books").inspect().holders[0]
+        concoord.kill_session(holder.session)
+        ```
     """
     command = EndSession(checked_positive(session), checked_positive(limit), own_site())
     _, answer = ask(or_default(ensemble), command, readonly=False)

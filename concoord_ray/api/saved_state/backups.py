@@ -36,24 +36,35 @@ def backup(
     progress: OnProgress = ignore_progress,
     name: str | None = None,
 ) -> int:
-    """Write the state of the whole ensemble to a file on this machine, or to a URL, while calls go on.
+    """Write a backup of the whole ensemble to a local file or to object storage, without pausing calls.
 
-    ```py
-    concoord.backup("monday.backup")
-    ```
+    The backup includes every call that was acknowledged before this one. It is written atomically, with a checksum. An
+    object that cannot be pickled does not prevent the backup: a warning names it, and a recovery quarantines it. Load a
+    backup with ``recover`` or ``restore``. Safe to retry.
 
-    A URL names one object, as in ``s3://team/monday``, in any store that ``archive=`` takes. ``progress`` is called
-    with three arguments: a description of the current step, the amount done, and the step's total, which is 0 while it
-    is unknown.
+    Args:
+        path: A file on this machine, or the URL of one object, such as ``s3://team/monday``, in any store that
+            ``archive`` supports.
+        ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
+        timeout_s: How long to keep trying while members are failing, in seconds.
+        progress: A callback for progress reports, called as ``progress(step, done, total)``. ``step`` is a description,
+            and ``total`` is 0 while it is unknown.
+        name: An older alias of ``ensemble``.
 
-    The backup includes everything that was acknowledged before this call. Returns the first slot that it does not
-    include. The file is written completely or not at all, and has a checksum. Safe to repeat.
+    Returns:
+        The first slot of the log that the backup does not include.
 
-    An object that cannot be pickled does not prevent the backup. A warning names it, and a recovery quarantines it.
+    Raises:
+        ConfigurationError: Immediately, if a file cannot be written at ``path``.
+        ArchiveUnavailable: If the object store refuses the upload.
+        SnapshotFailed: If a replica cannot take a snapshot, for example for lack of memory.
+        QuorumLost: If there is still no leader after ``timeout_s``.
+        CallTimeout: If there is a leader, but no snapshot after ``timeout_s``.
 
-    Raises ConfigurationError, at once, if a file cannot be written at ``path``; ArchiveUnavailable if the store
-    refuses; SnapshotFailed if a replica cannot take a snapshot, as for lack of memory. While members fail, it tries
-    until ``timeout_s`` is over. Then it raises QuorumLost if there is no leader, and otherwise CallTimeout.
+    Examples:
+        ```py
+        concoord.backup("monday.backup")
+        ```
     """
     check_has_members("backup()")
     write = backup_writer(path)

@@ -81,35 +81,49 @@ def recover(
     name: str | None = None,
     **settings: Any,
 ) -> Ensemble:
-    """Start an ensemble again from what is left of it, or from an earlier state. This never happens automatically.
+    """Rebuild an ensemble after it has lost its quorum, or roll it back to a backup or an earlier time.
 
-    ```py
-    concoord.recover()  # From what is left of an ensemble that has lost too many members.
-    concoord.recover(source="monday.backup")  # Or from a backup.
-    ```
+    Recovery never happens automatically, because **calls that were acknowledged after the recovered state are lost**. A
+    warning gives the slot and time at which that state ends.
 
-    ``source`` is the file or URL of a backup, the URL of an archive, or the directory of one replica. ``at`` selects
-    the state at that time from an archive: from ``source`` if it is given, and otherwise from the ensemble's own
-    archive. A time without a zone is local time.
+    Without ``source`` and ``at``, it uses the most recent state found in a replica's memory, on any node's disk, or in
+    the archive. After a ``shutdown``, or on a new cluster, pass ``storage=`` so that the disks are found. A single disk
+    has everything after a clean stop, and all but the last seconds after a crash.
 
-    Without ``source`` and ``at``, the state is the most advanced one in a replica's memory, on any node's disk, or in
-    the archive. After a ``shutdown``, or on a new cluster, give ``storage=`` so that the disks are found. One disk has
-    everything after an orderly stop, and all but the last seconds after a crash.
-
-    **Calls that were acknowledged after that state are lost**; a warning says at which slot and time it ends. The old
-    ensemble is stopped; its data, if it had ``storage``, stay on disk. Old sessions end at once and release what they
-    held. Each process gets one SessionExpired, and then its handles work again. Fencing tokens are higher than all
-    earlier ones. ``settings`` are as for ``init``; those that are not given stay as they were. The new ensemble writes
-    to an archive if the old one did or ``archive=`` is given, and that archive keeps its past. A ``source`` is only
-    read. ``progress`` is as for ``backup``. With ``source`` or ``at``, an object's calls of Ray wait for ``resume``.
-
-    Raises ConfigurationError if nothing is left of the ensemble, or if it needs no recovery. ``force=True`` rolls back
-    even a healthy ensemble; the warning then says how many slots it loses. Raises StorageError, before anything is
-    stopped, if the source is damaged or cannot be read; and OtherVersion if it needs an earlier release.
+    The old ensemble is stopped, and its ``storage`` stays on disk. All sessions end and release their locks. Each
+    process gets one SessionExpired, after which its handles work again. New fencing tokens are higher than all earlier
+    tokens. With ``source`` or ``at``, the objects' calls to Ray tasks and actors are held back until ``resume``.
 
     If the recovery is interrupted by ``timeout_s`` or by the death of this process, call ``recover`` again. A state
-    from a replica's memory is kept in a directory meanwhile. Error messages name that, and the next ``recover`` on the
-    same machine finds it.
+    that was rescued from a replica's memory is kept in a local directory, which error messages name, and which the next
+    ``recover`` on the same machine finds.
+
+    Args:
+        ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
+        source: The file or URL of a backup, the URL of an archive, or the directory of one replica. It is only read.
+        at: The point in time to return to, in the archive at ``source`` or else in the ensemble's own archive. A naive
+            datetime is local time.
+        force: Whether to roll back even a healthy ensemble. The warning then says how many slots are lost.
+        timeout_s: The maximum time to wait, in seconds.
+        progress: A callback for progress reports, called as ``progress(step, done, total)``. ``step`` is a description,
+            and ``total`` is 0 while it is unknown.
+        name: An older alias of ``ensemble``.
+        **settings: The settings to change, as for ``init``. The others keep their values. So the new ensemble writes to
+            the old ensemble's archive, if it had one, and that archive keeps its history.
+
+    Returns:
+        The recovered ensemble.
+
+    Raises:
+        ConfigurationError: If no state is left to recover from, or if the ensemble needs no recovery.
+        StorageError: If the source is damaged or unreadable. Nothing has been stopped.
+        OtherVersion: If the source can only be read by an earlier release of this package.
+
+    Examples:
+        ```py
+        concoord.recover()  # From what is left of an ensemble that has lost too many members.
+        concoord.recover(source="monday.backup")  # Or from a backup.
+        ```
     """
     check_has_members("recover()")
     refuse_untested_python()

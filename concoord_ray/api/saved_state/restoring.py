@@ -46,27 +46,44 @@ def restore(
     timeout_s: float = 120.0,
     progress: OnProgress = ignore_progress,
 ) -> Handle[Any]:
-    """Add to the running ensemble a copy of the object ``name`` as it was at the time ``at``, and return its handle.
+    """Restore one object from the archive or a backup, as a new object in the running ensemble.
 
-    ```py
-    an_hour_ago = datetime.now() - timedelta(hours=1)
-    earlier = concoord.restore("orders", at=an_hour_ago, to="orders-earlier")
-    ```
+    The copy has no holders or waiters. Timers that have come due since ``at`` fire immediately. But if the state comes
+    from another ensemble, or from before a recovery, each timer and ``ttl`` continues with the time that it had left.
+    Handles in the copy still refer to the original objects, and its calls to tasks, actors and other objects are held
+    back until ``resume``.
 
-    The copy is a new object called ``to``, by default ``name`` again. It has no holders and no waiters, and timers that
-    have come due since ``at`` fire now. If the state is another ensemble's, or from before a recovery, each timer and
-    ``ttl`` goes on with the time that it had left. A condition is copied with its lock. The copy's handles name the
-    originals, and its calls of tasks, actors and other objects are held until ``resume``.
+    A condition is copied with its lock, and a family with all its keys. During the restore, one replica needs memory
+    for a second copy of the ensemble's whole state. A retry is safe, because it cannot create a second copy.
 
-    The state comes from the ensemble's archive, or from a ``source`` as in ``recover``; a backup needs no ``at``. A
-    replica needs memory for a second copy of the whole state meanwhile. ``progress`` is as for ``backup``.
+    Args:
+        name: The name that the object had in the saved state.
+        at: The point in time to restore from an archive. A naive datetime is local time. A backup needs no ``at``.
+        to: The name of the copy. Defaults to ``name``. A name such as ``accounts[17]`` makes the copy the object for
+            that key of a family.
+        source: A backup or an archive, as for ``recover``. Defaults to the ensemble's own archive.
+        namespace: The namespace of ``name`` and ``to``.
+        ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
+        timeout_s: The maximum time to wait, in seconds.
+        progress: A callback for progress reports, called as ``progress(step, done, total)``. ``step`` is a description,
+            and ``total`` is 0 while it is unknown.
 
-    A family is copied with all its keys. A copy called ``accounts[17]`` becomes the object for that key.
+    Returns:
+        The copy's handle.
 
-    Raises NoSuchObject if there was no such object then, and ObjectExists if the new name is taken, so a retry is safe.
-    Raises Quarantined if the object was quarantined then, or if the copy cannot be loaded. In the second case the copy
-    stays, for ``upgrade``, ``resume`` or ``delete``. Raises FrameTooLarge if the copy is larger than
-    ``max_frame_bytes``.
+    Raises:
+        NoSuchObject: If the object did not exist at that time.
+        ObjectExists: If the name of the copy is taken.
+        Quarantined: If the object was quarantined at that time, or if the copy cannot be loaded. In the second case the
+            copy remains, so that you can ``upgrade``, ``resume`` or ``delete`` it.
+        FrameTooLarge: If the copy is larger than ``max_frame_bytes``.
+        ConfigurationError: If neither ``at`` nor ``source`` is given.
+
+    Examples:
+        ```py
+        an_hour_ago = datetime.now() - timedelta(hours=1)
+        earlier = concoord.restore("orders", at=an_hour_ago, to="orders-earlier")
+        ```
     """
     check_has_members("restore()")
     ray_nodes.check_is_in_cluster("restore()")
