@@ -99,7 +99,7 @@ def _one_deadlock_lines(deadlock: Deadlock) -> list[str]:
     if deadlock.doubt:
         heading = f"Possible deadlock, but {deadlock.doubt}."
     else:
-        heading = "DEADLOCK: none of these can go on. End one with 'concoord kill-session ID --ensemble ENSEMBLE'."
+        heading = "DEADLOCK: no caller below can proceed. End one with 'concoord kill-session ID --ensemble ENSEMBLE'."
     waits = [(use, waiting) for use in deadlock.objects for waiting in use.waiting]
     rows = []
     for use, waiting in waits[:_MOST_OF_DEADLOCKS]:

@@ -203,7 +203,7 @@ def _archives_as_text(archives: Iterable[Contents]) -> str:
 
 
 def _as_text(contents: Contents) -> str:
-    owner = f"on {', '.join(contents.hosts)}, last sign of life at {contents.last_written}"
+    owner = f"on {', '.join(contents.hosts)}, last heartbeat at {contents.last_written}"
     restores = f"from {contents.earliest} to {contents.latest}, which is slot {contents.next_slot}"
     shown = contents.snapshots[-_SHOWN_SNAPSHOTS:]
     rows = [

@@ -154,8 +154,8 @@ def _recovery_text(name: str, kept_until_ns: int) -> str:
     moment = datetime.fromtimestamp(kept_until_ns / 1e9, timezone.utc).isoformat(timespec="milliseconds")
     kept = f"Its state was kept up to {moment}, and later calls are lost" if kept_until_ns else "All its calls are lost"
     return (
-        f"The ensemble {name!r} has started again after a sudden loss or a recovery. {kept}. What this process held "
-        f"was released. This call was not executed. Handles work again from now on: acquire again what you need."
+        f"The ensemble {name!r} has restarted after a sudden loss or a recovery. {kept}. This process's locks and "
+        f"permits were released. This call was not executed. Handles work again: reacquire your locks, and retry."
     )
 
 

@@ -359,4 +359,4 @@ def run_job_and_update_service() -> None:
     blue.delete()
     assert "visits: 4" in worker.run(VISIT)
     worker.end_load(load)
-    assert all("did not end in order" not in pod.log.read_text() for pod in (blue, green))
+    assert all("did not shut down gracefully" not in pod.log.read_text() for pod in (blue, green))

@@ -77,7 +77,7 @@ def test_keeping_state_over_two_runs_and_then_in_two_terminals(reader: Reader) -
     find_line(second, "as the owner")
     second.end(signal.SIGINT)
     assert "concoord_ray.errors" not in first.stderr() + second.stderr()
-    assert "did not end in order" not in second.stderr()
+    assert "did not shut down gracefully" not in second.stderr()
 
 
 def test_concoords_tools_in_three_terminals_and_then_three_more(reader: Reader) -> None:

@@ -70,9 +70,9 @@ def log_start(plan: Plan, last: Manifest, state: Restored) -> None:
         logger.info("%r continues from %s, at %s", plan.name, chain, state.end)
     else:
         logger.warning(
-            "%r continues from %s, whose last owner did not end in order. The state ends at %s, and has all that was "
-            "acknowledged before %s; later calls may be missing. What was held is released, and fencing tokens are "
-            "above all earlier ones.",
+            "%r continues from %s, whose last owner did not shut down gracefully. The state ends at %s, and has every "
+            "call acknowledged before %s; later calls may be missing. All processes' locks and permits are released, "
+            "and new fencing tokens are higher than all earlier tokens.",
             *(plan.name, chain, state.end, time_text(last.as_of_ns)),
         )
     if others := [directory for directory in plan.replaced if directory.partition(".")[0] != plan.ensemble]:

@@ -338,7 +338,7 @@ class Observation(Facts):
         except ConfigurationError as error:
             mismatch = f" ({str(error).rstrip('.')})"
         return (
-            f"{self._observer.chain} was not released. Its owner last gave a sign of life at "
+            f"{self._observer.chain} was not released. Its owner's last heartbeat was at "
             f"{time_text(self.last.wall_ns)}, and none of its members answers here{mismatch}. It is replaced after "
             f"{self.last.owner.config.archive_takeover_s:.0f} s of silence. If it still runs, let this cluster reach "
             f"it, or shut it down there: a takeover loses the calls that the archive lacks."

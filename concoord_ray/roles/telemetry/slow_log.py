@@ -178,7 +178,7 @@ class SlowLog:
         if counted_s >= _REPORT_FROM_S and not any(method in recent.reported for recent in self._periods):
             period.reported.add(method)
             longest_s = self._longest_s(method)
-            finding = f"{self.in_the_way} has run for {slow_s:.1f} s lately, up to {longest_s:.2f} s a call."
+            finding = f"{self.in_the_way} has run for {slow_s:.1f} s recently, up to {longest_s:.2f} s per call."
             self._lines.append(f"{finding} {advice_on(method)}")
 
     def _with_object_name(self, method: str) -> str:

@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.timeout(900)]
 _PATIENCE_S = 240.0
 _OUTAGE_S = float(os.environ.get("CONCOORD_TEST_OUTAGE_S", "2"))
 _SMALL: dict[str, Any] = {"replicas": 1, "acceptors": 1, "archive_takeover_s": 3.0, "cancel_timeout_s": 15.0}
-_UNCLEAN = "did not end in order"
+_UNCLEAN = "did not shut down gracefully"
 
 _RAY = """
 import time

@@ -24,7 +24,7 @@ def test_a_slow_method_gets_one_line_with_advice_in_half_a_minute() -> None:
     run(log, "Model.predict", 0.2, times=100)
     (line,) = log.take_lines()
     assert line.startswith("Model.predict has run for 1.")
-    assert "up to 0.20 s a call" in line
+    assert "up to 0.20 s per call" in line
     assert "an ensemble of its own" in line
     run(log, "Model.predict", 0.2, times=100)
     assert len(log.take_lines()) == 1
