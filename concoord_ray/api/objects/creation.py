@@ -56,15 +56,18 @@ H_co = TypeVar("H_co", covariant=True)
 
 
 class ReplicatedClass(Generic[P, H_co]):
-    """A decorated class with its options. ``.remote(...)`` creates an object of it in an ensemble.
+    """A replicated class with its options, like a Ray actor class.
 
-    ```python
-    visits = concoord.Counter.options(name="visits", get_if_exists=True).remote(10)
-    print(visits.increment())  # 11
-    ```
+    ``MyClass.options(...)`` returns it, and ``@replicated`` gives the class itself the same methods.
+
+    Examples:
+        ```python
+        visits = concoord.Counter.options(name="visits", get_if_exists=True).remote(10)
+        print(visits.increment())  # 11
+        ```
     """
 
-    def __init__(self, cls: type[Any], /, **options: Any) -> None:
+    def __init__(self, cls: type[Any], /, **options: Any) -> None:  # noqa: DOC101, DOC103
         has_groups = bool(options.get("concurrency_groups")) and any_has(method_flags(cls), MethodFlag.SUSPENDS)
         warning = check_class_options(cls, options, Options.__annotations__, has_groups=has_groups)
         if warning and executing() is None:  # Otherwise an executor is importing the module, and has nobody to tell.
@@ -95,40 +98,87 @@ class ReplicatedClass(Generic[P, H_co]):
         return LocalClass(self._cls)
 
     def options(self, **options: Unpack[Options]) -> ReplicatedClass[P, H_co]:
-        """Return this class with the given ``Options`` overriding its current ones, like Ray's ``.options()``."""
+        """Return a copy of this class that creates objects with different options, like Ray's ``.options()``.
+
+        Args:
+            **options: Any ``Options``, such as ``name`` and ``get_if_exists``. An option that is None or omitted keeps
+                its current value.
+
+        Returns:
+            The class with these options. Call its ``remote``, ``aio`` or ``keyed``.
+
+        Raises:
+            ConfigurationError: If an option is invalid or unsupported, or if ``get_if_exists`` is set without a
+                ``name``.
+        """
         chosen = self.chosen | {name: value for name, value in options.items() if value is not None}
         if chosen.get("get_if_exists") and chosen.get("name") is None:
             raise ConfigurationError("get_if_exists=True needs a name: options(name=..., get_if_exists=True).")
         return ReplicatedClass(self._cls, **chosen)
 
     def remote(self, /, *args: P.args, **kwargs: P.kwargs) -> H_co:
-        """Create an object, and return its handle.
+        """Create a replicated object, and wait until its constructor has run.
 
-        Raises what the constructor raised, and ``ObjectExists`` if the name is taken. Retried automatically when the
-        leader changes; the object is created once.
+        This starts Ray and the ensemble if needed. The object is created once, even across a failover. An exception
+        from the constructor is raised here.
+
+        Args:
+            *args: Positional arguments for the constructor.
+            **kwargs: Keyword arguments for the constructor.
+
+        Returns:
+            The object's handle.
+
+        Raises:
+            ObjectExists: If the name is taken, unless ``get_if_exists`` is set and the existing object has the same
+                class.
         """
         return self._create(args, kwargs, is_family=False)
 
     def keyed(self, /, *args: P.args, **kwargs: P.kwargs) -> Family[H_co]:
-        """Return the family with this class's ``name``, which has one object for each key; create it if it is missing.
+        """Create or look up a family, which has one object of this class for each key.
 
-        ``family[key]`` makes no call, and gives an ordinary handle. A key is a string or an integer. The first call of
-        a key creates its object, with a copy of these arguments. A lock, semaphore, rate limiter, event, queue, map or
-        set is dropped whenever it is as new again, which no call of it can notice. Other objects stay until they, or
-        their family, are deleted; or, with the option ``idle_ttl``, until they have had no call for that many seconds.
+        The class needs the option ``name``. The call is idempotent, like ``get_if_exists=True``, and any process may
+        make it. If the option ``ensemble`` is a list, the keys are sharded across those ensembles.
 
-        With a list as the option ``ensemble``, the keys are spread over those ensembles. Raises ConfigurationError if
-        the family was created with another list.
+        ``family[key]`` returns an ordinary handle for a string or integer key, without making a call. The first call to
+        a key creates its object. The object stays until it or its family is deleted, or until its ``idle_ttl`` expires.
+        A lock, semaphore, rate limiter, event, queue, map or set is also dropped, unnoticeably, whenever it is back in
+        its initial state.
 
-        Raises ConfigurationError if there is no ``name``, ObjectExists if something else has that name, and TypeError
-        if the constructor does not take these arguments. Safe to repeat, in any process, like ``get_if_exists=True``.
+        Args:
+            *args: Positional arguments for the constructor. Each key's object gets a copy.
+            **kwargs: Keyword arguments for the constructor.
+
+        Returns:
+            The family.
+
+        Raises:
+            ConfigurationError: If there is no ``name``, or if the family was created with a different list of
+                ensembles.
+            ObjectExists: If the name belongs to something else.
+            TypeError: If the constructor does not accept these arguments.
         """
         if self._name is None:
             raise ConfigurationError(f"keyed() needs a name: {self._cls.__name__}.options(name=...).keyed(...).")
         return cast("Family[H_co]", self.options(get_if_exists=True)._create(args, kwargs, is_family=True))
 
     async def aio(self, *args: P.args, **kwargs: P.kwargs) -> H_co:
-        """Do the same as ``remote``, for asyncio. The ensemble must have been started by ``concoord.init``."""
+        """Create a replicated object like ``remote``, but without blocking the event loop.
+
+        The ensemble must already be running, so call ``concoord.init`` first.
+
+        Args:
+            *args: Positional arguments for the constructor.
+            **kwargs: Keyword arguments for the constructor.
+
+        Returns:
+            The object's handle.
+
+        Raises:
+            ObjectExists: If the name is taken, unless ``get_if_exists`` is set and the existing object has the same
+                class.
+        """
         self._refuse_in_method()
         connection = connection_to(ensembles_in(self.chosen.get("ensemble"))[0])
         positional, keywords = await resolve_refs_async(args, kwargs)

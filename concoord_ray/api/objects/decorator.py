@@ -182,40 +182,51 @@ def replicated(*, determinism: Determinism = "refuse", **options: Unpack[Options
 
 
 def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **options: Any) -> Any:
-    """Make a class replicated: its objects exist on every replica of an ensemble, and survive the loss of all but one.
+    """Turn a class into a fault-tolerant actor class, whose objects are replicated with Paxos.
 
-    ```python
-    @concoord.replicated
-    class Account:
-        def __init__(self, balance):
-            self.balance = balance
+    Use it in place of ``@ray.remote``. Each object exists on every replica of an ensemble, and survives the loss of all
+    replicas but one. Calls are executed one at a time, in the same order on every replica.
 
-        def deposit(self, amount):
-            self.balance += amount
-            return self.balance
+    Methods must be [deterministic](../docs/objects.md) and do no I/O. Clocks and random numbers are allowed, because
+    they come from the log. Attributes, arguments and results must be picklable. If a call still leaves the replicas
+    with different states, as ``id()`` can, the followers adopt the leader's state. The object's values may then change
+    in a failover, so its callers and the ensemble's status get a warning.
 
-    account = Account.remote(100)
-    print(account.deposit(10))  # 110
-    ```
+    A method calls another object as an actor would, with ``await other.method.remote()``. In arguments and results,
+    ``self`` is replaced by its handle. An unnamed object stays alive while another object holds its handle.
 
-    The result is the class itself, with ``remote``, ``options`` and ``aio`` added; see ``ReplicatedClass``. It is an
-    ordinary class, with these rules: its methods do no input or output, and its attributes, arguments and results can
-    be pickled. Calls are executed one at a time, in the same order on every replica. Clocks and random numbers come
-    from the log.
+    A subclass needs its own decorator, and inherits only the option ``max_concurrency``. Calling the class directly
+    creates an ordinary object inside replicated methods, and raises TypeError elsewhere. In unit tests, use
+    ``Account.__wrapped__(...)`` to create an ordinary object.
 
-    If a call leaves different states on the replicas, as ``id()`` may, the leader's counts, and the others take it
-    over. The object's values may then change in a failover, so the status and the object's callers are warned.
+    Args:
+        cls: The class to replicate.
+        determinism: How to check the class for nondeterministic code. "refuse" rejects code that is certainly
+            nondeterministic, and issues a NondeterminismWarning for doubtful code. "warn" only warns, and "ignore"
+            skips the check.
+        **options: Default ``Options`` for the class's objects, such as ``name`` or ``max_concurrency``.
 
-    A handle stays a handle in a method, which calls it as an actor would: ``await other.method.remote()``. In arguments
-    and results, ``self`` becomes its handle. An object without a name lives as long as another one has its handle.
+    Returns:
+        The class, with the methods of ``ReplicatedClass`` added: ``remote``, ``options``, ``aio`` and ``keyed``.
 
-    A subclass must be decorated too if it is to be replicated. Of the options it inherits only ``max_concurrency``.
-    Calling the class creates an ordinary object in methods of replicated classes, and raises TypeError elsewhere. For
-    unit tests, ``Counter.__wrapped__(...)`` creates an ordinary object anywhere.
+    Raises:
+        NotDeterministic: If the check rejects a method.
+        ConfigurationError: If an option is invalid, or if ``cls`` is not a class or is already a Ray actor class.
 
-    Code that is certainly not deterministic is refused by the decorator (NotDeterministic), and doubtful code causes a
-    warning (NondeterminismWarning); the page Objects of the manual has the rules. ``determinism="warn"`` only
-    warns, and ``determinism="ignore"`` does not check.
+    Examples:
+        ```python
+        @concoord.replicated
+        class Account:
+            def __init__(self, balance):
+                self.balance = balance
+
+            def deposit(self, amount):
+                self.balance += amount
+                return self.balance
+
+        account = Account.remote(100)
+        print(account.deposit(10))  # 110
+        ```
     """
     caller = sys._getframe(1).f_globals.get("__name__", "")
 

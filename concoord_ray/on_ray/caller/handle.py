@@ -147,19 +147,24 @@ class _Doc:
 
 
 class Method(Generic[P, R]):
-    """One method of one object. Calling it blocks until the reply has arrived.
+    """A method of a replicated object, as accessed through its handle.
 
-    ```python
-    visits = concoord.Counter.remote()
-    print(visits.increment())  # 1
-    print(ray.get(visits.increment.remote()))  # 2
-    print(asyncio.run(visits.increment.aio()))  # 3
-    print(visits.increment.options(timeout=5)(10))  # 13
-    ```
+    There are three ways to call it: directly, which blocks until the result arrives; with ``remote``, which returns an
+    ``ObjectRef``; and with ``aio``, which returns a coroutine. The client retries each call across failovers, and the
+    ensemble deduplicates the retries, so the method is executed once.
 
-    ``P`` and ``R`` are the types of its parameters and result. Type checkers know them for this package's objects, and
-    for methods decorated with ``@method``. ``help`` and ``inspect.signature`` describe the method of the object's
-    class, also in processes without that class.
+    ``help`` and ``inspect.signature`` describe the underlying method, even in a process that does not have its class.
+    Type checkers know the parameters (``P``) and the result (``R``) of the shipped objects' methods, and of methods
+    that are decorated with ``@method``.
+
+    Examples:
+        ```python
+        visits = concoord.Counter.remote()
+        print(visits.increment())  # 1
+        print(ray.get(visits.increment.remote()))  # 2
+        print(asyncio.run(visits.increment.aio()))  # 3
+        print(visits.increment.options(timeout=5)(10))  # 13
+        ```
     """
 
     __slots__ = (
@@ -175,7 +180,7 @@ class Method(Generic[P, R]):
     )
     __doc__ = _Doc(__doc__)
 
-    def __init__(
+    def __init__(  # noqa: DOC101, DOC103
         self, handle: Handle[Any], name: str, flags: int, timeout_s: float | None = None, key: str | None = None
     ) -> None:
         self._handle = handle
@@ -238,31 +243,33 @@ class Method(Generic[P, R]):
     def options(
         self, *, timeout: float | None = None, idempotency_key: str | None = None, **ray_options: Any
     ) -> Method[P, R]:
-        """Return this method with a timeout or an idempotency key. An option that is None keeps its present value.
+        """Return a copy of this method with a timeout or an idempotency key.
 
-        **With an** ``idempotency_key``, such as "order-17", a call counts once. The first call with that key on this
-        object is executed. Later ones, from any process, get its result or its exception, so a retry is always safe. A
-        key is a string of at most 255 bytes, and is kept for ``idempotency_ttl_s``, by default a day. A call raises
-        IdempotencyError if its key was used for another method or other arguments. For a method that can wait or that
-        acquires something, such as ``acquire``, ``options`` itself raises IdempotencyError. A queue's ``put`` does take
-        a key, and uses it up only if it adds its item.
-
-        **With a** ``timeout``, a call that has no reply after so many seconds is cancelled.
-
-        When the cancellation is confirmed, or the call was never sent, CallTimeout is raised. Then a retry is safe,
-        unless the method did something before it began to wait. For example, ``Condition.wait`` has released its lock
-        by then; use its own argument, ``wait(timeout=...)``, which takes the lock again.
+        A call that times out is cancelled, and raises CallTimeout. A retry is then safe, unless the method changed
+        something before it began to wait. For example, ``Condition.wait`` has released its lock by then, so use its own
+        ``wait(timeout=...)`` instead.
 
         If the cancellation is not confirmed within ``cancel_timeout_s``, because there is no leader or a slow method is
-        executing, OutcomeUnknown is raised: the call may have been executed, or may still be. The error names the slow
-        method.
+        running, the call raises OutcomeUnknown: it may have been executed, or may still be. With ``.remote()``, reading
+        the ref raises these errors.
 
-        With ``.remote()``, reading the ref raises the error. ``ray.cancel(ref)`` cancels a parked call, and has no
-        effect on a call that is merely slow.
+        Args:
+            timeout: The maximum time to wait for the result, in seconds. None keeps the current setting.
+            idempotency_key: A string of at most 255 bytes, such as "order-17", that makes the call safe to retry. Only
+                the first call with this key on this object is executed. Later calls, from any process, get its result
+                or exception, and raise IdempotencyError if their method or arguments differ. The key is kept for
+                ``idempotency_ttl_s``, by default a day. None keeps the current setting.
+            **ray_options: Ray's method options. ``num_returns`` works as in Ray. The others are either ignored, or
+                raise a ConfigurationError that says what to write instead.
 
-        Raises TypeError or ValueError if ``timeout`` is not a positive number, or the key is not a valid string.
-        ``num_returns`` works as in Ray. Each of Ray's other options is either ignored, or raises a ConfigurationError
-        that says what to write instead.
+        Returns:
+            The method with these options. Call it in any of the three ways.
+
+        Raises:
+            IdempotencyError: If a key is given for a method that can wait or that acquires something, such as
+                ``acquire``. A queue's ``put`` does accept a key.
+            TypeError: If ``timeout`` is not a number, or the key is not a string.
+            ValueError: If ``timeout`` is not positive, or the key is empty or too long.
         """
         if ray_options:
             check_options(f"{self._name}.options()", ray_options, ("idempotency_key", "name", "timeout"))
@@ -274,11 +281,11 @@ class Method(Generic[P, R]):
         return _class_of_method(self._name, flags)(self._handle, self._name, flags, timeout_s, key)
 
     def bind(self, *_: Any, **__: Any) -> NoReturn:
-        """Raise TypeError: only tasks and actors can be nodes of a Ray DAG."""
+        """Raise TypeError, because only tasks and actors can be nodes of a Ray DAG."""
         raise TypeError(f"{self!r} cannot be a node of a Ray graph. Call it in a task, and write task.bind(handle).")
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Make the call, and wait for the result."""
+        """Call the method, and block until its result arrives."""
         if args or kwargs:
             args, kwargs = resolve_refs(args, kwargs)  # type: ignore[assignment]
         client = self._handle.concoord_connection().client
@@ -297,10 +304,18 @@ class Method(Generic[P, R]):
         return result
 
     def aio(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
-        """Make the call, and await the result, on any event loop.
+        """Call the method from asyncio, on any event loop.
 
-        The caller is the task that makes the call, even if another task awaits it, as in ``asyncio.wait_for``. As with
-        any coroutine, nothing happens until it is awaited or given to a task.
+        As with any coroutine, nothing is sent until it is awaited or wrapped in a task. The task that calls ``aio``
+        counts as the caller, for example as a lock's holder, even if another task awaits the coroutine, as in
+        ``asyncio.wait_for``.
+
+        Args:
+            *args: Positional arguments for the method. An ``ObjectRef`` is replaced by its value.
+            **kwargs: Keyword arguments for the method.
+
+        Returns:
+            A coroutine that returns the method's result, or raises its exception.
         """
         owner = current_owner()
         if self._flags & TAKES:  # Here, and not in the task that awaits the call.
@@ -348,23 +363,32 @@ class Method(Generic[P, R]):
     def remote(self, first: Any, ref: ray.ObjectRef[Any], /, *args: Any, **kwargs: Any) -> ray.ObjectRef[R]: ...
 
     def remote(self, *args: Any, **kwargs: Any) -> ray.ObjectRef[R]:
-        """Make the call; return an ObjectRef that resolves when the reply has arrived, whichever members die meanwhile.
+        """Submit the call, and return an ``ObjectRef`` for its result, as on a Ray actor.
 
-        Outside of an event loop, this method first waits briefly for the reply, because a ref that already has its
-        value is cheaper. It waits up to 3 ms, or 20 ms if the call acquires something; in a process's first call,
-        40 ms more. It also fetches the values of ObjectRef arguments that are ready. One that is not ready holds back
-        this call, and the process's later calls to this object. A loop that gets far ahead of the ensemble is slowed
-        down.
+        The ref resolves even if members of the ensemble die in the meantime. ``ray.cancel(ref)`` cancels a call that is
+        waiting in its object, but not a call that is merely slow.
 
-        A call that acquires something, such as ``acquire`` or ``get``, is cancelled if an ``await`` of its ref is, as
-        by ``asyncio.wait_for``. Its grant is then given back, and all readers of the ref get TaskCancelledError. To
-        poll such a ref, put it in ``asyncio.shield``. The grant stays if another reader may have seen it already. This
-        works in the process that has made the call, unless that is connected by Ray Client: use ``aio`` there.
+        Outside an event loop, this first waits briefly for the result, because a ref that already has its value is
+        cheaper: up to 3 ms, or 20 ms if the call acquires something, plus 40 ms in a process's first call. It also
+        applies back-pressure to a loop that gets far ahead of the ensemble.
 
-        Such a call is also cancelled if every reference to its ObjectRef is gone while it waits, for example after
-        ``ray.get(ref, timeout=...)`` has timed out. But if the grant comes before Ray has reported the loss of the
-        references, the caller keeps the grant, since it may have seen that the ref was ready. To limit a blocking wait
-        without that gap, use ``options(timeout=...)``.
+        A call that acquires something, such as ``acquire`` or a queue's ``get``, is also cancelled in two other cases:
+
+        - An ``await`` of its ref is cancelled, as by ``asyncio.wait_for``. The grant is then released, unless another
+          reader may have seen it, and all readers of the ref get TaskCancelledError. To poll such a ref, wrap it in
+          ``asyncio.shield``. This works only in the process that made the call, and not through Ray Client, where you
+          should use ``aio``.
+        - All references to its ref are dropped while it waits, for example after ``ray.get(ref, timeout=...)`` has
+          timed out. If the grant arrives before Ray reports that the references are gone, the caller keeps the grant.
+          To avoid that race, use ``options(timeout=...)``.
+
+        Args:
+            *args: Positional arguments for the method. An ``ObjectRef`` is replaced by its value. If it is not
+                ready yet, it holds back this call and the process's later calls to the object.
+            **kwargs: Keyword arguments for the method.
+
+        Returns:
+            A ref to the method's result.
         """
         connection = self._handle.concoord_connection()
         used: list[Any] = []
@@ -597,16 +621,20 @@ class _RaysMethod(NamedTuple):
 
 
 class Handle(HandleBase, Reference, Generic[T]):
-    """A reference to a replicated object. Its attributes are the object's public methods.
+    """A reference to a replicated object, like a Ray actor handle.
 
-    ```python
-    prices = concoord.Map.options(name="prices").remote({"tea": 3})  # prices is a Handle.
-    print(prices.get("tea"), len(prices), "tea" in prices)  # 3 1 True
-    ```
+    Its attributes are the object's public methods, each a ``Method``. A handle can be pickled, and passed to tasks,
+    actors and other replicated objects.
 
-    ``len(handle)``, ``handle[key]``, ``x in handle`` and the like are calls too, if the object's class supports them. A
-    handle itself is true, as an actor's is. Only that of a ``Map`` or a ``Set`` raises TypeError in ``if handle:``,
-    which could mean either ``len(handle)`` or ``handle is not None``.
+    ``len(handle)``, ``handle[key]``, ``x in handle`` and similar operators are calls too, if the object's class
+    supports them. ``bool(handle)`` is True, except that it raises TypeError for a ``Map`` or a ``Set``, where it could
+    mean either ``len(handle) > 0`` or ``handle is not None``.
+
+    Examples:
+        ```python
+        prices = concoord.Map.options(name="prices").remote({"tea": 3})  # prices is a Handle.
+        print(prices.get("tea"), len(prices), "tea" in prices)  # 3 1 True
+        ```
     """
 
     if not TYPE_CHECKING:  # For type checkers, ``Lock`` and the like are handles with their own constructors.
@@ -618,7 +646,7 @@ class Handle(HandleBase, Reference, Generic[T]):
             operators = _OPERATORS.intersection(info.methods)
             return super().__new__(_with_operators(operators) if operators else cls)
 
-    def __init__(
+    def __init__(  # noqa: DOC101, DOC103
         self, ensemble_name: str, ensemble: str, info: ObjectInfo, counted_ref: CountedReference | None = None
     ) -> None:
         self._ensemble_name = ensemble_name
@@ -632,7 +660,7 @@ class Handle(HandleBase, Reference, Generic[T]):
 
     @property
     def name(self) -> str | None:
-        """The object's name for ``concoord.get``, None if it has none."""
+        """The name by which ``concoord.get`` finds the object, or None if it is unnamed."""
         if not self._info.is_family:
             warn_of_hidden_name(self._info)
         return self._info.name
