@@ -81,15 +81,15 @@ def test_keeping_state_over_two_runs_and_then_in_two_terminals(reader: Reader) -
 
 
 def test_concoords_tools_in_three_terminals_and_then_three_more(reader: Reader) -> None:
-    (reader.home / "semaphore.py").write_text(printed("tools.md", "The tutorial", "python")[0])
-    generate, *members = printed("tools.md", "The tutorial", "console")
+    (reader.home / "semaphore.py").write_text(printed("tools.md", "The ConCoord tutorial", "python")[0])
+    generate, *members = printed("tools.md", "The ConCoord tutorial", "console")
     reader.type(generate).finish()
     terminals = []
-    for command in members + printed("tools.md", "Members", "console")[0].splitlines():
+    for command in members + printed("tools.md", "Run members from terminals", "console")[0].splitlines():
         terminals.append(reader.type(command))
         find_line(terminals[-1], "is ready")
         if command == members[-1]:
-            session = printed("tools.md", "The tutorial", "pycon")[0].splitlines()
+            session = printed("tools.md", "The ConCoord tutorial", "pycon")[0].splitlines()
             (reader.home / "prompt.py").write_text(PROMPT)
             (reader.home / "typed").write_text("\n".join(line[4:] for line in session if line.startswith(">>> ")))
             shown = [line for line in session if not line.startswith(">>> ")]
