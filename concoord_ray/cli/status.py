@@ -150,8 +150,8 @@ def problem_of(status: EnsembleStatus) -> str:
         return "THE OTHER CLUSTER DOES NOT SERVE, no call is executed. This one takes over if it has ended or is gone."
     if not status.has_quorum:
         advice = (
-            "Wait for the others, or bring them back: their last known state is shown below. If their nodes are gone, "
-            "see the page 'Errors, failures and disaster recovery'."
+            "Wait for the others, or bring them back: their last known state is shown below. The manual's page on "
+            "failures says what to do if their nodes are gone."
         )
         if _has_lost_votes(status):
             advice = (
