@@ -285,8 +285,8 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     class_id: bytes = b""
     #: "file:line" of its source, empty if unknown.
     place: str = ""
-    #: By method name, without methods inherited from classes of this package. A name that is not among the object's
-    #: methods is that of a class method which only callers may run, and its text says why.
+    #: By method name; empty for a shipped class, and only the summary line for a method inherited from one. A name that
+    #: is not among the object's methods is that of a class method which only callers may run, and its text says why.
     help: dict[str, Help] = {}
     #: The module that defines it.
     module: str = ""

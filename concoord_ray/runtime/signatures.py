@@ -46,7 +46,7 @@ def with_shipped_methods(cls: type, methods: dict[str, int], about: About) -> tu
     An object outlives the release that created it, and a later release may give its shipped class more methods, or
     declare them differently.
     """
-    shipped = next((base for base in cls.__mro__ if str(base.__module__).startswith(f"{PACKAGE}.objects.")), None)
+    shipped = next(filter(_is_shipped, cls.__mro__), None)
     if shipped is None:
         return methods, about
     flags, declared = _interface(shipped)
@@ -63,6 +63,10 @@ def with_shipped_methods(cls: type, methods: dict[str, int], about: About) -> tu
     own_bits = next(iter(methods.values()), 0) & of_object
     flags = {name: bits & ~of_object | own_bits for name, bits in flags.items()}
     return updated(methods, flags), replace(about, waits=waits, in_caller=in_caller, stores=stores)
+
+
+def _is_shipped(cls: type | None) -> bool:
+    return str(getattr(cls, "__module__", "")).startswith(f"{PACKAGE}.objects.")
 
 
 def _defining_class(cls: type, name: str) -> type | None:
@@ -83,6 +87,8 @@ def method_help(cls: type, methods: Iterable[str]) -> dict[str, Help]:
 
 def _help_of(cls: type, name: str) -> Help:
     doc = _sendable(inspect.getdoc(own_attribute(cls, name)) or "")[:_DOC_CHARACTERS]
+    if _is_shipped(_defining_class(cls, name)) and not _is_shipped(cls):
+        doc = doc.partition("\n")[0]  # Otherwise our docstrings would add kilobytes to each handle of a subclass.
     signature = callers_signature(cls, name)
     if signature is None:
         return Help(doc, None)
