@@ -54,15 +54,6 @@ def proxy(handle: object, cls: Any) -> Any:
     **Results are copies,** as with the managers of ``multiprocessing``, so ``graph[1][2]["weight"] = 5`` changes
     nothing. That suits a storage backend, and not a container that hands out live parts.
 
-    ```python
-    import collections
-
-    handle = concoord.replicated(collections.deque).remote([1, 2], maxlen=3)
-    recent = concoord.proxy(handle, collections.deque)
-    recent += [3, 4]
-    print(isinstance(recent, collections.deque), list(recent), recent.maxlen)  # True [2, 3, 4] 3
-    ```
-
     Each use of a public method, attribute, property or operator is one linearizable call. Plain methods block, and
     async methods are awaited. Private names raise AttributeError. A generator that is passed as an argument is first
     read to its end.
@@ -80,6 +71,16 @@ def proxy(handle: object, cls: Any) -> Any:
     Raises:
         TypeError: If the object is not an instance of ``cls``, or is a shipped object such as a ``Lock``.
         OtherVersion: If the ensemble runs a release before 1.0.0rc3.
+
+    Examples:
+        ```python
+        import collections
+
+        handle = concoord.replicated(collections.deque).remote([1, 2], maxlen=3)
+        recent = concoord.proxy(handle, collections.deque)
+        recent += [3, 4]
+        print(isinstance(recent, collections.deque), list(recent), recent.maxlen)  # True [2, 3, 4] 3
+        ```
     """
     cls = get_origin(cls) or cls  # As in ``deque[int]``.
     if not isinstance(handle, Handle) or not isinstance(cls, type):
