@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import pickle
 from collections.abc import Callable
+from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
@@ -43,6 +44,8 @@ def _description(_: str, info: ObjectInfo) -> ObjectInfo:
 
 #: ``caller.handle`` sets this. Without Ray there are no handles, and the caller gets the ``ObjectInfo`` instead.
 make_handle: MakeHandle = _description
+#: Takes the place of ``make_handle`` for the result of a proxy's call.
+make_for_proxy: ContextVar[MakeHandle] = ContextVar("make_for_proxy")
 #: ``caller.handle`` fills this: for some errors, a subclass that is also the error which Ray raises in that case.
 like_rays: dict[type[ConcoordError], type[ConcoordError]] = {}
 
@@ -55,7 +58,7 @@ def unpack(ending: Ending) -> Any:
     if ending.outcome is PLAIN:
         return decode_plain(ending.payload)
     if ending.outcome == Outcome.VALUE:
-        return _unpickled(ending.payload, make_handle)
+        return _unpickled(ending.payload, make_for_proxy.get(make_handle))
     raise error_of(ending.outcome, ending.payload, make_handle)
 
 

@@ -6,17 +6,28 @@ else it makes the calls of ``executor.state_machine.methods.proxy_calls``.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import operator
-from collections.abc import AsyncIterator, Callable, Sized
+from collections.abc import AsyncIterator, Callable, Iterator, Sized
 from types import GeneratorType
 from typing import Any, Protocol, TypeVar, get_origin, overload
 
 from msgspec.structs import replace
 from typing_extensions import override
 
+from concoord_ray.client import calls
 from concoord_ray.on_ray.caller.handle import Handle, Method
-from concoord_ray.protocol.commands import PROXY_CALL, PROXY_COPY, PROXY_DESCRIBE, PROXY_GET, Call, MethodFlag, any_has
+from concoord_ray.protocol.commands import (
+    PROXY_CALL,
+    PROXY_COPY,
+    PROXY_DESCRIBE,
+    PROXY_GET,
+    Call,
+    MethodFlag,
+    ObjectInfo,
+    any_has,
+)
 from concoord_ray.runtime.accepted_calls import shipped_class_of
 
 T = TypeVar("T")
@@ -133,10 +144,11 @@ class _Proxy:
     def __getattr__(self, name: str) -> Any:
         _check_public(self, name)
         flags = self._concoord_handle.concoord_info().methods.get(name)
-        if flags is None:
-            kind, value = _method_for(self, PROXY_GET)(name)
+        if flags is None or self._concoord_kinds.get(name) == "descriptor":
+            with _as_self(self):
+                kind, value = _method_for(self, PROXY_GET)(name)
             if kind == "value":
-                return _result(self, value)
+                return value
             method = functools.partial(_CALLS[kind], self, name)
             vars(method)["__name__"] = name
             return method
@@ -189,7 +201,10 @@ def _with_operators(class_name: str, operators: frozenset[tuple[str, str]]) -> t
 
 def _check_public(stand_in: _Proxy, name: str) -> None:
     if name.startswith("_"):
-        raise AttributeError(f"A proxy has only the public attributes of its {type(stand_in).__name__}, not {name!r}.")
+        raise AttributeError(
+            f"A proxy has only the public attributes of its {type(stand_in).__name__}, not {name!r}. Run the code that "
+            f"needs it in a method of a replicated subclass, or let that subclass offer it under a public name."
+        )
 
 
 def _method_for(stand_in: _Proxy, name: str) -> Callable[..., Any]:
@@ -215,19 +230,31 @@ def _sendable(argument: Any) -> Any:
     return iter(list(argument)) if type(argument) is GeneratorType else argument
 
 
-def _result(stand_in: _Proxy, result: Any) -> Any:
-    """Return a call's result. The object's ``self`` has arrived as its handle, and becomes the proxy."""
-    return stand_in if isinstance(result, Handle) and result == stand_in._concoord_handle else result
+@contextlib.contextmanager
+def _as_self(stand_in: _Proxy) -> Iterator[None]:
+    """Let the object's ``self`` arrive as the proxy, also inside a result such as a view, whose code expects it."""
+
+    def make(ensemble: str, info: ObjectInfo) -> Any:
+        handle = calls.make_handle(ensemble, info)
+        return stand_in if handle == stand_in._concoord_handle else handle
+
+    token = calls.make_for_proxy.set(make)
+    try:
+        yield
+    finally:
+        calls.make_for_proxy.reset(token)
 
 
 def _call(stand_in: _Proxy, name: str, /, *args: Any, **kwargs: Any) -> Any:
     method, args, kwargs = _prepare(stand_in, name, args, kwargs)
-    return _result(stand_in, method(*args, **kwargs))
+    with _as_self(stand_in):
+        return method(*args, **kwargs)
 
 
 async def _call_async(stand_in: _Proxy, name: str, /, *args: Any, **kwargs: Any) -> Any:
     method, args, kwargs = _prepare(stand_in, name, args, kwargs)
-    return _result(stand_in, await method.aio(*args, **kwargs))
+    with _as_self(stand_in):
+        return await method.aio(*args, **kwargs)
 
 
 async def _iterate_async(stand_in: _Proxy, name: str, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:

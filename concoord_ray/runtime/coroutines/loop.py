@@ -86,7 +86,8 @@ def _refusal(facility: str) -> Callable[..., NoReturn]:
     def refuse(*_: object, **__: object) -> NoReturn:
         raise TypeError(
             f"A replicated method cannot use {facility}: it runs on every replica, and again in a replay. Do that in "
-            f"a function with @ray.remote, and write 'await task.remote(...)'."
+            f"a function with @ray.remote, and write 'await task.remote(...)'. If a library's async method does it, "
+            f"call the method's plain counterpart instead, or override the method in a subclass."
         )
 
     return refuse

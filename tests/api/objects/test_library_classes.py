@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import collections
 import copy
 import importlib
@@ -25,6 +26,19 @@ from concoord_ray.testing import local
 
 SOURCE = """
 import asyncio, itertools, os
+
+class IfFilled:
+    def __init__(self, function):
+        self.function = function
+
+    def __get__(self, store, owner):
+        if store is not None and not store.items:
+            raise AttributeError("the store is empty")
+        return self.function.__get__(store, owner)
+
+class View:
+    def __init__(self, store):
+        self.store = store
 
 class Store:
     "Keeps items."
@@ -52,6 +66,19 @@ class Store:
     @property
     def size(self):
         return len(self.items)
+
+    @IfFilled
+    def pop(self):
+        return self.items.pop()
+
+    def view(self):
+        return View(self)
+
+    async def view_async(self):
+        return View(self)
+
+    async def add_in_thread(self, item):
+        await asyncio.to_thread(self.add, item)
 
     def name(self):
         return "the store"
@@ -252,3 +279,25 @@ def test_a_database_in_memory_is_no_input_or_output() -> None:
         assert concoord.replicated(Calculator).remote().add() == (3,)
     with pytest.raises(concoord.NotDeterministic, match="does input or output"):
         concoord.replicated(Saver)
+
+
+def test_self_inside_a_result_of_a_proxy_is_the_proxy(library: Any) -> None:
+    handle = concoord.replicated(library.Store).remote([1])
+    store = concoord.proxy(handle, library.Store)
+    assert store.view().store is asyncio.run(store.view_async()).store is store
+    assert isinstance(handle.view().store, concoord.Handle)
+
+
+def test_a_proxy_has_a_method_only_while_a_descriptor_gives_it_to_the_object(library: Any) -> None:
+    store = concoord.proxy(concoord.replicated(library.Store).remote([1]), library.Store)
+    assert store.pop() == 1
+    assert not hasattr(store, "pop")
+
+
+def test_a_proxy_reaches_a_librarys_method_called_name(library: Any) -> None:
+    assert concoord.proxy(concoord.replicated(library.Store).remote(), library.Store).name() == "the store"
+
+
+def test_a_librarys_async_method_that_needs_a_thread_gets_advice(library: Any) -> None:
+    with pytest.raises(TypeError, match=r"cannot use a thread.*call the method's plain counterpart"):
+        concoord.replicated(library.Store).remote().add_in_thread(1)

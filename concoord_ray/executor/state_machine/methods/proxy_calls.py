@@ -12,16 +12,21 @@ from typing import Any
 
 from concoord_ray.protocol.commands import PROXY_CALL, PROXY_COPY, PROXY_DESCRIBE, PROXY_GET
 from concoord_ray.runtime.class_members import find_definition
+from concoord_ray.runtime.pickling.values.class_resolution import is_of_library
 
 
 def _describe(instance: Any, cls: type) -> dict[str, str] | None:
-    """Return the kind of each async method and each special method of the object; None if it is not a ``cls``."""
+    """Return the kind of each async or special method and each unusual descriptor; None if it is not a ``cls``."""
     if not isinstance(instance, cls):
         return None
     kinds = {}
     for name in dir(type(instance)):
         owner, member = find_definition(type(instance).__mro__, name)
         kind = _kind_of(getattr(member, "__func__", member))
+        # A library's descriptor may decide for each instance whether that has the method, and callers ask ``hasattr``.
+        is_descriptor = hasattr(type(member), "__get__") and is_of_library(type(member).__module__)
+        if is_descriptor and not callable(member) and not name.startswith("_"):
+            kind = "descriptor"
         if owner is not object and member is not None and (name.startswith("__") or kind != "plain"):
             kinds[name] = kind
     return kinds

@@ -86,8 +86,8 @@ def check_picklable(instance: Any, *, even_if_shipped: bool = False) -> None:
     fault = fault_of(instance, by_identity([instance]) if even_if_shipped else {})
     if fault is not None and not fault.is_depth:
         text = (
-            f"{fault.text}. The attributes of a replicated object must be picklable, for its snapshots; a __getstate__ "
-            f"can leave some out, which are then lost whenever a replica loads a snapshot."
+            f"{fault.text.rstrip('.')}. The attributes of a replicated object must be picklable, for its snapshots; a "
+            f"__getstate__ can leave some out, which are then lost whenever a replica loads a snapshot."
         )
         raise TypeError(text)
 
