@@ -9,9 +9,11 @@ whose ``put`` was cancelled meanwhile.
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from functools import cmp_to_key
 from operator import attrgetter
 from queue import Empty, Full
 from typing import Any, Generic, NamedTuple, cast
@@ -21,6 +23,7 @@ from typing_extensions import TypeVar, override
 from concoord_ray.errors import ShutDown
 from concoord_ray.objects.arguments import at_least_one, queue_timeout_s, whole_number
 from concoord_ray.objects.bases import ShippedContainer, ShippedPrimitive
+from concoord_ray.objects.sorted_blocks import SortedBlocks
 from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Waiter, current
@@ -307,11 +310,11 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @override
     def _give_back(self, grant: Any) -> None:
         current().effects.changing()
-        if isinstance(grant, _PutItems):
-            for item in grant.items:
+        # Undone in reverse, each item is usually at an end of the queue, where no search is needed.
+        for item in reversed(grant.items):
+            if isinstance(grant, _PutItems):
                 self._withdraw(item)
-        else:
-            for item in grant.items:
+            else:
                 self._put_back(item)
         self._serve()
 
@@ -319,6 +322,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         """Remove an item whose ``put`` was cancelled. If it was taken already, it must not come back."""
         if item.is_queued:
             self._remove(item)
+            item.is_queued = False
             self._drop(item)
         item.is_withdrawn = True
 
@@ -357,10 +361,11 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
             for value in values:
                 self._puts += 1
                 item = _QueueItem(self._puts, value)
-                self._insert(item, self._index(item))
+                self._add(item)
+                item.is_queued = True
                 items.append(item)
         except BaseException:  # Users' items may not be comparable.
-            for item in items:
+            for item in reversed(items):
                 self._remove(item)
             raise
         self._unfinished += len(items)
@@ -389,7 +394,8 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         if item.is_withdrawn or self._is_drained:
             self._drop(item)
         else:
-            self._insert(item, self._old_index(item))
+            self._restore(item)
+            item.is_queued = True
 
     def _drop(self, item: _QueueItem) -> None:
         """Forget an item that nobody will take, so that ``join`` does not wait for it."""
@@ -426,38 +432,29 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     # The order of items.
 
-    def _index(self, item: _QueueItem) -> int:
-        """Return where an item belongs in ``_items``. A new one goes to the end, which needs no search."""
-        items = self._items
-        if not items or items[-1].number < item.number:
-            return len(items)
-        return bisect_left(items, item.number, key=_number)
+    def _add(self, item: _QueueItem) -> None:
+        """Add a new item, or raise and change nothing."""
+        self._items.append(item)
+
+    def _restore(self, item: _QueueItem) -> None:
+        """Add an item that was taken."""
+        self._items.insert(self._index(item), item)
+
+    def _remove(self, item: _QueueItem) -> None:
+        del self._items[self._index(item)]
 
     def _pop(self) -> _QueueItem:
         item = self._items.popleft()
         item.is_queued = False
         return item
 
-    def _insert(self, item: _QueueItem, index: int) -> None:
-        self._items.insert(index, item)
-        item.is_queued = True
-
-    def _remove(self, item: _QueueItem) -> None:
-        item.is_queued = False
-        index = self._old_index(item)
-        if index < len(self._items) and self._items[index] is item:
-            del self._items[index]
-        else:  # A user's items may compare inconsistently, or raise.
-            self._items.remove(item)
-
-    def _old_index(self, item: _QueueItem) -> int:
-        """Return where an item that was added earlier belongs in ``_items``, or 0 if comparing the items raises."""
-        try:
-            return self._index(item)
-        except BaseException as error:  # Not the fault of the present caller.
-            if _is_local_fault(error):
-                raise
+    def _index(self, item: _QueueItem) -> int:
+        """Return an item's place. The ends are checked first, since the middle of a long deque is slow to reach."""
+        items = self._items
+        if not items or item.number <= items[0].number:
             return 0
+        start = len(items) - 1 if item.number >= items[-1].number else 0
+        return bisect_left(items, item.number, start, key=_number)
 
 
 def _is_local_fault(error: BaseException) -> bool:
@@ -509,16 +506,47 @@ class PriorityQueue(Queue[T]):
 
     #: Whether an item has ever had an opaque field. Until then Python can compare the items by itself.
     _has_opaque = False
+    _items: deque[_QueueItem] | SortedBlocks[_QueueItem]  # type: ignore[assignment]
 
     @override
-    def _index(self, item: _QueueItem) -> int:
+    def _add(self, item: _QueueItem) -> None:
         if _is_partly_opaque(item.value):
             self._has_opaque = True
-        key: Any = self._rank if self._has_opaque else _value
-        # Among the items that are equal to this one, the order is that of their numbers.
-        first = bisect_left(self._items, key(item), key=key)
-        last = bisect_right(self._items, key(item), first, key=key)
-        return bisect_left(self._items, item.number, first, last, key=_number)
+        self._sorted_items().add(item, self._key())
+
+    @override
+    def _restore(self, item: _QueueItem) -> None:
+        with _ignoring_comparison_errors():
+            self._sorted_items().add(item, self._key_with_number())
+            return
+        self._sorted_items().appendleft(item)
+
+    @override
+    def _remove(self, item: _QueueItem) -> None:
+        with _ignoring_comparison_errors():
+            if self._sorted_items().discard(item, self._key_with_number()):
+                return
+        self._sorted_items().remove(item)  # A user's items may compare inconsistently, or raise.
+
+    def _sorted_items(self) -> SortedBlocks[_QueueItem]:
+        """Return the items. A new queue has a sorted deque at first, and so has one that 1.0.0rc2 has saved."""
+        if isinstance(self._items, deque):
+            self._items = SortedBlocks(self._items)
+        return self._items
+
+    def _key(self) -> Callable[[_QueueItem], Any]:
+        return self._rank if self._has_opaque else _value
+
+    def _key_with_number(self) -> Callable[[_QueueItem], Any]:
+        """Return the key for an item that was put earlier. Equal items are in the order of their numbers."""
+        key = self._key()
+
+        def compare(ours: _QueueItem, theirs: _QueueItem) -> int:
+            if key(ours) < key(theirs):
+                return -1
+            return 1 if key(theirs) < key(ours) else ours.number - theirs.number
+
+        return cmp_to_key(compare)
 
     def _rank(self, item: _QueueItem) -> _Rank:
         return _Rank(item.value, self.object_id)
@@ -526,6 +554,16 @@ class PriorityQueue(Queue[T]):
     @override
     def _for_reader(self, value: Any) -> Any:
         return tuple(for_reader(self, field) for field in value) if _is_partly_opaque(value) else value
+
+
+@contextmanager
+def _ignoring_comparison_errors() -> Iterator[None]:
+    """Ignore an error from comparing items that were put earlier. It is not the fault of the present caller."""
+    try:
+        yield
+    except BaseException as error:
+        if _is_local_fault(error):
+            raise
 
 
 def _is_partly_opaque(value: Any) -> bool:

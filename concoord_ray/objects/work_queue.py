@@ -17,7 +17,6 @@ does it if the ``release`` has a delay, after which the item goes behind the oth
 from __future__ import annotations
 
 import zlib
-from bisect import bisect_left, insort
 from collections import OrderedDict
 from collections.abc import Collection, Iterable
 from itertools import islice, takewhile
@@ -31,6 +30,7 @@ from concoord_ray.errors import GrantLost
 from concoord_ray.objects.arguments import at_least_one, duration_s, queue_timeout_s, time_limit_s, whole_number
 from concoord_ray.objects.bases import ShippedContainer, ShippedPrimitive
 from concoord_ray.objects.queues import never_fit, no_more_items, no_more_puts
+from concoord_ray.objects.sorted_blocks import SortedBlocks
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.deliveries import DeadLetter, Delivery, QueueStats
@@ -104,7 +104,7 @@ class _ReadyItems:
         #: Each line has its items by id, in the order in which they will be delivered. No line is empty.
         self._lines: dict[int, OrderedDict[int, _WorkItem]] = {}
         #: The keys of ``_lines``, the highest last.
-        self._priorities: list[int] = []
+        self._priorities: SortedBlocks[int] | list[int] = SortedBlocks()
         #: The priorities by id, except for those that are 0.
         self._priority_of: dict[int, int] = {}
 
@@ -120,7 +120,7 @@ class _ReadyItems:
         """Add an item at the end of its line."""
         if item.priority not in self._lines:
             self._lines[item.priority] = OrderedDict()
-            insort(self._priorities, item.priority)
+            self._sorted_priorities().add(item.priority, int)
         self._lines[item.priority][item.id] = item
         if item.priority:
             self._priority_of[item.id] = item.priority
@@ -135,7 +135,7 @@ class _ReadyItems:
 
     def pop(self) -> _WorkItem:
         """Remove and return the first item of the highest priority."""
-        item = next(iter(self._lines[self._priorities[-1]].values()))
+        item = next(iter(self._lines[self._sorted_priorities().last()].values()))
         self.remove(item)
         return item
 
@@ -147,7 +147,12 @@ class _ReadyItems:
             del self._priority_of[item.id]
         if not line:
             del self._lines[item.priority]
-            del self._priorities[bisect_left(self._priorities, item.priority)]
+            self._sorted_priorities().discard(item.priority, int)
+
+    def _sorted_priorities(self) -> SortedBlocks[int]:
+        if isinstance(self._priorities, list):  # 1.0.0rc2 has saved them.
+            self._priorities = SortedBlocks(self._priorities)
+        return self._priorities
 
 
 @stored("Detached")

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import queue
 import random
+from dataclasses import dataclass, field
 from fractions import Fraction
 
 import pytest
 
 from concoord_ray.errors import ShutDown
-from concoord_ray.objects import LifoQueue, PriorityQueue, Queue
+from concoord_ray.objects import LifoQueue, PriorityQueue, Queue, sorted_blocks
 from concoord_ray.runtime.methods import blocking, method_flags, readonly
 from concoord_ray.runtime.pickling.values.opaque_values import make_opaque
 from concoord_ray.threadingobject import DQueue
@@ -99,6 +100,36 @@ def test_a_returned_item_that_cannot_be_compared_any_more_comes_first() -> None:
     story.does("p", "put", (1, {"later": 1}))
     story.cancel("g")
     assert [story.does("h", "get")["h"] for _ in range(2)] == [(1, {"taken": 1}), (1, {"later": 1})]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_priority_queue_of_many_blocks_keeps_its_order_when_calls_are_cancelled(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sorted_blocks, "_HALF_BLOCK", 2)
+    rng, story = random.Random(seed), Story(PriorityQueue)
+    expected: list[Task] = []
+    for step in range(60):
+        tasks = [Task(rng.randrange(8), f"{step}.{index}") for index in range(rng.randint(1, 6))]
+        story.does("p", "put_many", tasks)
+        if rng.random() < 0.3:
+            story.cancel("p")
+        else:
+            expected = sorted(expected + tasks)  # The sort is stable.
+        if expected:
+            taken = story.does("g", "get_many", 2)["g"]
+            assert [task.name for task in taken] == [task.name for task in expected[:2]]
+            if rng.random() < 0.5:
+                story.cancel("g")
+            else:
+                del expected[:2]
+    assert [task.name for task in story.call("g", "get_many", 1000)] == [task.name for task in expected]
+
+
+@dataclass(order=True)
+class Task:
+    priority: int
+    name: str = field(compare=False)
 
 
 class Moody:

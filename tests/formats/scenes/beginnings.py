@@ -324,6 +324,14 @@ def shipped_objects(_: LocalEnsemble) -> Any:
     return refs
 
 
+@scene
+def priorities(_: LocalEnsemble) -> None:
+    create(concoord.PriorityQueue).put_many([(number % 7, number) for number in range(1100)])  # More than one block.
+    work = create(concoord.WorkQueue)
+    for priority in (2, -1, 5):
+        work.put(priority, priority=priority)
+
+
 class Toolbox:
     """Has each shipped class as a plain attribute."""
 

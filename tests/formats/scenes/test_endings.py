@@ -151,6 +151,14 @@ def test_shipped_objects_keep_their_rarer_parts(loaded: LocalEnsemble) -> None:
     assert replica().n_parked == 1, "all watchers are woken"
 
 
+@continuing("priorities")
+def test_priorities_keep_their_order(loaded: LocalEnsemble) -> None:
+    get("PriorityQueue").put((3, -1))
+    assert get("PriorityQueue").get_many(2000) == sorted([(3, -1), *((number % 7, number) for number in range(1100))])
+    get("WorkQueue").put(3, priority=3)
+    assert [delivery.item for delivery in get("WorkQueue").receive_many(9)] == [5, 3, 2, -1]
+
+
 @continuing("shipped_attributes")
 def test_shipped_classes_are_loaded_as_attributes(loaded: LocalEnsemble) -> None:
     assert get("Toolbox").changed() == []
