@@ -51,6 +51,11 @@ def store_for_owner(value: StoredValue) -> None:
     worker.core_worker.put_file_like_object(value.metadata, len(value.data), data, ref, value.owner_address)
 
 
+def status_reply_class() -> Any:
+    """Import and return the message by which an owner tells a ref's value."""
+    return find("ray.core.generated.core_worker_pb2", "GetObjectStatusReply")
+
+
 class RefBell:
     """A signal like ``threading.Event``, built on an ObjectRef that gets its value when ``ring`` is called.
 
@@ -105,7 +110,7 @@ class OwnRefs:
         self._register = worker.core_worker.deserialize_and_register_object_ref
         self._context = worker.get_serialization_context()
         self._address = worker.core_worker.get_owner_address(ray.put(None))
-        self._make_answer = find("ray.core.generated.core_worker_pb2", "GetObjectStatusReply")
+        self._make_answer = status_reply_class()
 
     def close(self) -> None:
         """Stop using Ray's core worker. Using it while ``ray.shutdown`` stops it would end this process."""
