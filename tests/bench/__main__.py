@@ -29,7 +29,7 @@ import ray
 import ray.util.queue
 
 import concoord_ray as concoord
-from tests.bench import event_loops, network
+from tests.bench import event_loops, network, scaling
 from tests.bench.async_methods import async_methods
 from tests.bench.comparisons import comparisons
 from tests.bench.durable_maps import durable_maps
@@ -379,7 +379,11 @@ def main() -> None:
     parser.add_argument("--others", action="store_true", help="only calls next to actors, etcd, ZooKeeper and Redis")
     parser.add_argument("--network", type=float, nargs="?", const=40, metavar="MS", help="only a delayed network")
     parser.add_argument("--loop", nargs="*", choices=event_loops.PARTS, help="only .remote() on an event loop")
+    parser.add_argument("--scaling", choices=scaling.PARTS, help="only this, next to the last release")
     options = parser.parse_args()
+    if options.scaling:
+        scaling.PARTS[options.scaling](options.rounds)
+        return
     if options.loop is not None:
         for part in options.loop or event_loops.PARTS:
             event_loops.event_loops(options.rounds, part)

@@ -21,7 +21,6 @@ import enum
 import functools
 import hashlib
 import io
-import zlib
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable
 from itertools import chain, islice
@@ -29,6 +28,7 @@ from operator import length_hint
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
+from concoord_ray.protocol.checksums import crc32
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
 from concoord_ray.runtime.pickling import random_generators
 from concoord_ray.runtime.pickling.cloudpickle_private import slot_names
@@ -326,7 +326,7 @@ def is_long_text(value: Any) -> bool:
 
 def checksum_of(memory: Any) -> bytes:
     """Return a quick hash. It suffices to compare replicas, where a collision only lets one accident go unnoticed."""
-    return zlib.crc32(memory).to_bytes(4, "big")
+    return crc32(memory).to_bytes(4, "big")
 
 
 def strong_hash_of(memory: Any) -> bytes:

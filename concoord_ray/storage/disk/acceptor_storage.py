@@ -173,8 +173,8 @@ class DurableStorage:
 
     def _append(self, records: Sequence[Stored]) -> None:
         """Sync one frame, raise the watermark, and begin a new segment if a truncation makes that worthwhile."""
-        header, content, end = frame_of(records, self._end)
-        self._log.append(self._end, (header, content))
+        start, rest, end = frame_of(records, self._end)
+        self._log.append(self._end, (start, rest))
         self._end = end
         self._watermark.raise_to(end)
         if self._is_segment_new:

@@ -161,9 +161,9 @@ class Journal:
 
     def append(self, records: Sequence[Record], everything: Callable[[], Iterable[Record]]) -> None:
         """Write records, all or none. ``everything`` returns the acceptor's whole state, these records included."""
-        header, content, end = frame_of(records, self._end)
+        start, rest, end = frame_of(records, self._end)
         self._end = end
-        self._backlog += header, content
+        self._backlog += start, rest
         if end > self._compact_at and any(type(record) is Truncated for record in records):
             self._wants_segment = True
             if self._has_gap() and self._end - self._written > self._limits.growth_bytes:  # This bounds the backlog.
@@ -171,7 +171,7 @@ class Journal:
                 self._needs_rewrite = True
         if 4 * (end - self._written) > self._tail.size_bytes:  # A quarter of the ring is not in the file yet.
             self._make_room(everything)
-        self._tail.add(header, content, end)
+        self._tail.add(start, rest, end)
 
     def tick(self, everything: Callable[[], Iterable[Record]]) -> None:
         """Write the backlog, check the files, and repeat what has failed. Call it a few times a second."""

@@ -54,15 +54,17 @@ class Tail:
         self.end: int = self._numbers[_END]
         self.size_bytes = len(self._ring)
 
-    def add(self, header: bytes, content: bytes, end: int) -> None:
-        """Append the frame that ends at ``end``. One that is larger than the ring only moves the end."""
+    def add(self, first: bytes, rest: bytes, end: int) -> None:
+        """Append the two parts of the frame that ends at ``end``. A frame larger than the ring only moves the end."""
         length = end - self.end
         start = self.end % self.size_bytes
         room = self.size_bytes - start
         if length <= room:
-            self._ring[start : start + length] = header + content
+            middle = start + len(first)
+            self._ring[start:middle] = first
+            self._ring[middle : start + length] = rest
         elif length <= self.size_bytes:
-            frame = memoryview(header + content)
+            frame = memoryview(first + rest)
             self._ring[start:] = frame[:room]
             self._ring[: length - room] = frame[room:]
         self._numbers[_END] = self.end = end  # Last, so that a frame that fits is there before the end covers it.

@@ -22,11 +22,12 @@ import struct
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
-from zlib import crc32
 
 import msgspec
+from msgspec.structs import replace
 
 from concoord_ray.paxos.messages import Accepted, Truncated
+from concoord_ray.protocol.checksums import crc32
 from concoord_ray.storage.disk.acceptor_state import AcceptorState, Stored
 from concoord_ray.storage.disk.durable_writes import sync, sync_data, sync_directory
 
@@ -48,7 +49,10 @@ _COPIED_BYTES = 1 << 20
 #: A synced log writes this many zeros ahead. Most syncs then leave the file's size and blocks alone, and need no
 #: commit of the file system's own journal.
 _ZEROS_BYTES = 64 << 10
-_BUFFER_BYTES = 1 << 20
+#: Smaller pieces are joined before they are written. Larger ones are written without a copy.
+_BUFFER_BYTES = 64 << 10
+#: MessagePack's header of a value with 64 KiB or more ("bin 32"): this marker, and the length.
+_BIN_32 = b"\xc6"
 
 
 class _Start(NamedTuple):
@@ -66,10 +70,21 @@ decode_records = msgspec.msgpack.Decoder(list[Stored]).decode
 
 
 def frame_of(records: Sequence[Stored], position: int) -> tuple[bytes, bytes, int]:
-    """Return the header and the content of the frame that begins at ``position``, and the position of its end."""
-    content = _encode(records)
-    end = position + HEADER_BYTES + len(content)
-    return _FRAME.pack(len(content), end, crc32(content)), content, end
+    """Return the frame that begins at ``position`` in two parts, and the position of its end."""
+    start, rest = _encode_in_two(records)
+    length = len(start) + len(rest)
+    end = position + HEADER_BYTES + length
+    return _FRAME.pack(length, end, crc32(rest, crc32(start))) + start, rest, end
+
+
+def _encode_in_two(records: Sequence[Stored]) -> tuple[bytes, bytes]:
+    """Encode records. If the last is a large vote, the second part is the vote's value itself, which saves a copy."""
+    last = records[-1] if records else None
+    if type(last) is not Accepted or len(last.pvalue.value) < _BUFFER_BYTES:
+        return b"", _encode(records)
+    value = last.pvalue.value
+    without_value = _encode([*records[:-1], replace(last, pvalue=replace(last.pvalue, value=b""))])
+    return without_value.removesuffix(_encode(b"")) + _BIN_32 + len(value).to_bytes(4, "big"), value
 
 
 def frames_in(data: memoryview, position: int) -> Iterator[memoryview]:

@@ -9,7 +9,6 @@ installed.
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Iterator
 from typing import Any
 
@@ -19,6 +18,7 @@ from concoord_ray.executor.state_machine.tables.answers import Answer
 from concoord_ray.executor.state_machine.tables.given_up_checks import GivenUpChecks
 from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
 from concoord_ray.protocol.batches import SlotDigests
+from concoord_ray.protocol.checksums import crc32
 from concoord_ray.protocol.commands import PLAIN, Outcome
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.runtime.pickling.digests.result_digests import ResultHasher
@@ -47,7 +47,7 @@ class OwnDigests(msgspec.Struct, array_like=True, gc=False):
         else:
             summary = self._summary(checks, object_id, answer, result)
         digests = self.digests.by_object
-        digests[object_id] = zlib.crc32(summary, digests.get(object_id, 0))
+        digests[object_id] = crc32(summary, digests.get(object_id, 0))
 
     def add_states(self, states: dict[int, tuple[int, bytes]], names: dict[int, tuple[str, ...]]) -> None:
         """Add the digests of the states after the slot, and the ``names`` that go with them."""

@@ -19,13 +19,13 @@ import contextlib
 import functools
 import re
 import sys
-import zlib
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, compress
 from operator import attrgetter, iconcat, itemgetter, length_hint
 from typing import Any, NamedTuple
 
+from concoord_ray.protocol.checksums import crc32
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime.pickling.class_versions.pydantic_models import pickles_as_model
 from concoord_ray.runtime.pickling.digests.array_and_table_parts import Items, counts_as
@@ -115,7 +115,7 @@ class ResultHasher:
         if key not in self._hashes:
             info = self._types.of(type(value))
             contents = or_nothing(self._contents, value, info, depth + 1) if depth < _RESULT_DEPTH else []
-            self._hashes[key] = value, b"%b%d" % (info.token, zlib.crc32(encode_plain_tree(contents)))
+            self._hashes[key] = value, b"%b%d" % (info.token, crc32(encode_plain_tree(contents)))
         _, value_hash = self._hashes[key]
         return value_hash if self._work <= _MOST_WORK else b""  # Where the work ends depends on the order of sets.
 
@@ -182,7 +182,7 @@ class ResultHasher:
         for start in range(0, len(column), _PIECE_VALUES):
             piece = column[start : start + _PIECE_VALUES]
             encoded = encode_plain_tree(piece if _are_short(piece, types) else list(map(self._texts.shortened, piece)))
-            checksum = zlib.crc32(encoded, checksum)
+            checksum = crc32(encoded, checksum)
             self._work += len(encoded) // _BYTES_PER_WORK
             if self._work > _MOST_WORK:
                 break

@@ -80,11 +80,24 @@ _LAZY_PROPERTY = re.compile(r"(cached|lazy)_?property$", re.IGNORECASE)
 #: The types of most members of a class, by identity. Skipping them saves matching hundreds of names for a tensor.
 _USUAL_MEMBERS = PLAIN.union(map(identity, (FunctionType, MethodDescriptorType, GetSetDescriptorType, dict, tuple)))
 
+#: The flag of a class that was created at run time (``Py_TPFLAGS_HEAPTYPE``). Other classes never change or go away.
+_HEAP_TYPE = 1 << 9
+#: By identity and name: the static classes that have a reader. Describing ``ndarray`` takes longer than hashing 1 MB.
+_static_infos: dict[tuple[int, str], TypeInfo] = {}
+
 _encode_sorted = msgspec.msgpack.Encoder(order="sorted").encode
 
 
 def describe_on_replica(cls: type, name: str) -> TypeInfo:
     """Return the ``TypeInfo`` of a class, such that neither a snapshot nor a read changes the parts of an instance."""
+    key = identity(cls), name
+    info = _static_infos.get(key) or _describe_afresh(cls, name)
+    if info.read is not None and not cls.__flags__ & _HEAP_TYPE:
+        _static_infos[key] = info
+    return info
+
+
+def _describe_afresh(cls: type, name: str) -> TypeInfo:
     name = name.replace("LongLongDType", "Int64DType")  # A snapshot turns the one of NumPy's dtypes into the other.
     info = describe_type(cls, name, reader_of(cls, REPLICA_READERS))
     lazy_names = {

@@ -1,0 +1,8 @@
+"""The CRC-32 of large data. zlib-ng computes the same values as zlib, about ten times faster."""
+
+try:
+    from zlib_ng.zlib_ng import crc32
+except ImportError:  # The client bundle leaves it out.
+    from zlib import crc32  # type: ignore[assignment,unused-ignore]
+
+__all__ = ["crc32"]
