@@ -41,7 +41,7 @@ from concoord_ray.runtime.wait_limits import checked_timeout
 #: Plain ints, because each operation on an enum flag takes half a microsecond.
 _TAKES = int(MethodFlag.TAKES)
 _GIVES_BACK = int(MethodFlag.GIVES_BACK)
-_FAMILY_METHODS = {"contains": CONTAINS, "configure": CONFIGURE}
+_FAMILY_METHODS = {"__contains__": CONTAINS, "contains": CONTAINS, "configure": CONFIGURE}
 #: Options of Ray that make no difference to a call that executes exactly once.
 _IGNORED_OPTIONS = frozenset({"concurrency_group", "enable_task_events", "max_task_retries", "name"})
 #: The methods whose results are for ``async with``. Of a deleted object, the table cannot tell them.
@@ -153,22 +153,10 @@ class StoredHandle(Reference, AlwaysPicklable):
     def _for_key(self, key: str | int) -> StoredHandle:
         return StoredHandle(self._lineage, (self.concoord_key()[0], text_of_key(key)))
 
-    @property
-    def __contains__(self) -> Any:  # noqa: PLE0302
-        info = self.concoord_info()
-        return StoredMethod(self, CONTAINS if info is not None and self._is_family(info) else "__contains__")
-
-    __len__ = _operator("__len__")
+    # ``__len__`` and ``__contains__`` come from ``__getattr__``, or ``collections.abc`` would report a collection.
     __setitem__ = _operator("__setitem__")
     __delitem__ = _operator("__delitem__")
-
-    def __iter__(self) -> NoReturn:
-        raise TypeError(
-            f"{self!r} is not iterable in a replicated method. Await a method that returns the items, as in "
-            f"'for key in await prices.keys.remote():'. List the keys of a family in a function with @ray.remote."
-        )
-
-    __aiter__ = __iter__
+    __iter__ = None  # Otherwise ``for`` would try a family's keys 0, 1, 2 and so on for ever.
 
     def __enter__(self, *_: object) -> NoReturn:
         raise TypeError(

@@ -20,7 +20,7 @@ import functools
 import importlib
 import operator
 import threading
-from collections.abc import Callable, Coroutine, Generator, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from inspect import Signature
 from numbers import Number
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, NoReturn, ParamSpec, TypeVar, cast, overload
@@ -765,9 +765,6 @@ class Handle(HandleBase, Reference, Generic[T]):
 
     def __dir__(self) -> list[str]:
         return sorted({*super().__dir__(), *self._info.methods})
-
-    def __await__(self) -> Generator[Any, None, Any]:
-        raise TypeError(f"{self!r} is a handle; await one of its calls: await handle.method.aio(...)")
 
     # Used only by the package.
 
