@@ -1,9 +1,12 @@
-"""Word the advice in an error for both of its readers: one who writes Python, and one at a shell."""
+"""Advice in errors: its wording for Python and for a shell, and the parts that several errors share."""
 
 from __future__ import annotations
 
 import re
 import shlex
+import sys
+from types import FunctionType
+from typing import Any
 
 #: For a class that is refused because of a helper, such as its project's ``get_logger()``.
 ADVICE_ON_HELPERS = (
@@ -55,3 +58,19 @@ def advise_new_setting(ensemble: str, **settings: object) -> str:
         f"{advise('recover', ensemble, source=..., force=True, **settings)}. Calls after the backup are lost, and "
         f"holders lose their locks."
     )
+
+
+def advice_on_patches(*owners: Any) -> str:
+    """Name the libraries that have replaced functions or classes in these modules and classes. "" if none has."""
+    replaced = {}
+    for owner in owners:
+        for name, member in vars(owner).items():
+            # ``functools.wraps`` copies a function's ``__module__``, and a proxy of wrapt has its wrapper here.
+            code = getattr(member, "_self_wrapper", member)
+            if isinstance(code, (FunctionType, type)):
+                library = str(getattr(code, "__globals__", {}).get("__name__", code.__module__)).partition(".")[0]
+                if library not in (*sys.stdlib_module_names, "ray", "concoord_ray"):
+                    replaced[library] = f"{library} has replaced {owner.__name__}.{name}"
+    if not replaced:
+        return ""
+    return f"{', and '.join(replaced.values())}. Try without that patch, and update concoord_ray if this does not help."

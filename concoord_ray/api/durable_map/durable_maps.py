@@ -32,6 +32,7 @@ from concoord_ray.api.objects.lookup import get
 from concoord_ray.api.objects.upgrading import upgrade_routinely
 from concoord_ray.errors import ConcoordError, ItemsFailed, NoSuchObject, ObjectExists, UnreadableValue
 from concoord_ray.on_ray.caller.ensemble_connection import stand_in
+from concoord_ray.on_ray.ray_private.remote_functions import task_of
 from concoord_ray.protocol.outgoing import MAP_MODULE
 from concoord_ray.protocol.version_compatibility import RELEASE
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import is_task_of_ray, task_parts
@@ -208,7 +209,7 @@ def _limit_settings(max_in_flight: int | None) -> dict[str, Any]:
         "page_bytes": min(_PAGE_BYTES, config.max_frame_bytes // 4),
         "max_in_flight": None if max_in_flight is None else int(max_in_flight),
         "first_n_cpus": count_cpus(),
-        "count_cpus": ray.remote(num_cpus=0)(count_cpus),
+        "count_cpus": task_of(count_cpus, {"num_cpus": 0}),
     }
 
 

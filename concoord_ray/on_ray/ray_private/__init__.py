@@ -24,6 +24,8 @@ import importlib
 from contextvars import ContextVar
 from typing import Any
 
+from concoord_ray.errors.advice import advice_on_patches
+
 #: True while ``self_test`` runs. Nothing falls back then, so that the trial sees what has failed.
 IN_TRIAL = ContextVar("IN_TRIAL", default=False)
 
@@ -34,6 +36,12 @@ def find(module: str, path: str) -> Any:
     for name in path.split("."):
         attribute = getattr(attribute, name)
     return attribute
+
+
+def advice_on_change(*classes: type) -> str:
+    """Return what to do about a failed assumption. A library may have patched Ray, or one of these classes of Ray's."""
+    patches = advice_on_patches(importlib.import_module("ray"), *classes)
+    return patches or "Update concoord_ray, or use a Ray that it was tested with."
 
 
 def signs_of_change() -> tuple[type[Exception], ...]:

@@ -7,7 +7,7 @@ from typing import Any
 
 import ray
 
-from concoord_ray.on_ray.ray_private import find, signs_of_change
+from concoord_ray.on_ray.ray_private import advice_on_change, find, signs_of_change
 from concoord_ray.on_ray.ray_private.worker import is_ray_client, own_job
 from concoord_ray.protocol.callers import cluster_of
 from concoord_ray.protocol.outgoing import NOT_BY_RAY_CLIENT
@@ -29,7 +29,7 @@ def fields_of(handle: Any) -> tuple[bytes, str, str, bytes]:
             cluster = ray.get_runtime_context().get_session_name()
             return handle._actor_id.binary(), class_name, cluster, handle._serialization_helper()[0]
     except signs_of_change() as error:
-        raise TypeError(f"With this Ray, {handle!r} cannot be replicated: update concoord_ray.") from error
+        raise TypeError(f"{handle!r} cannot be replicated. {advice_on_change(type(handle))}") from error
     raise TypeError(f"{handle!r} is from before ray.shutdown(), and no longer works. Get the handle again.")
 
 

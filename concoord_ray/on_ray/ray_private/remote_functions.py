@@ -9,7 +9,7 @@ from typing import Any
 import ray
 
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.on_ray.ray_private import signs_of_change
+from concoord_ray.on_ray.ray_private import advice_on_change, signs_of_change
 
 _PYTHON = bytes(sys.version_info[:2])
 
@@ -25,17 +25,25 @@ def parts_of(task: Any) -> tuple[Any, dict[str, Any]]:
         if isinstance(task, ray.actor.ActorClass):
             return task.__ray_actor_class__, dict(task._default_options)  # type: ignore[attr-defined]
         if hasattr(task, "options"):
-            return task.remote.__wrapped__, dict(task._default_options)
+            return _function_of(task), dict(task._default_options)
         variables = inspect.getclosurevars(task.remote).nonlocals
         function, options = parts_of(variables.get("func_cls") or variables["actor_cls"])
         return function, options | variables["updated_options"]
     except signs_of_change() as error:
-        raise TypeError(f"With this Ray, {task!r} cannot be replicated: update concoord_ray.") from error
+        raise TypeError(f"{task!r} cannot be replicated. {advice_on_change(type(task))}") from error
+
+
+def _function_of(task: Any) -> Any:
+    """Return a task's function, without the wrapper that Ray's tracing adds at the first call."""
+    function = task._function  # Not from ``task.remote``, which a library such as Sentry replaces.
+    is_traced = getattr(function, "__globals__", {}).get("__name__") == "ray.util.tracing.tracing_helper"
+    return function.__wrapped__ if is_traced else function
 
 
 def task_of(function: Any, options: dict[str, Any]) -> Any:
-    """Undo ``parts_of``."""
-    return ray.remote(**options)(function) if options else ray.remote(function)
+    """Undo ``parts_of``. If a library has wrapped ``ray.remote``, skip it: the function has been through that."""
+    remote = inspect.unwrap(ray.remote)
+    return remote(**options)(function) if options else remote(function)
 
 
 def dumps(task: Any) -> bytes:

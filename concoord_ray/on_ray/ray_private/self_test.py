@@ -20,6 +20,7 @@ import ray
 from concoord_ray.on_ray.ray_private import (
     IN_TRIAL,
     actor_handles,
+    advice_on_change,
     cluster,
     find,
     local_processes,
@@ -63,11 +64,10 @@ def find_losses(sees_autoscaler: Callable[[], bool]) -> list[str]:
     ``sees_autoscaler`` returns whether a process on the head has read the ``local_processes.monitor_mode``.
     """
     trials = {**_TRIALS, (lambda: _eventually(sees_autoscaler)): _AUTOSCALER}
-    advice = "Update concoord_ray, or use a Ray that it was tested with."
     losses = []
     for trial, lost in trials.items():
         if reason := _failure_of(trial):
-            losses.append(f"With Ray {ray.__version__}, {lost} ({reason}). {advice}")
+            losses.append(f"With Ray {ray.__version__}, {lost} ({reason}). {advice_on_change()}")
     return losses
 
 
