@@ -111,6 +111,16 @@ def functions_in(obj: Any) -> Iterator[FunctionType]:
         yield obj
 
 
+def is_function_proxy(kind: type) -> bool:
+    """Return whether this is the type of a function with a decorator that is built on wrapt."""
+    return kind.__name__ == "FunctionWrapper" and hasattr(kind, "_self_wrapper")
+
+
+def proxy_parts(proxy: Any) -> list[Any]:
+    """Return the arguments from which wrapt has made such a function."""
+    return [proxy.__wrapped__, proxy._self_wrapper, proxy._self_enabled]
+
+
 def nested_code(code: CodeType) -> Iterator[CodeType]:
     """Yield a function's bytecode, and that of all functions, lambdas and classes that are defined inside it."""
     yield code

@@ -7,10 +7,12 @@ import asyncio
 import dis
 import gc
 import linecache
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from types import CodeType, FunctionType
 
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.errors.advice import advice_on_patches
 from concoord_ray.runtime.class_members import functions_in, nested_code, without_additions
 from concoord_ray.runtime.coroutines.asyncio_private import failed_assumption
 from concoord_ray.runtime.coroutines.compiler import compile_program
@@ -30,6 +32,15 @@ from concoord_ray.runtime.methods import can_suspend
 
 _PRIMITIVES = asyncio.Event, asyncio.Lock, asyncio.Condition, asyncio.Semaphore, asyncio.Queue
 _IN_A_TASK = "Do that in a function with @ray.remote, and write 'await task.remote(...)'"
+#: The tools that generate or rewrite functions, by a part of a name that they leave in the bytecode, with the remedy.
+_REWRITERS = {
+    "beartype": ("beartype", "Exempt the method with @typing.no_type_check"),
+    "TypeCheckMemo": (
+        "typeguard",
+        "Remove @typechecked; under the import hook, add @typing.no_type_check",
+    ),
+    "_cell_": ("marimo", "It renames the cell's private names, so use names without a leading underscore"),
+}
 
 
 def async_functions(cls: type, is_users: Callable[[FunctionType], bool]) -> list[FunctionType]:
@@ -91,9 +102,10 @@ def shared_primitives(cls: type, user_functions: Iterable[FunctionType]) -> Iter
 def check_asyncio(cls: type) -> None:
     """Raise ConfigurationError for a class that uses asyncio, if this Python's is not as we know it."""
     if failure := failed_assumption():
+        advice = advice_on_patches(asyncio, asyncio.tasks) or "Update concoord_ray, or use an older Python."
         raise ConfigurationError(
-            f"{cls.__name__} uses asyncio, whose internals in this Python are not those that concoord_ray knows "
-            f"({failure}). Update concoord_ray, or use an older Python. Classes without asyncio work."
+            f"{cls.__name__} uses asyncio, whose internals in this process are not those that concoord_ray knows "
+            f"({failure}). {advice} Classes without asyncio work."
         )
 
 
@@ -124,7 +136,7 @@ def edits(code: CodeType) -> Iterator[str]:
         return
     for part in nested_code(code):
         if is_resumable(part) and (can_suspend(part) or part.co_flags & YIELDS) and read_source(part) is None:
-            yield (
+            yield _rewritten(part) or (
                 f"The source text of {part.co_name} does not match the code that this process has: {part.co_filename}:"
                 f"{part.co_firstlineno}. The file was edited after it was imported, or an import hook has changed the "
                 f"code. Replicas compile the text, so reload the module or restart the program. If Python was "
@@ -170,7 +182,20 @@ def without_source(functions: Iterable[FunctionType]) -> Iterator[str]:
 
 def _no_source(code: CodeType) -> str:
     where = f"{code.co_filename}:{code.co_firstlineno}"
-    return f"{code.co_name} cannot be suspended, because it {NO_SOURCE}: {where}. {NO_SOURCE_ADVICE}."
+    reason = f"{code.co_name} cannot be suspended, because it {NO_SOURCE}: {where}. {NO_SOURCE_ADVICE}."
+    return _rewritten(code) or reason
+
+
+def _rewritten(code: CodeType) -> str:
+    """Return a sentence that names the tool whose work this bytecode is, or "" if it shows no known tool."""
+    names = " ".join(name for part in nested_code(code) for name in (*part.co_names, *part.co_varnames))
+    for mark, (tool, advice) in _REWRITERS.items():
+        if mark in names and tool in sys.modules:
+            return (
+                f"{code.co_name} cannot be suspended, because {tool} has changed its code, and replicas compile its "
+                f"source text: {code.co_filename}:{code.co_firstlineno}. {advice}."
+            )
+    return ""
 
 
 def _awaits_of_threads(source: AsyncSource) -> Iterator[str]:

@@ -4,16 +4,24 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import linecache
 from collections import deque
 from collections.abc import Iterator
+from itertools import takewhile
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 from weakref import ReferenceType, WeakKeyDictionary, WeakValueDictionary
 
 from concoord_ray.protocol.commands import PLAIN_TYPES
+from concoord_ray.runtime.class_members import functions_in
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
-from concoord_ray.runtime.pickling.class_versions.code_versions import code_used_by, sent_version, used_part
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
+from concoord_ray.runtime.pickling.class_versions.code_versions import (
+    code_used_by,
+    sent_functions,
+    sent_version,
+    used_part,
+)
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value, is_installed
 from concoord_ray.runtime.pickling.cloudpickle_private import has_class_id, slot_names
 from concoord_ray.runtime.pickling.value_parts import is_long_text
 from concoord_ray.runtime.safe_repr import identity, type_name
@@ -69,15 +77,35 @@ def where_used(cls: type, culprit: Any) -> str:
     return f"it refers to a {kind}"
 
 
+def decorator_error(cls: type, culprit: Any) -> TypeError | None:
+    """Return the error for a value that cannot be sent, if a library's decorator in a class has it; or else None."""
+    for wrapper in sent_functions(cls):
+        function = next(functions_in(wrapper))
+        if function is wrapper or not is_installed(wrapper.__code__.co_filename):
+            continue
+        variables = [Variable("", *item) for item in variables_of(wrapper).bound.items() if item[1] is not function]
+        if any(_search(variables, culprit, skipped=function)):
+            code = function.__code__  # Its first line is that of its first decorator.
+            lines = map(str.strip, linecache.getlines(code.co_filename)[code.co_firstlineno - 1 :])
+            written = " or ".join(takewhile(lambda line: line.startswith("@"), lines))
+            return TypeError(
+                f"{function.__qualname__} cannot go to replicas: its decorator "
+                f"{written or 'from ' + wrapper.__globals__['__name__']} keeps a {type_name(type(culprit))} that "
+                f"pickle cannot copy. Move the decorator to the function that calls the object, or to a helper in an "
+                f"installed package."
+            )
+    return None
+
+
 def path_to(instance: Any, culprit: Any) -> str:
     """Return the shortest expression that leads from an object to ``culprit``, such as "self.jobs[3]"; else "self"."""
     roots = [Variable("", "self", instance), Variable("", "type(self)", type(instance))]
     return next((path for _, path in _search(roots, culprit)), "self")
 
 
-def _search(roots: list[Variable], culprit: Any) -> Iterator[tuple[Variable, str]]:
+def _search(roots: list[Variable], culprit: Any, skipped: Any = None) -> Iterator[tuple[Variable, str]]:
     """Yield each path from a root to ``culprit``, with that root, the shortest first."""
-    seen = {identity(root.value) for root in roots}
+    seen = {identity(skipped), *(identity(root.value) for root in roots)}
     todo = deque((root, root.name, root.value) for root in roots)
     while todo:
         root, path, parent = todo.popleft()

@@ -146,6 +146,17 @@ def test_a_method_that_raises_shows_its_output_on_the_right_streams(
     assert capsys.readouterr() == ("(Talker) no newline\n(Talker) not UTF-8: \\xff\n", "(Talker) a warning\n")
 
 
+def test_an_object_may_keep_a_stream_as_a_logger_of_loguru_does(here: Members) -> None:
+    class Keeper:
+        def __init__(self) -> None:
+            self.stream = sys.stderr
+
+        def has_stderr(self) -> bool:
+            return self.stream is sys.stderr
+
+    assert here.client.call(calling(here.create(Keeper).object_id, "has_stderr"))
+
+
 def test_a_read_that_runs_twice_prints_once(here: Members) -> None:
     talker = here.create(Talker).object_id
     with caller(here) as (client, lines):

@@ -38,7 +38,7 @@ from weakref import WeakKeyDictionary
 
 from concoord_ray.protocol.lineage import lineage_of
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.runtime.class_members import nested_code, without_additions
+from concoord_ray.runtime.class_members import is_function_proxy, nested_code, proxy_parts, without_additions
 from concoord_ray.runtime.coroutines.contexts import default_of
 from concoord_ray.runtime.pickling.class_versions.bytecode import changed_by, imported_by, variables_of
 from concoord_ray.runtime.pickling.class_versions.class_names import full_name_of, name_of
@@ -299,8 +299,7 @@ class _Graph:
             return written
         if kind is ModuleType and not goes_by_value(value):
             self.installed.add(value.__name__)
-        read_parts = _PARTS.get(identity(kind))
-        return None if read_parts is None else read_parts(value)
+        return _parts_of_code(value)
 
     def _annotated_classes(self, function: FunctionType) -> dict[int, Any]:
         """Return the classes in a function's annotations that are sent by value, by their identities."""
@@ -354,8 +353,7 @@ def behaviour_of(root: Any) -> frozenset[bytes]:
             return [value.__name__.rpartition(".")[2]]
         if issubclass(kind, type):
             return [value.__qualname__]
-        read_parts = _PARTS.get(identity(kind))
-        return None if read_parts is None else read_parts(value)
+        return _parts_of_code(value)
 
     # ``instead`` appends to the list.
     return frozenset(
@@ -484,7 +482,7 @@ def _function_content(function: FunctionType) -> list[Any]:
 
 def codes_in(member: Any) -> Iterator[CodeType]:
     """Yield the bytecode of a function, or of the functions in a property, a class method or the like."""
-    parts = _PARTS.get(identity(type(member)), lambda function: [function])(member)
+    parts = _parts_of_code(member) or [member]
     return (part.__code__ for part in parts if type(part) is FunctionType)
 
 
@@ -535,6 +533,14 @@ def _bytecode_parts(code: CodeType) -> list[Any]:
         code.co_cellvars,
         getattr(code, "co_exceptiontable", b""),
     ]
+
+
+def _parts_of_code(value: Any) -> list[Any] | None:
+    """Return the parts of a piece of code that plain pickle refuses or writes by name; None for any other value."""
+    if is_function_proxy(type(value)):
+        return proxy_parts(value) if goes_by_value(value) else [value.__module__, value.__qualname__]
+    read_parts = _PARTS.get(identity(type(value)))
+    return None if read_parts is None else read_parts(value)
 
 
 def _cell_parts(cell: CellType) -> list[Any]:

@@ -20,7 +20,13 @@ from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
 from concoord_ray.runtime.pickling.garbage_collector import without_collections
-from concoord_ray.runtime.pickling.paths import came_by_value, path_to, references_of, variables_used_by
+from concoord_ray.runtime.pickling.paths import (
+    came_by_value,
+    decorator_error,
+    path_to,
+    references_of,
+    variables_used_by,
+)
 from concoord_ray.runtime.pickling.state.state import (
     PYTHON_METHODS,
     StatePickler,
@@ -208,7 +214,7 @@ def unloadable_variable(cls: type) -> TypeError | None:
     """Return an error that names a variable of a class that can be pickled, but not unpickled; None if it has none."""
     for variable in variables_used_by(cls):
         if not isinstance(variable.value, (type, *PYTHON_METHODS)) and _fails_to_load(variable.value, {}):
-            return TypeError(
+            return decorator_error(cls, variable.value) or TypeError(
                 f"The class {cls.__qualname__} cannot go to replicas: {variable.description} is a "
                 f"{type_name(type(variable.value))}, which can be pickled, but not unpickled. {SENT_WITH_CLASS}"
             )

@@ -25,6 +25,7 @@ import enum
 import inspect
 import io
 import itertools
+import operator
 import pickle
 import sys
 from collections.abc import Callable, Mapping
@@ -46,7 +47,7 @@ from concoord_ray.protocol.outgoing import NOT_BY_RAY_CLIENT
 from concoord_ray.protocol.payloads import PAYLOAD_FIELDS, Closed
 from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
 from concoord_ray.runtime.begun_iterators import reduce_iterator
-from concoord_ray.runtime.class_members import without_additions
+from concoord_ray.runtime.class_members import is_function_proxy, proxy_parts, without_additions
 from concoord_ray.runtime.coroutines.source import has_async_code, has_source
 from concoord_ray.runtime.pickling import random_generators
 from concoord_ray.runtime.pickling.class_versions.class_names import name_of
@@ -75,7 +76,7 @@ from concoord_ray.runtime.pickling.cloudpickle_private import (
     with_own_cells,
 )
 from concoord_ray.runtime.pickling.function_caches import CommandCache, StateProperty, reduce_cache, reduce_dispatcher
-from concoord_ray.runtime.pickling.paths import where_used
+from concoord_ray.runtime.pickling.paths import decorator_error, where_used
 from concoord_ray.runtime.pickling.python_types import context_variables, thread_locks
 from concoord_ray.runtime.pickling.python_types.aliasing import reduce_cell
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import (
@@ -148,6 +149,8 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             return self._reduce_cache
         if is_generator_manager(kind):
             return _reduce_manager
+        if is_function_proxy(kind):
+            return _reduce_proxy
         if is_type_definition(kind):
             return lambda definition: reduce_definition(definition) if goes_by_value(definition) else NotImplemented
         if kind.__name__ in random_generators.TYPE_NAMES:
@@ -265,8 +268,8 @@ def _reduce_module(module: ModuleType) -> Any:
 
 def _reduce_text_file(file: io.TextIOWrapper) -> Any:
     """Refuse an open file. cloudpickle would turn it into a StringIO with the file's present contents."""
-    if file in (sys.stdout, sys.stderr):
-        return NotImplemented
+    if file in (sys.stdout, sys.stderr):  # cloudpickle would refuse an executor's streams, which have no mode.
+        return getattr, (sys, "stdout" if file is sys.stdout else "stderr")
     raise TypeError("An open file cannot be replicated. Pass its path or its contents.")
 
 
@@ -290,6 +293,13 @@ def _fill_manager(manager: Any, attributes: dict[str, Any]) -> None:
     vars(manager).update(attributes)
     with contextlib.suppress(TypeError):  # A function in a cycle may lack its defaults yet. No decorator uses ``gen``.
         manager.gen = manager.func(*manager.args, **manager.kwds)
+
+
+def _reduce_proxy(proxy: Any) -> Any:
+    """Reduce a function that wrapt has decorated. cloudpickle alone would send it without its decorator."""
+    if not goes_by_value(proxy):
+        return proxy.__qualname__
+    return operator.methodcaller("FunctionWrapper", *proxy_parts(proxy)), (sys.modules["wrapt"],)
 
 
 def _reduce_generator(generator: Any) -> Any:
@@ -506,7 +516,7 @@ def encode_class(cls: type) -> bytes:
         raise
     except Exception as error:  # Whatever a user's type raises when it is pickled.
         culprit, cause = _fault_besides_locks(cls) or (pickler.last, error)
-        raise TypeError(
+        raise decorator_error(cls, culprit) or TypeError(
             f"The class {cls.__qualname__} cannot go to replicas: {where_used(cls, culprit)}, which cannot be "
             f"pickled ({type(cause).__name__}: {text_of(cause)}). {SENT_WITH_CLASS}"
         ) from cause
