@@ -17,5 +17,5 @@
 
 **Sets** have the same order on every replica. All executors start with one hash seed (``protocol.lineage``), ``None``
 has a constant hash (``hash_of_none``), and snapshots keep the table of each set (``python_types.set_layouts``). Plain
-objects hash by a number from the log (``runtime.hash_numbers``, ``asyncio_hashes``).
+objects hash by a number from the log (``runtime.hash_numbers``, ``asyncio_patches``).
 """

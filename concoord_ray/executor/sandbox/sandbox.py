@@ -17,7 +17,11 @@ from collections.abc import Callable, Iterable
 from types import BuiltinFunctionType
 from typing import Any
 
-from concoord_ray.executor.sandbox.asyncio_hashes import asyncio_hash_patches
+from concoord_ray.executor.sandbox.asyncio_patches import (
+    asyncio_class_patches,
+    asyncio_hash_patches,
+    without_running_loop,
+)
 from concoord_ray.executor.sandbox.clocks import CLOCK_FUNCTIONS, bound_clock_patch, bound_clocks, clock_patches
 from concoord_ray.executor.sandbox.empty_arrays import numpy_empty_patches, torch_empty_patches
 from concoord_ray.executor.sandbox.library_generators import LibraryGenerators
@@ -34,7 +38,7 @@ from concoord_ray.runtime.pickling.random_generators import share, well_known
 _IMPORTER: Any = importlib._bootstrap
 #: By the name of a library: the functions that make its patches, once it is imported.
 _LIBRARY_PATCHES: dict[str, tuple[Callable[[Any], Iterable[Patch]], ...]] = {
-    "asyncio": (asyncio_hash_patches,),
+    "asyncio": (asyncio_hash_patches, asyncio_class_patches),
     "numpy": (numpy_empty_patches,),
     "torch": (torch_empty_patches, torch_save_patches),
     "ray": (ray_patches,),
@@ -142,6 +146,11 @@ class Sandbox:
                     patches += patches_of(library)
         return patches
 
+    def _patch_new_libraries(self) -> None:
+        for patch in self._patches_of_new_libraries():
+            self._patches.append(patch)
+            patch.apply()
+
     def _wrap_import(self, load: Callable[..., Any]) -> Callable[..., Any]:
         """Return a replacement for ``_find_and_load`` under which it makes no difference when a module is imported."""
 
@@ -151,8 +160,11 @@ class Sandbox:
             is_outermost = bool(Inside.thread)  # It is 0 during an import, so nested imports do not begin again.
             states = self._begin_import() if is_outermost else None
             try:
-                module = load(name, *args)
+                with without_running_loop():
+                    module = load(name, *args)
                 self._imported.append(name)
+                if name == "asyncio":  # The module that has imported it may go on to patch it.
+                    self._patch_new_libraries()
                 return module
             finally:
                 if states is not None:
@@ -172,9 +184,7 @@ class Sandbox:
         imported = self._imported
         self._imported = []
         self._generators.set_states(states)
-        for patch in self._patches_of_new_libraries():
-            self._patches.append(patch)
-            patch.apply()
+        self._patch_new_libraries()
         generators = list(well_known())
         for module in imported:
             generators += share(module)

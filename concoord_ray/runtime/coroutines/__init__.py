@@ -110,7 +110,7 @@ def __getattr__(name: str) -> Any:
 def is_task_or_pending_future(value: Any) -> bool:
     """Return whether a value leads to one object's tasks, or will once it is awaited."""
     asyncio = sys.modules.get("asyncio")
-    if asyncio is None or not issubclass(type(value), asyncio.Future):
+    if asyncio is None or not issubclass(type(value), (asyncio.Future, sys.modules["_asyncio"].Future)):
         return False
     return isinstance(value, asyncio.Task) or not value.done()
 

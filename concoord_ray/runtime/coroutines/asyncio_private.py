@@ -23,11 +23,23 @@ from types import (
     FunctionType,
     GeneratorType,
 )
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from concoord_ray.runtime.coroutines.contexts import kept_for
 
+# The classes in C. A library such as nest_asyncio rebinds asyncio's names to the pure-Python classes, at any moment.
+if TYPE_CHECKING:
+    from asyncio import Future as NativeFuture
+    from asyncio import Task as NativeTask
+else:
+    from _asyncio import Future as NativeFuture
+    from _asyncio import Task as NativeTask
+
 _asyncio: Any = asyncio
+
+#: Both implementations, for ``isinstance``. Only a local ensemble meets the second (``sandbox.asyncio_patches``).
+FUTURES: Any = NativeFuture, vars(asyncio.futures).get("_PyFuture", NativeFuture)
+TASKS: Any = NativeTask, vars(asyncio.tasks).get("_PyTask", NativeTask)
 
 #: Sets this thread's running loop, and gets it or None. The manual of asyncio lists both, for other event loops.
 set_running_loop: Any = vars(asyncio).get("_set_running_loop")
@@ -88,6 +100,20 @@ def attributes_of(future: Any) -> dict[str, Any]:
 _dict_of = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.py_object, ctypes.c_void_p)(
     ("PyObject_GenericGetDict", ctypes.pythonapi)
 )
+
+
+def base_of(cls: type) -> Any:
+    """Return the implementation of futures from which a class derives."""
+    return next(base for base in FUTURES if issubclass(cls, base))
+
+
+def added_attributes(future: Any) -> dict[str, Any]:
+    """Return ``attributes_of`` a future, without the fields that the pure-Python implementation keeps there."""
+    attributes = attributes_of(future)
+    if issubclass(type(future), NativeFuture):
+        return attributes
+    fields = *dir(FUTURES[1]), "_callbacks", "_exception_tb"
+    return {name: value for name, value in attributes.items() if name not in fields}
 
 
 def is_bare_yield(awaitable: Any) -> bool:
@@ -212,7 +238,7 @@ class _IdleLoop:
         return False
 
     def create_future(self) -> Any:
-        return asyncio.Future()
+        return NativeFuture()
 
 
 @functools.cache

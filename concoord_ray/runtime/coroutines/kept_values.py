@@ -56,7 +56,7 @@ _BUDGET = 100
 
 #: These are state in their own right, or code, or have only plain parts.
 _TRUSTED = (
-    *(type, ModuleType, Primitive, AlwaysPicklable, asyncio.Future, asyncio.AbstractEventLoop),
+    *(type, ModuleType, Primitive, AlwaysPicklable, *asyncio_private.FUTURES, asyncio.AbstractEventLoop),
     *(asyncio.Event, asyncio.Lock, asyncio.Condition, asyncio.Semaphore, asyncio.Queue),
     *(ContextVar, decimal.Context, decimal.Decimal, contexts.LOCAL_CONTEXT),
     *(Enum, dt.date, dt.time, dt.timedelta, PurePath),

@@ -17,7 +17,7 @@ from typing_extensions import override
 from concoord_ray.protocol.clocks import UPTIME_NS
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, Primitive, current
-from concoord_ray.runtime.coroutines.asyncio_private import get_running_loop, set_running_loop
+from concoord_ray.runtime.coroutines.asyncio_private import TASKS, get_running_loop, set_running_loop
 from concoord_ray.runtime.coroutines.contexts import kept_for
 from concoord_ray.runtime.timer import LONGEST_DELAY_S, refuse_if_remote
 
@@ -171,7 +171,7 @@ def _owner_of(callback: Any) -> Any:
 
 def refuse_foreign_task(task: Any) -> None:
     """Raise TypeError for one of asyncio's own tasks. It has a coroutine that no snapshot could hold."""
-    if issubclass(type(task), asyncio.Task):
+    if issubclass(type(task), TASKS):
         if not getattr(task.get_coro(), "cr_running", True):
             task.get_coro().close()  # Else Python warns, at some later moment, that it was never awaited.
         raise TypeError(

@@ -37,7 +37,7 @@ def drop_unpicklable(holder: Any, is_unpicklable: _Predicate) -> str:
         return _drop_call(holder, is_unpicklable)
     if kind is FollowingIterator:  # The test of its frame has skipped it, as it skips all objects of this package.
         return _drop_iterated(holder, is_unpicklable)
-    if not issubclass(kind, asyncio.Future) or holder.get_loop() is not LOOP:
+    if not issubclass(kind, asyncio_private.FUTURES) or holder.get_loop() is not LOOP:
         return ""
     if holder.done():
         return _drop_outcome(holder, is_unpicklable)
@@ -66,7 +66,7 @@ def _drop_call(callback: Callback, is_unpicklable: _Predicate) -> str:
         return ""
     name = _name_of_callback(callback.function)
     given = getattr(callback.function, "__self__", None), *callback.args
-    futures = [value for value in given if isinstance(value, asyncio.Future) and not isinstance(value, Task)]
+    futures = [value for value in given if isinstance(value, asyncio_private.FUTURES) and not isinstance(value, Task)]
     callback.context = None
     callback.function = _fail_futures
     callback.args = _complaint(f"an argument or a variable of {name}"), futures

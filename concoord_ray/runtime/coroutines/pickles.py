@@ -40,7 +40,7 @@ def reducer_of(value: Any) -> Callable[[Any], Any] | None:
         return _reduce_coroutine
     if issubclass(kind, FrameGenerator):
         return _reduce_generator
-    if issubclass(kind, asyncio.Future):
+    if issubclass(kind, asyncio_private.FUTURES):
         return _reduce_future
     if kind in (asyncio.Queue, asyncio.LifoQueue, asyncio.PriorityQueue):
         return _reduce_queue
@@ -53,7 +53,7 @@ def reducer_of(value: Any) -> Callable[[Any], Any] | None:
 def _reduce_future(future: Any) -> Any:
     if future.get_loop() is not LOOP:
         raise TypeError("it belongs to another event loop than that of replicated objects")
-    attributes = asyncio_private.attributes_of(future)
+    attributes = asyncio_private.added_attributes(future)
     state = tuple(asyncio_private.state_of(future)), attributes
     # A set may hash the future before it has its attributes.
     return _new_future, (type(future), attributes.get("number")), state, None, None, _fill_future
@@ -61,8 +61,9 @@ def _reduce_future(future: Any) -> Any:
 
 @stored("new_future")
 def _new_future(cls: Any, number: Any) -> Any:
-    future = asyncio.Future.__new__(cls)
-    asyncio.Future.__init__(future, loop=LOOP)
+    base = asyncio_private.base_of(cls)
+    future = base.__new__(cls)
+    base.__init__(future, loop=LOOP)
     if number is not None:
         future.number = number
     return future
@@ -73,22 +74,23 @@ def _fill_future(future: Any, saved: tuple[Any, ...]) -> None:
     """Give a new future its state and its attributes. It uses the base's methods: a task refuses ``set_result``."""
     fields, attributes = saved
     state = asyncio_private.FutureState(*fields)
+    base = asyncio_private.base_of(type(future))
     asyncio_private.attributes_of(future).update(attributes)
     if state.state == "CANCELLED":
-        asyncio.Future.cancel(future, state.cancel_message)
+        base.cancel(future, state.cancel_message)
     elif state.exception is not None:
-        asyncio.Future.set_exception(future, state.exception)
+        base.set_exception(future, state.exception)
         if not state.is_unretrieved:
-            asyncio.Future.exception(future)
+            base.exception(future)
     elif state.state == "FINISHED":
-        asyncio.Future.set_result(future, state.result)
+        base.set_result(future, state.result)
     for callback, context in zip(state.callbacks, state.contexts, strict=True):  # Only a pending future has any.
-        asyncio.Future.add_done_callback(future, callback, context=Context() if context is None else context)
+        base.add_done_callback(future, callback, context=Context() if context is None else context)
 
 
 def reset_future(future: Any, state: asyncio_private.FutureState) -> None:
     """Give a future another state, even if it is done. No callback runs."""
-    asyncio.Future.__init__(future, loop=LOOP)
+    asyncio_private.base_of(type(future)).__init__(future, loop=LOOP)
     _fill_future(future, (state, {}))
 
 

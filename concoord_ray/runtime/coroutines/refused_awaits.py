@@ -54,7 +54,7 @@ def _leads_to(future: Any, targets: list[Any]) -> bool:
         if any(value is target for target in targets):
             return True
         # A task goes on by itself, whoever wakes it.
-        if value is future or (isinstance(value, asyncio.Future) and not isinstance(value, asyncio.Task)):
+        if value is future or (isinstance(value, asyncio_private.FUTURES) and not isinstance(value, asyncio.Task)):
             reached += [woken for woken in asyncio_private.woken_by(value) if all(woken is not old for old in reached)]
     return False
 

@@ -31,6 +31,7 @@ from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Primitive, Waiter, current, entered
 from concoord_ray.runtime.coroutines import asyncio_private
+from concoord_ray.runtime.coroutines.asyncio_private import NativeFuture
 from concoord_ray.runtime.coroutines.call_queue import CallQueue
 from concoord_ray.runtime.coroutines.frames import TURN, Frame, frame_for, run_to_end, users_frame
 from concoord_ray.runtime.coroutines.kept_values import RefusedAwait, keep_context, keep_values
@@ -54,12 +55,17 @@ class _CallersCancellation(NamedTuple):
 
 
 @stored("Future", version=2)
-class Future(asyncio.Future[Any]):
+class Future(NativeFuture[Any]):
     """A future that hashes by a number and not by its address, so that a set of them has one order on all replicas."""
 
     number: int
     #: While the future is pending: the ref for whose value it waits, if a caller's cancellation may reach that.
     ref: Any = None
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        """Let ``isinstance(future, asyncio.Future)`` be true, even if a library has rebound that name."""
+        return asyncio.Future
 
     @override
     def __hash__(self) -> int:
@@ -263,12 +269,12 @@ class Task(Future, Owned):
         try:
             context.run(self._advance, error, context)
         except asyncio.CancelledError as cancellation:
-            asyncio.Future.cancel(self, next(iter(cancellation.args), None))
+            NativeFuture.cancel(self, next(iter(cancellation.args), None))
         except BaseException as failure:  # User code may raise anything.
             if is_out_of_memory(failure):
                 raise
             self._waits = asyncio_private.waits_for(self)
-            asyncio.Future.set_exception(self, failure)
+            NativeFuture.set_exception(self, failure)
         finally:
             del self.new_futures
             asyncio_private.swap_current_task(LOOP, outer)
@@ -322,9 +328,9 @@ class Task(Future, Owned):
 
     def _finish(self, result: Any) -> None:
         if self._must_cancel:  # It was cancelled during its last step.
-            asyncio.Future.cancel(self, self._message)
+            NativeFuture.cancel(self, self._message)
         else:
-            asyncio.Future.set_result(self, result)
+            NativeFuture.set_result(self, result)
 
     def _wait_for(self, awaited: Any, context: Context) -> None:
         self.n_spins = self.n_spins + 1 if awaited is TURN else 0

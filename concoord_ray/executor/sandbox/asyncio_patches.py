@@ -1,10 +1,13 @@
-"""Let asyncio's queues, locks and futures hash by a number, as users' classes do (``runtime.hash_numbers``).
+"""Patches of asyncio: its objects hash by a number, and no library can change the class of its futures.
 
-The tasks and futures that our event loop creates have numbers of their own.
+Queues, locks and futures hash as users' classes do (``runtime.hash_numbers``). The tasks and futures that our event
+loop creates have numbers of their own.
 """
 
 from __future__ import annotations
 
+import contextlib
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -60,11 +63,34 @@ _CALLS_METHOD = tp_hash(HashedInPython).value
 
 def asyncio_hash_patches(asyncio: Any) -> Iterator[Patch]:
     """Yield the patches of asyncio's classes. ``Future`` gets none in a Python with an unusual layout."""
-    for name in _CLASSES:
-        cls = getattr(asyncio, name, None)
+    for cls in dict.fromkeys([*map(vars(asyncio).get, _CLASSES), sys.modules["_asyncio"].Future]):
         if not isinstance(cls, type) or tp_hash(cls).value != _BY_ADDRESS:
             continue
         if not is_immutable(cls):
             yield Assignment(cls, "__hash__", _hash)
         elif can_set_hashes():
             yield _HashPatch(cls)
+
+
+def asyncio_class_patches(asyncio: Any) -> Iterator[Patch]:
+    """Hide the pure-Python ``Future`` and ``Task``, to which a library such as nest_asyncio rebinds asyncio's names.
+
+    Otherwise one object's import would change the futures of all objects, but not on a replica that is restored later.
+    """
+    yield Assignment(asyncio.futures, "_PyFuture", asyncio.Future)
+    yield Assignment(asyncio.tasks, "_PyTask", asyncio.Task)
+
+
+@contextlib.contextmanager
+def without_running_loop() -> Iterator[None]:
+    """Hide the objects' event loop from a module that a method imports. The module may run or patch a loop."""
+    native: Any = sys.modules.get("_asyncio")
+    if not hasattr(native, "_set_running_loop"):
+        yield
+        return
+    loop = native._get_running_loop()
+    native._set_running_loop(None)
+    try:
+        yield
+    finally:
+        native._set_running_loop(loop)
