@@ -19,9 +19,8 @@ class Schema:
     def check(self):
         return self.FIELD
 
-    @property
-    def text(self):
-        raise AttributeError("Only a schema for strings has a text")
+    def apply(self, method):
+        return getattr(self, method)()
 
     def __getattr__(self, name):
         return object.__getattribute__(self, name)
@@ -55,7 +54,7 @@ class Shop:
         return Order.__schema__.chek()
 
     def misuse(self):
-        return Order.__schema__.text
+        return Order.__schema__.apply("meen")
 """
 
 
@@ -94,7 +93,7 @@ def test_a_forced_upgrade_mends_one_object_while_another_has_the_old_classes(
     assert mended.add(shop.Order()) == [True] * 2
     with pytest.raises(shop.ERRORS[0]):  # A class without a name is known only by its version.
         mended.refuse(shop.ERRORS[0]())
-    with pytest.raises(AttributeError, match=r"'new'\. If schemas was updated.*force=True"):
+    with pytest.raises(AttributeError, match=r"'new'$"):
         other.add(shop.Order())
 
     shop = load(SHOP.replace("chek", "checked"), "shop")
@@ -107,7 +106,7 @@ def test_a_mistake_of_the_user_is_not_blamed_on_an_update(load: Load) -> None:
     shop = deploy(load).Shop.remote()
     with pytest.raises(AttributeError, match=r"'chek'$"):
         shop.misspell()
-    with pytest.raises(AttributeError, match=r"has a text$"):  # As pandas says of ``.str`` on a column of numbers.
+    with pytest.raises(AttributeError, match=r"'meen'$"):  # As pandas does in ``agg("meen")``.
         shop.misuse()
 
 
