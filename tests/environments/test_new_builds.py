@@ -183,6 +183,17 @@ def test_no_forced_upgrade_gives_an_id_twice(factory: str, load: Load, ensemble:
     assert shop.next_id() == 4
 
 
+def test_a_new_object_shares_a_global_with_an_object_that_was_loaded_anew(load: Load, ensemble: LocalEnsemble) -> None:
+    module = load(IDS.replace("FACTORY", "lambda: next(numbers)"), evaluates_annotations=True)
+    cls: Any = concoord.replicated(determinism="ignore")(module.Shop)
+    shops = [concoord.upgrade(shop, cls, force=True) for shop in (cls.remote(None), cls.remote(None))]
+    shops.append(cls.remote(None))
+    assert [shop.next_id() for shop in shops] == [0, 1, 2]
+    ensemble.restart()
+    shops.append(cls.remote(None))
+    assert [shop.next_id() for shop in shops] == [3, 4, 5, 6]
+
+
 SAVING = """
 class Saving:
     revision = 1

@@ -39,7 +39,9 @@ class Constructors:
         return value(info_or_error)
 
     def _construct(self, object_id: int, context: CallContext, command: Create) -> ObjectInfo:
-        record = self._add(object_id, command, self._objects.library.code_for(command.class_id, command.cls), Group())
+        library = self._objects.library
+        code = library.code_for(command.class_id, command.cls, library.build_for_new_object(command.class_id))
+        record = self._add(object_id, command, code, Group())
         self._run_constructor(record, context, command.args)
         if command.idle_ttl_s is not None:
             record.instance.idle_ttl_s = command.idle_ttl_s

@@ -37,7 +37,13 @@ from concoord_ray.runtime.class_members import forget_classes, is_added_method
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.hash_numbers import give_number, numbering, series
 from concoord_ray.runtime.pickling.class_versions.class_names import name_of
-from concoord_ray.runtime.pickling.class_versions.code_versions import PYTHON, OtherPython, sent_version, version_of
+from concoord_ray.runtime.pickling.class_versions.code_versions import (
+    ID_BYTES,
+    PYTHON,
+    OtherPython,
+    sent_version,
+    version_of,
+)
 from concoord_ray.runtime.pickling.python_types.set_layouts import load_layouts
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteTask
 from concoord_ray.runtime.pickling.state.state import StatePickler
@@ -288,6 +294,13 @@ class Library:
         with numbering(code_id.hex()):
             cls = ClassTable(self.by_id, build=build).load(pickled)
         return Code.of(code_id, cls)
+
+    def build_for_new_object(self, code_id: bytes) -> bytes:
+        """Return the build of a class that existing objects have, so that a new object shares their variables."""
+        if code_id in self.codes:
+            return b""
+        builds = (known.id for known in reversed(self.codes.values()) if known.stored.python == PYTHON)
+        return next((build.removeprefix(code_id) for build in builds if build[:ID_BYTES] == code_id), b"")
 
     def code_of(self, cls: type) -> Code:
         """Return the ``Code`` for an unpickled class: the library's own if it is loaded, or else a new ``Code``."""
