@@ -392,8 +392,8 @@ class _MapCaller:
         if resumes and uncompared_arguments and not self._accepts_changes:
             logger.warning(
                 "The map %r resumes, and could not fully compare these arguments with those of its earlier results: "
-                "%s. If they have changed in a way that matters, give this run another name, or pass redo=True, once, "
-                "to delete all results and start over.",
+                "%s. If they are unchanged, nothing is wrong. If they have changed in a way that matters, give this "
+                "run another name.",
                 self._name,
                 ", ".join(sorted(uncompared_arguments)),
             )

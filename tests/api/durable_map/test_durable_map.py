@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import itertools
+import logging
 import math
 import os
 import pickle
@@ -426,6 +427,18 @@ def test_a_map_that_resumes_names_the_arguments_that_it_has_not_compared(caplog:
     assert BoundData(partial(UserDict(a=1).get, default=UserDict(a=1).get)).uncompared == {"self", "default"}
     model = pydantic.create_model("Open", __config__=pydantic.ConfigDict(extra="allow"))
     assert BoundData(partial(score, bare=model(), extended=model(rate=1))).uncompared == {"extended"}
+
+
+def test_a_map_with_handles_and_a_logger_resumes_without_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    limiter = concoord.RateLimiter.options(name="limiter").remote(1000)
+    log = logging.getLogger("scores")
+    services = {"limiter": limiter, "take": limiter.acquire, "log": log, "info": log.info}
+    function = partial(score, factor=2, config={"log": logging.LoggerAdapter(log), "rate": 1}, **services)
+    for items in [1], [1, 2]:
+        assert concoord.durable_map(function, items, name="map") == {item: 2 * item for item in items}
+    assert not caplog.messages
+    assert not BoundData(limiter.acquire).uncompared
+    assert BoundData(partial(score, mixed=[limiter, object()])).uncompared == {"mixed"}
 
 
 def test_a_function_that_carries_values_is_named_as_not_compared() -> None:
