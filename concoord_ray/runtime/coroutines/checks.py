@@ -214,5 +214,5 @@ def _unsupported(source: AsyncSource) -> Iterator[str]:
     except Unsupported as error:
         yield (
             f"{source.qualname} cannot be suspended, because it has {error.construct}: {source.file}:{error.line}. "
-            f"Give the await a statement of its own."
+            f"{error.advice}."
         )

@@ -15,7 +15,8 @@ start, or the number of the await at which it was suspended. It skips all that c
 
 Nothing is left on Python's stack. The function's variables are cells that its frame owns. All else is in the dict
 ``$saved``: the operands that were evaluated before an await, the iterator of a ``for``, the manager of a ``with``, the
-exception that is being handled. A statement without an await is left as it is.
+exception that is being handled. A statement without an await is left as it is. A comprehension with an await becomes a
+loop in a nested function, whose variables have cells such as ``x$3`` in the frame.
 
 ``runtime.last_act`` knows these names with a ``$``, by which it sees what a method does with the result of a call.
 
@@ -39,18 +40,17 @@ from concoord_ray.runtime.class_members import nested_code
 from concoord_ray.runtime.coroutines.source import SCOPES, AsyncSource, FunctionNode, compile_inside, has_source
 from concoord_ray.runtime.coroutines.syntax import (
     COMPREHENSIONS,
+    ComprehensionScopes,
     ForClosure,
-    FreshCells,
     ResumableResults,
     Unsupported,
     awaits,
-    captured_variables,
     expression,
     local_variables,
+    loop_variables,
     mentions,
-    rename_variables,
     statements,
-    unshadow_comprehensions,
+    step_function,
 )
 
 #: The expressions that evaluate all their operands, in the order of their fields.
@@ -109,19 +109,10 @@ def _compile_program(source: AsyncSource, *, guards_loops: bool) -> Program:
     rewriter = ForClosure(function)
     rewriter.generic_visit(function)
     compiler = _Statements(function, guards_loops=guards_loops)
-    step = statements("def step(): pass", function)[0]
-    step.args.args = [ast.arg(name) for name in ("$frame", "$saved", "$support", "$at")]
-    step.body = compiler.block(function.body)
+    step = step_function("step", compiler.block(function.body), variables, rewriter.globals, function)
     # These two come last, so that they have no part in the numbering.
     resumable_results.generic_visit(step)
-    if compiler.captured_variables:
-        FreshCells(compiler.captured_variables, source.class_name).generic_visit(step)
-    variables |= compiler.added_variables
-    unshadow_comprehensions(step, variables)
-    if variables:  # As cells of the frame, they outlast the ``return`` of a suspension.
-        step.body.insert(0, ast.Nonlocal(sorted(variables)))
-    if rewriter.globals:
-        step.body.insert(0, ast.Global(rewriter.globals))
+    ComprehensionScopes(step, compiler.comprehension_loops, variables, source.class_name).generic_visit(step)
     try:
         return Program(compile_inside(step, variables, source), compiler.sites, frozenset(resumable_results.variables))
     except SyntaxError as error:
@@ -162,10 +153,11 @@ def _with_constants_of(original: CodeType, code: CodeType, source: AsyncSource) 
         constants = (
             twins.get(part) or with_twins(part) if type(part) is CodeType else part for part in outer.co_consts
         )
-        return outer.replace(co_consts=tuple(constants))
+        is_ours = outer.co_varnames[:1] in (("$frame",), ("$items",))  # The function, or one of its comprehensions.
+        lines = [source.as_constant()] if is_ours and has_source(original) else []
+        return outer.replace(co_consts=(*constants, *lines))
 
-    code = with_twins(code)
-    return code.replace(co_consts=(*code.co_consts, source.as_constant())) if has_source(original) else code
+    return with_twins(code)
 
 
 def _nested_functions(code: CodeType) -> dict[tuple[Any, ...], list[CodeType]]:
@@ -275,10 +267,10 @@ class _Expressions(_Emitter):
 
     def __init__(self, function: FunctionNode) -> None:
         super().__init__(function)
-        #: The variables of the comprehensions that have become loops.
-        self.added_variables: set[str] = set()
-        #: Those of them that a lambda or a generator expression uses.
-        self.captured_variables: set[str] = set()
+        #: For the outermost loop of each comprehension: the keys of its variables in ``Frame.cells``.
+        self.comprehension_loops: dict[ast.AST, dict[str, str]] = {}
+        #: The same for all comprehensions around the present statement.
+        self._cell_keys: dict[str, str] = {}
 
     def _statement(self, node: ast.stmt) -> None:
         raise NotImplementedError
@@ -384,12 +376,7 @@ class _Expressions(_Emitter):
     def _comprehension(self, node: Any) -> _SavedValue:
         """Compile a comprehension as nested loops that fill a saved list, set or dict."""
         result = self._new_saved(node)
-        variables = rename_variables(node, f"${self._n_saved}")
-        self.added_variables |= variables
-        for name in sorted(variables & captured_variables(node)):
-            self.captured_variables.add(name)
-            # ``FreshCells`` lets this statement give the variable a new cell.
-            self._emit("DELETE", node, DELETE=[ast.copy_location(ast.Delete([ast.Name(name, ast.Del())]), node)])
+        keys = {name: f"{self._cell_keys.get(name, name)}${self._n_saved}" for name in sorted(loop_variables(node))}
         if isinstance(node, ast.DictComp):
             self._emit("RESULT = {}", node, RESULT=result)
             body = statements("RESULT.__setitem__(KEY, VALUE)", node, RESULT=result, KEY=node.key, VALUE=node.value)
@@ -404,6 +391,7 @@ class _Expressions(_Emitter):
                 body = statements("if TEST: BODY", test, TEST=test, BODY=body)
             statement = ast.AsyncFor if loop.is_async else ast.For
             body = [ast.copy_location(statement(loop.target, loop.iter, body, []), node)]
+        self.comprehension_loops[body[0]] = keys
         self._statement(body[0])
         return result
 
@@ -531,8 +519,15 @@ class _Statements(_Expressions):
         iterator = self._new_saved(node)
         template = f"ITERATOR = our_support.resumable([our_support.{function}(ITEMS)])"
         self._emit(template, node, ITERATOR=iterator, ITEMS=items)
+        outer_keys = self._cell_keys
+        keys = self.comprehension_loops.pop(node, {})
+        self._cell_keys = outer_keys | keys
         with self._collecting() as loop:
             yield iterator
+        self._cell_keys = outer_keys
+        if keys:  # A comprehension's scope begins here, after its first iterable.
+            loop = statements("if our_at <= LAST: LOOP", node, LAST=len(self.sites), LOOP=loop)
+            self.comprehension_loops[loop[0]] = keys
         if self._guards_loops:
             self._plain_finally(node, loop, statements("ITERATOR = None", node, ITERATOR=iterator))
         else:
@@ -629,7 +624,12 @@ class _Statements(_Expressions):
     def _compile_trystar(self, node: Any) -> None:
         # Between two such clauses, Python keeps the rest of the exception group on its stack, which cannot be saved.
         if awaits(*node.handlers):
-            raise Unsupported("an await in an except* clause", node.lineno)
+            clause = next(handler for handler in node.handlers if awaits(handler))
+            advice = (
+                "Save the exceptions in that clause, as in 'failed = group.exceptions', and await after the try "
+                "statement. Or write 'except ExceptionGroup as group:', in which an await works"
+            )
+            raise Unsupported("an await in an except* clause", clause.lineno, advice)
         self._compile_try(node)
 
     def _waiting_handlers(self, node: ast.Try) -> None:

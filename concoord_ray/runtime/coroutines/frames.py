@@ -96,7 +96,7 @@ class Definition:
             try:
                 program = program_for(source, code) if source else f"it {NO_SOURCE}. {NO_SOURCE_ADVICE}"
             except Unsupported as error:
-                program = f"it has {error.construct} in line {error.line}. Give the await a statement of its own"
+                program = f"it has {error.construct} in line {error.line}. {error.advice}"
         _compiled[identity(code)] = source, program
         weakref.finalize(code, _compiled.pop, identity(code)).atexit = False
         return source, program
@@ -208,7 +208,7 @@ class Frame:
             if self.is_foreign:
                 raise asyncio.CancelledError from failure
             for name, text in self.losses.items():  # Say why a variable is unbound, if that is the failure.
-                if isinstance(failure, NameError) and repr(name) in str(failure):
+                if isinstance(failure, NameError) and repr(name.partition("$")[0]) in str(failure):
                     raise TypeError(text).with_traceback(failure.__traceback__) from None
             raise
         finally:
@@ -218,11 +218,13 @@ class Frame:
                 for name in program.unshared:
                     self.cells[name].cell_contents = None
 
-    def with_present_cells(self, function: FunctionType) -> Any:
-        """Call a nested function with the cells that the frame's comprehensions have now (``syntax.FreshCells``)."""
-        cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-        closure = tuple(self.cells[name] if "$" in name[1:] else cell for name, cell in cells)
-        return FunctionType(function.__code__, function.__globals__, None, None, closure)()
+    def with_cells(self, loop: FunctionType, keys: tuple[tuple[str, str], ...], at: int) -> FunctionType:
+        """Give a comprehension's loop its variables, which ``keys`` pairs with their keys in ``cells``."""
+        if not at:  # The lambdas of an earlier run keep their cells.
+            self.cells.update((key, CellType()) for _, key in keys)
+        cells = dict(zip(loop.__code__.co_freevars, loop.__closure__ or (), strict=True))
+        cells.update((name, self.cells[key]) for name, key in keys)
+        return FunctionType(loop.__code__, loop.__globals__, None, None, tuple(cells.values()))
 
     # The compiled function calls these four. They return the value of an await, unless they set ``awaited``.
 
@@ -493,7 +495,6 @@ class _Support:
     iter = builtins.iter
     next = builtins.next
     exc_info = sys.exc_info
-    new_cell = CellType
     resumable = staticmethod(resumable)
     resumable_unless_plain = staticmethod(_resumable_unless_plain)
 
@@ -508,9 +509,18 @@ class _Support:
     @staticmethod
     def without_ours(variables: Any) -> Any:
         """Return a result of ``locals()`` without the variables that the compiler has added."""
-        if type(variables) is not dict or "$frame" not in variables:  # The user has another function of that name.
+        if type(variables) is not dict or "$support" not in variables:  # The user has a function of that name.
             return variables
         return {name: value for name, value in variables.items() if "$" not in name}
+
+    @staticmethod
+    def assign(reader: FunctionType, value: Any) -> Any:
+        """Do ``name := value`` for the nonlocal or global variable in ``lambda: name``."""
+        if reader.__closure__:
+            reader.__closure__[0].cell_contents = value
+        else:
+            reader.__globals__[reader.__code__.co_names[0]] = value
+        return value
 
     @staticmethod
     def caught(at: int) -> Any:

@@ -224,7 +224,7 @@ def unbind_unpicklable(frame: Frame, is_unpicklable: Callable[[Any], bool]) -> b
 def _described(key: str | int) -> str:
     if isinstance(key, int):
         return "a value of this statement, or of a for or with around it,"
-    return f"the variable {key!r}"
+    return f"the variable {key.partition('$')[0]!r}"
 
 
 def _variables(frame: Frame) -> Iterator[tuple[str, Any]]:

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from concoord_ray.runtime.coroutines.source import AsyncSource, FunctionNode
+from concoord_ray.runtime.coroutines.syntax import mangled
 
 _COMPREHENSIONS = ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp
 #: The functions of asyncio that await the coroutines that they are given.
@@ -71,10 +72,10 @@ def _uses_in(nodes: list[ast.AST], class_name: str) -> Iterator[LaterUse]:
                 optional.update(str(name.value) for name in call.args if isinstance(name, ast.Constant))
     for node in (node for node in attributes if node.attr not in optional):
         if isinstance(node.value, ast.Call) and ast.unparse(node.value) == "super()":
-            yield LaterUse("super", _mangled(node.attr, class_name), None)
+            yield LaterUse("super", mangled(node.attr, class_name), None)
         elif isinstance(node.value, ast.Name):
             arguments = _arguments_of(calls[node]) if node in calls else None
-            yield LaterUse(node.value.id, _mangled(node.attr, class_name), arguments, calls.get(node) in awaited)
+            yield LaterUse(node.value.id, mangled(node.attr, class_name), arguments, calls.get(node) in awaited)
 
 
 def _awaited_by(node: ast.AST) -> Iterator[ast.AST]:
@@ -84,12 +85,6 @@ def _awaited_by(node: ast.AST) -> Iterator[ast.AST]:
     elif isinstance(node, ast.Call) and getattr(node.func, "attr", getattr(node.func, "id", "")) in _AWAITING:
         for argument in node.args:
             yield getattr(argument.value, "elt", argument) if isinstance(argument, ast.Starred) else argument
-
-
-def _mangled(name: str, class_name: str) -> str:
-    """Return the name under which Python stores an attribute that a method of a class calls ``name``."""
-    is_private = name.startswith("__") and not name.endswith("__")
-    return f"_{class_name.lstrip('_')}{name}" if is_private and class_name.lstrip("_") else name
 
 
 def _arguments_of(call: ast.Call) -> Arguments | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import sys
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from typing_extensions import override
@@ -26,10 +26,11 @@ _OURS = "our_"
 class Unsupported(Exception):
     """A function has a construct in which it cannot be suspended."""
 
-    def __init__(self, construct: str, line: int) -> None:
-        super().__init__(construct, line)
+    def __init__(self, construct: str, line: int, advice: str = "Give the await a statement of its own") -> None:
+        super().__init__(construct, line, advice)
         self.construct = construct
         self.line = line
+        self.advice = advice
 
 
 def own_nodes(node: ast.AST) -> Iterator[ast.AST]:
@@ -72,6 +73,15 @@ def expression(template: str, at: Any, **parts: Any) -> ast.expr:
     return value
 
 
+def step_function(name: str, body: list[Any], variables: set[str], global_names: Iterable[str], at: ast.AST) -> Any:
+    """Return a function with compiled statements. Its variables are cells, and so outlast a suspension's ``return``."""
+    step = statements("def step(our_frame, our_saved, our_support, our_at): pass", at)[0]
+    step.name = name
+    declarations = ast.Global(sorted(global_names)), ast.Nonlocal(sorted(variables))
+    step.body = [*(declaration for declaration in declarations if declaration.names), *body]
+    return step
+
+
 class _Filler(ast.NodeTransformer):
     """Puts the parts into a parsed template, and gives the variables with the prefix ``our_`` their real names."""
 
@@ -89,6 +99,11 @@ class _Filler(ast.NodeTransformer):
     def visit_ExceptHandler(self, node: ast.ExceptHandler) -> Any:
         node.name = node.name and node.name.replace(_OURS, "$")
         return self.generic_visit(node)
+
+    @override
+    def visit_arg(self, node: ast.arg) -> Any:
+        node.arg = node.arg.replace(_OURS, "$")
+        return node
 
     @override
     def visit_Name(self, node: ast.Name) -> Any:
@@ -144,7 +159,7 @@ def mentions(function: FunctionNode) -> list[tuple[int, int, str, bool]]:
             updated.add(node.target)
         if late and not awaits(*late):
             end = vars(node)["end_lineno"], vars(node)["end_col_offset"]
-            own = _loop_variables(node)
+            own = loop_variables(node)
             places |= {name: end for part in late for name in _names(part) if name.id not in own}
     return sorted(
         (*places.get(name, (name.lineno, name.col_offset)), name.id, type(name.ctx) is ast.Load or name in updated)
@@ -256,94 +271,95 @@ class ResumableResults(ast.NodeTransformer):
 # The variables of comprehensions.
 
 
-def rename_variables(comprehension: Any, suffix: str) -> set[str]:
-    """Give the variables of a comprehension names that the function does not use, and return those."""
-    names = _loop_variables(comprehension)
-    for part in _inside(comprehension):
-        _rename(part, names, suffix)
-    return {name + suffix for name in names}
-
-
-def unshadow_comprehensions(function: FunctionNode, nonlocals: set[str]) -> None:
-    """Rename the variables of each comprehension that hides one of a function's nonlocal variables.
-
-    From Python 3.12 on, a comprehension has no scope of its own (PEP 709). If a lambda in it captures its variable, it
-    then assigns to the nonlocal one of that name.
-    """
-    if sys.version_info >= (3, 12):
-        nodes = [node for statement in function.body for node in own_nodes(statement)]
-        for number, node in enumerate(nodes):
-            if isinstance(node, COMPREHENSIONS) and _loop_variables(node) & nonlocals:
-                rename_variables(node, f"$own{number}")
-
-
-def _rename(node: ast.AST, names: set[str], suffix: str) -> None:
-    if isinstance(node, ast.Name) and node.id in names:
-        node.id += suffix
-    elif isinstance(node, ast.Lambda):
-        _rename(node.args, names, suffix)
-        _rename(node.body, names.difference(parameters(node)), suffix)
-    elif isinstance(node, ast.GeneratorExp) or (isinstance(node, COMPREHENSIONS) and not awaits(node)):
-        _rename(node.generators[0].iter, names, suffix)
-        for part in _inside(node):
-            _rename(part, names - _loop_variables(node), suffix)
-    else:
-        for child in ast.iter_child_nodes(node):
-            _rename(child, names, suffix)
-
-
-def _loop_variables(node: ast.AST) -> set[str]:
+def loop_variables(node: ast.AST) -> set[str]:
     """Return the variables of a comprehension. Any other node has none."""
     loops = getattr(node, "generators", ())
     return {name.id for loop in loops for name in _names(loop.target) if isinstance(name.ctx, ast.Store)}
 
 
-def _inside(comprehension: Any) -> list[ast.AST]:
-    """Return the parts of a comprehension that see its variables: all but its first iterable."""
-    first = comprehension.generators[0]
-    return [first.target, *first.ifs, *(part for part in ast.iter_child_nodes(comprehension) if part is not first)]
+def mangled(name: str, class_name: str) -> str:
+    """Return the name under which Python stores an attribute or a variable that a method of a class calls ``name``."""
+    is_private = name.startswith("__") and not name.endswith("__")
+    return f"_{class_name.lstrip('_')}{name}" if is_private and class_name.lstrip("_") else name
 
 
-def captured_variables(node: ast.AST) -> set[str]:
-    """Return the names that the lambdas and generator expressions in a node use."""
-    return {name.id for name in set(_names(node)).difference(own_nodes(node))}
+class ComprehensionScopes(ast.NodeTransformer):
+    """Moves comprehensions into nested functions, where their variables hide those of the compiled function.
 
-
-class FreshCells(ast.NodeTransformer):
-    """Gives some variables a new cell at each ``del``, as each run of a comprehension has for its lambdas.
-
-    A running function cannot change its closure. So it finds these cells in its frame, and hands them to each lambda.
+    Renaming the variables would not do: ``eval``, ``locals()`` and pandas's ``query`` look them up by name. For such
+    lookups, each nested function also has all the variables that it does not hide.
     """
 
-    def __init__(self, variables: set[str], class_name: str) -> None:
-        self._variables = variables
-        self._class_name = class_name.lstrip("_")
-
-    def _cell(self, name: str, at: ast.AST) -> ast.expr:
-        is_mangled = name.startswith("__") and self._class_name
-        return expression("our_frame.cells[NAME]", at, NAME=f"_{self._class_name}{name}" if is_mangled else name)
+    def __init__(
+        self, step: ast.FunctionDef, loops: dict[ast.AST, dict[str, str]], variables: set[str], class_name: str
+    ) -> None:
+        """``loops`` has the compiled comprehensions with an await, and for each variable its key in ``Frame.cells``."""
+        self._own = {node for statement in step.body for node in own_nodes(statement)}
+        self._globals = {name for node in step.body if isinstance(node, ast.Global) for name in node.names}
+        self._loops = loops
+        self._visible = variables
+        self._class_name = class_name
 
     @override
-    def visit_Delete(self, node: ast.Delete) -> Any:
-        name = getattr(node.targets[0], "id", "")
-        if name not in self._variables:
+    def visit(self, node: Any) -> Any:
+        if node in self._loops:
+            self._visit_inside(node, set(self._loops[node]))
+            node.body = self._call_of_loop(node)
             return node
-        return statements("CELL = our_support.new_cell()", node, CELL=self._cell(name, node))
-
-    @override
-    def visit_Name(self, node: ast.Name) -> Any:
-        if node.id not in self._variables:
-            return node
-        return ast.copy_location(ast.Attribute(self._cell(node.id, node), "cell_contents", node.ctx), node)
-
-    @override
-    def visit_Lambda(self, node: ast.Lambda | ast.GeneratorExp) -> Any:
-        if self._variables.isdisjoint(name.id for name in _names(node)):
-            return node
-        return expression("our_frame.with_present_cells(lambda: VALUE)", node, VALUE=node)
-
-    @override
-    def visit_GeneratorExp(self, node: ast.GeneratorExp) -> Any:
-        if any(isinstance(part, ast.NamedExpr) for part in ast.walk(node)):  # In a lambda it would assign there.
+        # Before Python 3.12, a comprehension is a function already (PEP 709). Since then, one that hides a nonlocal
+        # variable may assign to that variable, or show it in ``locals()``.
+        if sys.version_info < (3, 12) or not isinstance(node, COMPREHENSIONS) or node not in self._own:
             return self.generic_visit(node)
-        return self.visit_Lambda(node)
+        first = node.generators[0]
+        items = self.visit(first.iter)
+        first.iter = expression("our_items.pop()", node)  # A traceback must not keep a generator alive.
+        variables = loop_variables(node)
+        self._visit_inside(node, variables)
+        if variables.isdisjoint(self._visible):
+            first.iter = items
+            return node
+        others = ast.Tuple([ast.Name(name, ast.Load()) for name in sorted(self._visible - variables)], ast.Load())
+        _OuterAssignments().visit(node)
+        template = "(lambda our_items: VALUE if True else OTHERS)([ITEMS])"
+        return expression(template, node, VALUE=node, OTHERS=others, ITEMS=items)
+
+    def _visit_inside(self, node: ast.AST, variables: set[str]) -> None:
+        outer = self._visible
+        self._visible = outer | variables
+        self.generic_visit(node)
+        self._visible = outer
+
+    def _call_of_loop(self, loop: ast.If) -> list[Any]:
+        """Return the statements that run a comprehension's loop, and that suspend the function if the loop does."""
+        cells = self._loops[loop]
+        visible = self._visible.union(cells)
+        inner = step_function("<comprehension>", loop.body, visible, self._globals - visible, loop)
+        template = """
+            def scope(): pass
+            our_resumed, our_at = our_at, 0
+            our_frame.with_cells(our_scope(), KEYS, our_resumed)(our_frame, our_saved, our_support, our_resumed)
+            if our_frame.awaited is not None:
+                our_at = -1
+                return
+            """
+        keys = tuple((mangled(name, self._class_name), mangled(key, self._class_name)) for name, key in cells.items())
+        call = statements(template, loop, KEYS=keys)
+        call[0].name = "$scope"
+        bindings = ast.Assign([ast.Name(name, ast.Store()) for name in cells], ast.Constant(None))
+        call[0].body = [bindings, inner, ast.Return(ast.Name(inner.name, ast.Load()))]
+        return call
+
+
+class _OuterAssignments(ast.NodeTransformer):
+    """Lets each ``:=`` of a comprehension still assign outside it, now that a lambda surrounds the comprehension."""
+
+    @override
+    def visit_Lambda(self, node: ast.Lambda) -> Any:
+        self.visit(node.args)
+        return node
+
+    @override
+    def visit_NamedExpr(self, node: ast.NamedExpr) -> Any:
+        return expression(
+            "our_support.assign(lambda *our_none: NAME, VALUE)", node, NAME=node.target, VALUE=self.visit(node.value)
+        )

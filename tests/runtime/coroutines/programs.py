@@ -17,6 +17,7 @@ HAS_TIMEOUT = sys.version_info >= (3, 11)
 _HEAD = '''
 import asyncio
 import functools
+import sys
 from asyncio import Event, sleep
 from contextlib import aclosing, asynccontextmanager, contextmanager
 from contextvars import ContextVar
@@ -26,6 +27,10 @@ LEVEL = ContextVar("level", default=0)
 async def helper(owner, value):
     await sleep(owner.delay())
     return owner.note(value)
+
+def of_caller(name):
+    """Look a variable up as pandas does."""
+    return sys._getframe(1).f_locals[name]
 
 def traced(method):
     @functools.wraps(method)
@@ -170,6 +175,19 @@ _VALUES = [
     "LEVEL.get()",
     "sum(f() for f in [f for row in ([1], [2]) for f in [lambda: c for c in await sleep(0, row)]])",
 ]
+#: Lookups by name. <m> is the same variable throughout a form, and <e> looks it up.
+_LOOKUPS = [
+    "<e>",
+    "sum([self.note(<e>) for <m> in (5, <m> + 6)])",
+    "sum([self.note(<e>) + (lambda: <m> + <e>)() for <m> in (5, 6)])",
+    "sum([<e> + await self.pause(<e>) + <e> for <m> in (<e>, 7) if <e> != 1])",
+    "sum([self.note(<e>) async for <m> in Countdown(self)])",
+    "sum([sum([await self.pause(<e>) for <m> in (<e> + 1, 8)]) + <e> for <m> in await sleep(0, (<e>, 9))])",
+    "sum([await self.pause(sum([<e> for <m> in (<e> + 1, 8)])) + sum(<m> * <e> for _ in 'x') for <m> in (5, 6)])",
+    "sum({n: sum([<m> + <e> + n for <m> in (n, 3)]) + <m> + <e> for n in (1, 2)}.values())",
+    "sum([(total := <e> + turns) for <m> in (5, 6)]) + total",
+]
+_VALUES += _LOOKUPS
 #: <b> is a block, and <l> the body of a loop.
 _STATEMENTS = [
     *["self.note(<v>)", "<x> = <v>"] * 2,
@@ -258,9 +276,12 @@ class _Writer:
     def fill(self, form: str, depth: int, *, in_loop: bool = False) -> str:
         """Replace each mark in a form by a random text. A greater depth gives a larger one."""
         choose = self._random.choice
+        name = choose("abc")
         makers: dict[str, Callable[[], str]] = {
             "v": lambda: self._value(self._random.randrange(3) if "\n" in form or depth > 0 else 0, depth),
             "x": lambda: choose("abc"),
+            "m": lambda: name,
+            "e": lambda: choose(["eval({!r})", "locals()[{!r}]", "of_caller({!r})"]).format(name),
             "c": lambda: self.fill(choose(_COROUTINES), 0),
             "k": lambda: choose("0123"),
             "q": lambda: f"self.queues[{choose('012')}]",

@@ -6,7 +6,9 @@ import asyncio
 import collections
 import re
 import sqlite3
+import sys
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -20,6 +22,8 @@ from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.pickling.state.trial_pickling import size_of
 from tests.executor.state_machine.log import Client, Log, calling, error, result
 from tests.runtime.coroutines.restored import RebornLog
+from tests.runtime.coroutines.test_identities import check
+from tests.runtime.pickling.releases import Load
 
 
 class Keeper:
@@ -202,6 +206,45 @@ class AwaitsInGuard:
 def test_the_decorator_refuses_what_it_can_see(cls: type, text: str) -> None:
     with pytest.raises(NotDeterministic, match=rf"{text}.*test_refusals.py:\d+"):
         concoord.replicated(cls)
+
+
+COMPENSATING = """
+import asyncio
+
+class Trip:
+    async def book(self, fails):
+        await asyncio.sleep(0.5)
+        if fails:
+            raise ValueError("no room")
+
+    async def plan(self):
+        failed = ()
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self.book(False))
+                tasks.create_task(self.book(True))
+        CLAUSE as group:
+            failed = group.exceptions
+            INSIDE
+        await asyncio.sleep(0.5)
+        return repr(failed)
+"""
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="except* is new in Python 3.11")
+def test_the_advice_for_an_await_in_except_star_works(load: Load, tmp_path: Path) -> None:
+    def trip(clause: str, inside: str) -> Any:
+        source = COMPENSATING.replace("CLAUSE", clause).replace("INSIDE", inside)
+        path = tmp_path / f"trip{len(source)}.py"
+        path.write_text(source)
+        return load(source, path.stem, str(tmp_path)).Trip
+
+    with pytest.raises(
+        NotDeterministic, match=r"except\* clause: .*:16\. Save .* after the try .*except ExceptionGroup"
+    ):
+        concoord.replicated(trip("except* ValueError", "await asyncio.sleep(0.5)"))
+    check(trip("except* ValueError", "pass"), "plan")
+    check(trip("except ExceptionGroup", "await asyncio.sleep(0.5)"), "plan")
 
 
 def test_the_decorator_refuses_a_lock_that_all_objects_would_share() -> None:
