@@ -13,6 +13,8 @@ from typing_extensions import override
 from concoord_ray.runtime.coroutines.source import SCOPES, FunctionNode
 
 COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp)
+#: Whether a comprehension runs in the frame of the function around it (PEP 709).
+_INLINES_COMPREHENSIONS = sys.version_info >= (3, 12)
 _STOPS = (ast.Await, ast.AsyncFor, ast.AsyncWith, ast.Yield, ast.YieldFrom)
 #: The nodes that may keep the value of an operand, or pass it on.
 _KEEPING = (
@@ -306,9 +308,8 @@ class ComprehensionScopes(ast.NodeTransformer):
             self._visit_inside(node, set(self._loops[node]))
             node.body = self._call_of_loop(node)
             return node
-        # Before Python 3.12, a comprehension is a function already (PEP 709). Since then, one that hides a nonlocal
-        # variable may assign to that variable, or show it in ``locals()``.
-        if sys.version_info < (3, 12) or not isinstance(node, COMPREHENSIONS) or node not in self._own:
+        # An inlined comprehension that hides a nonlocal variable may assign to it, or show it in ``locals()``.
+        if not _INLINES_COMPREHENSIONS or not isinstance(node, COMPREHENSIONS) or node not in self._own:
             return self.generic_visit(node)
         first = node.generators[0]
         items = self.visit(first.iter)

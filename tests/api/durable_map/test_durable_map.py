@@ -432,7 +432,7 @@ def test_a_map_that_resumes_names_the_arguments_that_it_has_not_compared(caplog:
 def test_a_map_with_handles_and_a_logger_resumes_without_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     limiter = concoord.RateLimiter.options(name="limiter").remote(1000)
     log = logging.getLogger("scores")
-    services = {"limiter": limiter, "take": limiter.acquire, "log": log, "info": log.info}
+    services: dict[str, Any] = {"limiter": limiter, "take": limiter.acquire, "log": log, "info": log.info}
     function = partial(score, factor=2, config={"log": logging.LoggerAdapter(log), "rate": 1}, **services)
     for items in [1], [1, 2]:
         assert concoord.durable_map(function, items, name="map") == {item: 2 * item for item in items}

@@ -182,7 +182,7 @@ _LOOKUPS = [
     "sum([self.note(<e>) + (lambda: <m> + <e>)() for <m> in (5, 6)])",
     "sum([<e> + await self.pause(<e>) + <e> for <m> in (<e>, 7) if <e> != 1])",
     "sum([self.note(<e>) async for <m> in Countdown(self)])",
-    "sum([sum([await self.pause(<e>) for <m> in (<e> + 1, 8)]) + <e> for <m> in await sleep(0, (<e>, 9))])",
+    "sum([sum([await self.pause(<e>) for <m> in (<e> + 1, 8)]) + await sleep(0, <e>) for <m> in (<e>, 9)])",
     "sum([await self.pause(sum([<e> for <m> in (<e> + 1, 8)])) + sum(<m> * <e> for _ in 'x') for <m> in (5, 6)])",
     "sum({n: sum([<m> + <e> + n for <m> in (n, 3)]) + <m> + <e> for n in (1, 2)}.values())",
     "sum([(total := <e> + turns) for <m> in (5, 6)]) + total",

@@ -64,7 +64,7 @@ def table(load: Load, tmp_path: Path, expression: str) -> Any:
         "[(query('x'), await nap(query('x')), query('x'), peek()) for x in (1, query('x'))]",
         "[(await nap(query('limit')), locals()['limit']) for limit in (1, 2)]",
         "[query('x') for x in await nap([1, 2]) if query('x') > 1]",
-        "[[await nap(query('x')) for x in (query('x'), 3)] + [query('x')] for x in (1, 2)]",
+        "[[await nap(query('x')) for x in (query('x'), 3)] + [await nap(query('x'))] for x in (1, 2)]",
         "[[(y, query('y'), query('x')) for x in (1, 2)] + [x, query('x')] for y in (3, 4)]",
         "[[query('x') for x in (1, 2)] + [query('x'), await nap(total), query('total')] for x in (3, 4)]",
         "[query('_Table__own') for __own in (1, 2)], [await nap(query('_Table__own')) for __own in 'a']",
