@@ -6,13 +6,13 @@ looks up what they stand for in a table (``class_checks.determinism_rules``). It
 classes.
 
 **Certain errors are refused** (``NotDeterministic``): threads, files, sockets and Ray. **Possible errors cause a
-warning** (``NondeterminismWarning``): ``id``, and changes of globals or of a library's settings.
+warning** (``NondeterminismWarning``): ``id``, local time, and changes of globals or of a library's settings.
 
 A false alarm is worse than a miss, because the executor notices what a library does (``sandbox.side_effects``), and
 replicas compare their states. So the check knows no value that is computed. It does not read methods that run in the
 caller's process, nor installed packages other than the class's own. A ``@readonly`` method runs on one replica only, so
-there it looks only for writes to ``self``. A class method that no other method uses is refused only at a handle
-(``objects.decorator``).
+there it looks only for writes to ``self`` and for local time. A class method that no other method uses is refused only
+at a handle (``objects.decorator``).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from typing import Literal
 
 import ray.util.metrics  # noqa: F401  # The check knows only imported modules, and a method may import this one itself.
 
-from concoord_ray.api.class_checks.determinism_rules import RAYS_METRICS
+from concoord_ray.api.class_checks.determinism_rules import LOCAL_TIME, RAYS_METRICS
 from concoord_ray.api.class_checks.determinism_scan import findings
 from concoord_ray.errors import ConfigurationError, NotDeterministic
 from concoord_ray.errors.advice import ADVICE_ON_HELPERS
@@ -57,9 +57,11 @@ def check_determinism(cls: type, methods: Mapping[str, int], determinism: Determ
         if any(finding.is_in_helper and finding.rule.can_run for finding in certain):
             message += f"\n{ADVICE_ON_HELPERS}"
         raise NotDeterministic(message)
-    of_metrics = [finding for finding in all_findings if finding.rule is RAYS_METRICS]
+    warned_once = set()
     for finding in all_findings:
-        if finding in of_metrics[1:]:  # One warning says it for all of them.
+        if finding.rule in warned_once:
             continue
+        if finding.rule in (LOCAL_TIME, RAYS_METRICS):  # One warning says it for all such lines.
+            warned_once.add(finding.rule)
         text = f'{finding} (@concoord.replicated(determinism="ignore") turns this warning off.)'
         warnings.warn_explicit(text, NondeterminismWarning, finding.file, finding.line, str(cls.__module__))

@@ -116,6 +116,12 @@ WRITE_IN_READ = Rule("is @readonly, but changes its object, and only the leader 
                 "remove @readonly, or move the change to another method. For a cache, use functools.cached_property")
 SHARED_DICT = Rule("lets an object share its attributes with a dict, which are two copies in an argument or a result",
               "define __getattr__ and __setattr__, or use types.SimpleNamespace", is_sure=False)
+LOCAL_TIME = Rule("uses the local time zone, which is UTC on replicas, but not in this process",
+             "give the zone, here and in callers, as in datetime.now(timezone.utc) or "
+             'datetime.now(ZoneInfo("Europe/Paris")).date()', is_sure=False)
+#: The builtins that use the local time zone, by ``__qualname__``, each with the most arguments with which it does so.
+LOCAL_CLOCKS = {"datetime.now": 0, "datetime.today": 0, "date.today": 0, "datetime.fromtimestamp": 1,
+                "date.fromtimestamp": 1, "localtime": 1, "ctime": 1, "asctime": 0, "strftime": 1}
 # fmt: on
 
 

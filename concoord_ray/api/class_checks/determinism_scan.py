@@ -9,22 +9,26 @@ or only mentioned, as in ``isinstance(value, threading.Thread)``?
 from __future__ import annotations
 
 import builtins
+import contextlib
 import dis
 import inspect
 import logging
 import os
 import sys
+import time
 from collections.abc import Iterator, Mapping
 from enum import Enum
 from itertools import pairwise, takewhile
 from pathlib import Path
-from types import CellType, CodeType, FunctionType, ModuleType
+from types import BuiltinFunctionType, CellType, ClassMethodDescriptorType, CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from concoord_ray.api.class_checks.determinism_rules import (
     BLOCKS_IN_RAY,
     GLOBAL_SEED,
     GRAD_MODE,
+    LOCAL_CLOCKS,
+    LOCAL_TIME,
     NUMPYS_CLOCK,
     PROCESS_SETTING,
     REMOTE_CALL,
@@ -75,12 +79,21 @@ class Finding(NamedTuple):
 def findings(cls: type, methods: Mapping[str, int]) -> list[Finding]:
     """Return the nondeterministic lines in a class's constructor and methods.
 
-    Methods that run in the caller's process are skipped. In ``@readonly`` methods, only writes to ``self`` count.
+    Methods that run in the caller's process are skipped. In ``@readonly`` methods, only writes to ``self`` and local
+    time count. Local time counts only if this process is not on UTC.
     """
     # A class that chooses what to pickle may keep a cache outside of its state.
     has_own_pickling = any(name in vars(base) for base in cls.__mro__[:-1] for name in _PICKLING_HOOKS)
     reads = [] if has_own_pickling else [name for name, flags in methods.items() if flags & MethodFlag.READONLY]
-    return [*_scan(cls, methods).findings.values(), *(finding for name in reads for finding in _writes_of(cls, name))]
+    scan = _scan(cls, methods)
+    found = [finding for finding in scan.findings.values() if finding.rule is not LOCAL_TIME]
+    found += (finding for name in reads for finding in _writes_of(cls, name))
+    if time.timezone or time.altzone:  # London is on UTC only in winter.
+        for name, flags in methods.items():
+            if flags & MethodFlag.READONLY and not flags & MethodFlag.IN_CALLER:
+                scan.read_method(name)
+        found += (finding for finding in scan.findings.values() if finding.rule is LOCAL_TIME)
+    return found
 
 
 def unused_class_methods(cls: type, methods: Mapping[str, int]) -> list[str]:
@@ -363,6 +376,8 @@ class _FunctionScan:
                 self._check_ban(called, step)
         elif ban is None or ban.code_text != "sqlite3.connect()" or not self._is_in_memory(following):
             self._check_ban(called, step)
+        if isinstance(called, (BuiltinFunctionType, ClassMethodDescriptorType)):
+            self._check_local_time(called.__qualname__, call_offset, step)
         is_given_now = following.op == "LOAD_CONST" and following.argument in ("now", "today")
         if step.argument == "datetime64" and is_given_now:
             self._note(step, f"numpy.datetime64({following.argument!r})", NUMPYS_CLOCK)
@@ -371,6 +386,20 @@ class _FunctionScan:
         """Return whether an instruction loads the name of SQLite's private database in memory."""
         name = self._globals.get(argument.argument) if argument.op == "LOAD_GLOBAL" else argument.argument
         return type(name) is str and name == ":memory:"
+
+    def _check_local_time(self, name: str, call_offset: int, step: _Instruction) -> None:
+        """Report a call of a builtin that uses the local time zone, unless its result becomes an instant at once."""
+        call, after_call, *_ = (later for later in self._instructions if later.offset >= call_offset)
+        has_no_zone = call.opname != "CALL_FUNCTION_EX" and call.argval <= LOCAL_CLOCKS.get(name, -1)
+        if not has_no_zone or after_call.argval in ("timestamp", "astimezone"):
+            return
+        if "_dflt_" in step.argument:  # The ``__init__`` of a dataclass has no source, so show the class.
+            cls = self._variables[self._code.co_varnames[0]].cls
+            with contextlib.suppress(OSError, TypeError):  # Nor may the class have any.
+                line = inspect.findsource(cls)[1] + 1
+                self._scan.report(inspect.getfile(cls), line, f"default_factory={name}", LOCAL_TIME)
+                return
+        self._note(step, f"{name}()", LOCAL_TIME)
 
     def _check_ban(self, value: Any, step: _Instruction) -> None:
         ban = self._scan.bans.get(id(value))
