@@ -9,6 +9,7 @@ program, or exits with 75 if the lock is busy.
 from __future__ import annotations
 
 import argparse
+import io
 import os
 import signal
 import sys
@@ -220,6 +221,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         if is_process:  # Delay Ctrl-C: an interrupted import may print a traceback, and go on.
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+            if isinstance(sys.stdout, io.TextIOWrapper):  # Escape what the locale cannot encode, as stderr does.
+                sys.stdout.reconfigure(errors="backslashreplace")
             if command in ("replica", "acceptor"):
                 _hide_token(arguments, "-t", "--token")
             elif command == "nameserver":

@@ -74,8 +74,6 @@ class _Console(logging.StreamHandler):  # type: ignore[type-arg]  # Python 3.10 
     """Prints records to standard output. A write error, such as a closed pipe, ends the command through ``ended``."""
 
     def __init__(self, ended: Future[None]) -> None:
-        if hasattr(sys.stdout, "reconfigure"):
-            sys.stdout.reconfigure(errors="backslashreplace")
         super().__init__(sys.stdout)
         self._ended = ended
 

@@ -8,6 +8,8 @@ from datetime import datetime, timezone
 from itertools import islice
 from typing import Any
 
+import msgspec
+
 from concoord_ray.errors import ConfigurationError, ProtocolViolation
 from concoord_ray.executor.state_machine.effects.call_sender import CALLS_ARE_HELD
 from concoord_ray.executor.state_machine.inspection.holders_and_waiters import (
@@ -84,7 +86,7 @@ def uses_of_session(
         n_used=n_used,
         used=listed,
     )
-    return encode_message(report)
+    return _encode_report(report)
 
 
 def find_status_notes(state: ReplicatedState, effects: Effects) -> tuple[TimedNote, ...]:
@@ -179,7 +181,7 @@ def _list_uses(state: ReplicatedState, command: ListUses) -> Answer:
         outgoing=list_calls(state, enlisted, command.limit) + list_unsent(state, callers, command.limit),
         older=() if after else find_older_tasks(state.objects, state.objects.by_id.values(), command.limit),
     )
-    return value((encode_message(page), after))
+    return value((_encode_report(page), after))
 
 
 def _describe(state: ReplicatedState, command: DescribeObject) -> bytes | Answer:
@@ -190,11 +192,27 @@ def _describe(state: ReplicatedState, command: DescribeObject) -> bytes | Answer
     calls = list_calls(state, own, command.limit) + list_unsent(state, own, command.limit)
     records = () if command.only_size else state.keyed_objects.with_members(report.info.object_id)
     older = find_older_tasks(state.objects, records, command.limit)
-    return encode_message(
+    return _encode_report(
         dataclasses.replace(
             report, n_outgoing=count_calls(state, own) + count_unsent(state, own), outgoing=calls, older=older
         )
     )
+
+
+def _encode_report(report: object) -> bytes:
+    """Encode a report. Lone surrogates, as in a holder that is named after a file, are escaped for MessagePack."""
+    try:
+        return encode_message(report)
+    except UnicodeEncodeError:
+        return encode_message(_escaped(msgspec.to_builtins(report, builtin_types=(bytes,))))
+
+
+def _escaped(plain: Any) -> Any:
+    if isinstance(plain, dict):
+        return dict(map(_escaped, plain.items()))
+    if isinstance(plain, (list, tuple)):
+        return list(map(_escaped, plain))
+    return plain.encode(errors="backslashreplace").decode() if isinstance(plain, str) else plain
 
 
 def _find_kept_until(state: ReplicatedState, command: KeptUntil) -> Answer:
@@ -248,7 +266,7 @@ _HANDLERS: dict[type, Callable[[ReplicatedState, Any], bytes | Answer]] = {
     HasGrants: _has_grants,
     ListMissingCode: _list_missing_code,
     ListUses: _list_uses,
-    ListWaits: lambda state, _: encode_message(wait_graph(state.sessions.values(), state.objects.info)),
+    ListWaits: lambda state, _: _encode_report(wait_graph(state.sessions.values(), state.objects.info)),
     DescribeObject: _describe,
     FindRefs: find_refs,
     DescribeOutgoing: describe_outgoing,
