@@ -57,13 +57,14 @@ from concoord_ray.on_ray.cluster.discovery import RayDiscovery
 from concoord_ray.on_ray.cluster.member_requests import describe
 from concoord_ray.on_ray.cluster.named_actors import find_actor
 from concoord_ray.on_ray.cluster.records import gcs
-from concoord_ray.on_ray.cluster.records.gcs_notes import explain_waiting_start, find_saved_in
+from concoord_ray.on_ray.cluster.records.gcs_notes import explain_waiting_start, find_saved_in, set_saved_in
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.ray_private.local_processes import is_client_server
 from concoord_ray.on_ray.ray_private.refs_without_tasks import OwnRefs, own_refs
 from concoord_ray.on_ray.ray_private.running_task import TASKS
 from concoord_ray.on_ray.ray_private.worker import (
     actor_class,
+    after_init,
     connection_check,
     is_forked,
     is_ray_client,
@@ -77,6 +78,7 @@ from concoord_ray.protocol.commands import OWN, Command, ObjectInfo
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.protocol.net.handshake import Address
 from concoord_ray.roles.messaging.member_directory import Boot, Directory, MemberReport, gateway_index
+from concoord_ray.runtime.context import executing
 
 if TYPE_CHECKING:
     from concoord_ray.on_ray.caller.relay import Relay
@@ -433,6 +435,13 @@ def _attach(name: str, ensemble: str | None, clients_id: str | None, connection_
     return connection
 
 
+def _publish_saved_in() -> None:
+    """Tell a newly joined cluster of this process's saved ensembles, so that no task starts them empty."""
+    for name, saved_in in last_saved_in.copy().items():
+        if saved_in and not find_saved_in(name):
+            set_saved_in(name, saved_in)
+
+
 def _look_up(name: str) -> _Whereabouts | None:
     """Ask the GCS for the ensemble that has a name. Return None if there is none, or if it is being stopped."""
     record = gcs.find_record(name)
@@ -463,7 +472,8 @@ def _describe_process(plan: Plan) -> str:
     """Return the description of this process's sessions, which ``concoord ps`` shows."""
     job = f"job {job_id_of(own_job())}, " if own_job() else ""
     cluster = cluster_label(plan) if plan.config.archive else ""
-    return f"{_program()}{job}pid {os.getpid()} on {socket.gethostname()}{cluster}"
+    text = f"{_program()}{job}pid {os.getpid()} on {socket.gethostname()}{cluster}"
+    return text.encode(errors="backslashreplace").decode()  # A script's name may not be valid UTF-8.
 
 
 def _program() -> str:
@@ -487,6 +497,8 @@ def connection_to(name: str, ensemble: str | None = None, clients_id: str | None
         and known.is_usable()
     ):
         return known  # Every call takes this path.
+    if ensemble is None:
+        _join_default_cluster(name)
     if (connection := find_connection(name, ensemble, clients_id)) is not None:
         return connection
     error = explain_missing(name)
@@ -496,14 +508,25 @@ def connection_to(name: str, ensemble: str | None = None, clients_id: str | None
     return connection
 
 
+def _join_default_cluster(name: str) -> None:
+    """Connect to Ray for a script's first call, such as ``upgrade``. Start no Ray: it would have no ensemble."""
+    is_first_call = not (last_saved_in or ray.is_initialized())  # Do not undo the program's ``ray.shutdown``.
+    if is_first_call and executing() is None:
+        from concoord_ray.on_ray.ray_private.cluster import has_default_cluster  # noqa: PLC0415  # Rarely needed.
+
+        with _lock:
+            # A spawned child joins its parent's cluster in ``find_connection``.
+            if find_connection(name) is None and not ray.is_initialized() and has_default_cluster():
+                ray.init()
+
+
 def explain_missing(name: str) -> ConcoordError:
     """Return the error that says why this process finds no ensemble with this name."""
     saved_in = last_saved_in.get(name, {})  # An ``init`` without these would start an empty ensemble.
     if not ray.is_initialized():
-        start = advise("init", name, **saved_in) if saved_in else "ray.init() or concoord.init()"
         return ConfigurationError(
-            f"Ray is not initialized here: call {start} first. To join a cluster that another program has started, "
-            f"call ray.init('auto')."
+            f"This process is not connected to Ray. To start the ensemble, call {advise('init', name, **saved_in)}. "
+            f"To join a cluster that another program has started, call ray.init('auto')."
         )
     if gcs.find_record(name).is_ending:
         known = _connections.get(name)
@@ -619,5 +642,6 @@ if is_client_server():
     calls.instead_of_decoding = still_encoded
 at_exit[ExitStep.CLOSE_SESSIONS] = _detach_all
 pass_address_to_children()
+after_init(_publish_saved_in)
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(before=_attach_for_child, after_in_child=_forget_in_child)

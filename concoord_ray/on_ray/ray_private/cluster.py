@@ -81,6 +81,17 @@ def cluster_address(address: str) -> str:
         return address
 
 
+def has_default_cluster() -> bool:
+    """Return whether ``ray.init()`` would join a cluster, by ``RAY_ADDRESS`` or ``ray start``, rather than start one.
+
+    If Ray's internals change: return False. A script then has to call ``ray.init`` before ``upgrade`` or ``status``.
+    """
+    try:
+        return find("ray._private.services", "get_ray_address_from_environment")(None, None) not in (None, "local")
+    except signs_of_change():
+        return False
+
+
 def gcs_storage() -> bytes | None:
     """Return the GCS's kind of storage, which the head records when it starts, even if no usage statistics are sent.
 

@@ -175,6 +175,7 @@ def _takes_handles_apart() -> bool:
 
 def _finds_clusters() -> bool:
     address = ray.get_runtime_context().gcs_address
+    cluster.has_default_cluster()
     return bool(local_processes.own_clusters() and cluster.cluster_address(address))
 
 
@@ -205,6 +206,7 @@ _TRIALS: dict[Callable[[], object], str] = {
         running_task.task_attempt() >= 0
     ): "a task that is retried in the same worker has the locks of its last attempt",
     disconnecting_function: "a script that ends by 'from ray import shutdown' must call concoord.flush() first",
+    lambda: worker.after_init(lambda: None): "after a second ray.init, a task may start a saved ensemble empty",
     _hears_of_drops: "an acquire whose ObjectRef is dropped stays held, and unnamed objects that were passed on stay",
     _counts_handles: "an unnamed object whose handle was passed to another process exists until it is deleted",
     _sees_ends: "an object that should end with its job exists until it is deleted",
@@ -222,7 +224,7 @@ _TRIALS: dict[Callable[[], object], str] = {
     _knows_this_worker: "calls are slower, and may hang in a forked child",
     worker.log_file_stem: "the lines that a driver's calls print are not in Ray's log files",
     lambda: not worker.logs_to_driver(): "a driver shows what its calls print even with log_to_driver=False",
-    _finds_clusters: "the concoord command needs --address",
+    _finds_clusters: "the concoord command needs --address, and a script needs ray.init() before upgrade or status",
     lambda: not worker.is_ray_client(): "a process that uses Ray Client reaches no ensemble",
     worker.actor_class: "'concoord ps' shows an actor without a name by its pid alone",
 }

@@ -238,6 +238,19 @@ def before_client_closes(leave: Callable[[], None]) -> None:
         _client().close = leave_first
 
 
+def after_init(hook: Callable[[], None]) -> bool:
+    """Call ``hook`` at the end of every later ``ray.init``, except for Ray Client. Ray Tune uses the same list.
+
+    If Ray's internals change: return False. After ``ray.shutdown`` and ``ray.init``, a task may then start an empty
+    ensemble in place of the driver's saved one.
+    """
+    try:
+        find(RAYS_WORKER, "_post_init_hooks").append(hook)
+    except signs_of_change():
+        return False
+    return True
+
+
 class _CallWhenFreed:
     """Calls a function when it is finalized."""
 

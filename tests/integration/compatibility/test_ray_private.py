@@ -176,7 +176,7 @@ def test_the_trial_passes_on_this_ray_and_reports_each_change() -> None:
     of_signatures += ("store an ObjectRef", "handle of an actor")
     of_signatures += ("compiled to C", "is copied", "concoord drain", "--address", "Ray Client", "with its job")
     of_names: tuple[str, ...] = (*of_signatures, "keeps its locks", "runtime_env", "calls are slower", "concoord ps")
-    of_names += ("log files", "log_to_driver")
+    of_names += ("log files", "log_to_driver", "second ray.init")
     for how, expected in (("signatures", of_signatures), ("removed", of_names)):
         losses = ray.get(actor.losses.remote(CHANGE, how), timeout=120)
         assert [each for each in expected if each not in losses] == [], losses

@@ -242,11 +242,16 @@ def test_a_process_remembers_its_saved_ensemble_in_the_next_cluster(drivers: Dri
         count()
         ray.shutdown()
         ray.init("local", num_cpus=1, include_dashboard=False, log_to_driver=False)
-        try:
-            count()
-        except concoord.ConfigurationError as error:
-            exec(re.search("concoord.init.*?[)]", str(error))[0])
-            count()
+        errors = []
+        for use in (lambda: ray.get(ray.remote(count).remote())), count:
+            try:
+                use()
+            except concoord.ConfigurationError as error:
+                errors.append(re.search("concoord.init[(].*?[)]", str(error))[0])
+        of_task, of_driver = errors
+        assert of_task == of_driver
+        exec(of_task)
+        count()
     """
     assert drivers.run(source, connect=False, timeout_s=3 * PATIENCE_S, folder=str(tmp_path)) == ["1", "2"]
 

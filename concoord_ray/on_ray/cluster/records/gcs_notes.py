@@ -102,7 +102,7 @@ def set_departure(name: str, archive: str | None) -> None:
 
 
 def find_saved_in(name: str) -> dict[str, str]:
-    """Return ``Plan.saved_in`` of the last run with this name that has ended; empty if there was none."""
+    """Return ``Plan.saved_in`` of the name's last run, here or in a driver's previous cluster; empty if none."""
     return msgspec.json.decode(records().get(f"saved:{name}") or b"{}", type=dict[str, str])
 
 

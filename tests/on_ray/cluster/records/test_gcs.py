@@ -13,6 +13,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
+import concoord_ray as concoord
 from concoord_ray.api.ensembles import starting
 from concoord_ray.api.ensembles.ensemble import attach_or_init, init, shutdown, status
 from concoord_ray.api.operations import draining
@@ -131,6 +132,47 @@ def test_a_first_use_starts_no_empty_ensemble_in_place_of_a_saved_one(
     members.destroy(following)
     attach_or_init("here")  # That run has saved nothing.
     assert start.call_count == 3
+
+
+def test_a_task_starts_no_empty_ensemble_in_place_of_one_that_its_driver_has_saved() -> None:
+    gcs_notes.set_saved_in("both", {"storage": "/of-this-cluster"})
+    remembered = {"here": {"storage": "/data"}, "both": {"storage": "/data"}, "in-memory": {}}
+    ensemble_connection.last_saved_in.update(remembered)
+    ensemble_connection._publish_saved_in()
+    for name, storage in ("here", "/data"), ("both", "/of-this-cluster"):
+        with pytest.raises(ConfigurationError, match=f"storage='{storage}'"):
+            starting.check_hides_no_state(name, {}, {})
+    starting.check_hides_no_state("in-memory", {}, {})
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda: concoord.upgrade("shop", concoord.Counter),
+        lambda: concoord.delete("shop"),
+        lambda: concoord.resume(7),
+        lambda: concoord.inspect("shop"),
+        lambda: concoord.kill_session(7),
+        lambda: concoord.lease(7),
+        concoord.list_objects,
+        concoord.ps,
+        concoord.status,
+        concoord.flush,
+    ],
+)
+def test_a_first_call_joins_a_cluster_but_starts_none(monkeypatch: pytest.MonkeyPatch, use: Callable[[], Any]) -> None:
+    monkeypatch.setattr("concoord_ray.api.ensembles.ensemble.connection_to", connection_to)  # Not the fake one.
+    monkeypatch.setattr("ray.is_initialized", lambda: False)
+    monkeypatch.setattr("ray.init", Mock(side_effect=ConnectionAbortedError))
+    monkeypatch.setenv("RAY_ADDRESS", "local")
+    with pytest.raises(ConfigurationError, match="not connected to Ray"):
+        use()
+    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
+    with pytest.raises(ConnectionAbortedError):
+        use()
+    ensemble_connection.last_saved_in["default"] = {}  # As after ``ray.shutdown``.
+    with pytest.raises(ConfigurationError, match="not connected to Ray"):
+        use()
 
 
 def test_the_advice_for_a_stopped_ensemble_starts_it_with_its_state(monkeypatch: pytest.MonkeyPatch) -> None:
