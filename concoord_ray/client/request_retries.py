@@ -149,6 +149,8 @@ class RequestSender:
         self.is_other_release = False
         #: Set by the session while keepalives go unanswered. The leader is then probed as if a call waited.
         self.is_renewal_late = False
+        #: Whether this process has flushed the archive, and has changed no object since.
+        self.is_flushed = False
         #: The time of the last reply to a command, and that command's seq.
         self.replied_at_s = -math.inf
         self._replied_seq = 0

@@ -22,9 +22,13 @@ from concoord_ray.protocol.client_messages import (
 from concoord_ray.protocol.commands import (
     OWN,
     Acknowledge,
+    Call,
     Command,
+    Create,
+    Delete,
     Entry,
     OpenSession,
+    Upgrade,
     decode_refusal,
     encode_message,
 )
@@ -37,6 +41,8 @@ ACKNOWLEDGE_INTERVAL_S = 0.5
 #: The interval is longer with ``storage=``, where each such command costs every acceptor a synced write of several
 #: pages.
 _STORED_ACKNOWLEDGE_INTERVAL_S = 2.0
+#: The commands by which a program changes objects. Others, such as acknowledgements, are also sent in the background.
+_CHANGES = frozenset({Call, Create, Delete, Upgrade})
 
 
 class ClientSession:
@@ -99,6 +105,8 @@ class ClientSession:
         encoded = encode_message(command)  # First, so that a failure uses up no seq and loses no acknowledgements.
         if readonly:
             return Entry(self.id, next(self._reads), (), encoded)
+        if type(command) in _CHANGES:
+            self._requests.is_flushed = False
         return Entry(self.id, next(self._seqs), self._take_acknowledgements(), encoded, (), is_pipelined)
 
     def _take_acknowledgements(self) -> Acks:

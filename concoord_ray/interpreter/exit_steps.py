@@ -1,12 +1,15 @@
-"""The package's only ``atexit`` hook, and the order of its steps.
+"""The package's ``atexit`` hook, and the order of its steps.
 
 Python runs the newest hook first, and this one is registered by ``import concoord_ray``. So a program's own hooks run
 before it, and can still use their objects. Other modules are loaded on first use, which is too late to register a hook.
+
+A program's hook may also stop the cluster. So what saves state and ends nothing runs ``before_all_hooks`` too.
 """
 
 import atexit
 import contextlib
 import logging  # noqa: F401  # Its hook closes the log handlers, so that has to be older than ours.
+import threading
 from collections.abc import Callable
 from enum import Enum, auto
 
@@ -35,3 +38,10 @@ def run_steps() -> None:
         for step in reversed(ExitStep):
             if step in at_exit:
                 stack.callback(at_exit[step])
+
+
+def before_all_hooks(step: Callable[[], None]) -> None:
+    """Run ``step`` at exit, after the program's threads have ended and before any ``atexit`` hook, however new."""
+    # ``threading`` has a list of its own, which runs earlier. A hook that is registered from there is the newest.
+    with contextlib.suppress(RuntimeError):  # The interpreter is exiting already.
+        threading._register_atexit(atexit.register, step)  # type: ignore[attr-defined]

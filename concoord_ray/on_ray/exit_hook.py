@@ -14,7 +14,7 @@ from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
 from typing import Any
 
-from concoord_ray.interpreter.exit_steps import ExitStep, at_exit, run_steps
+from concoord_ray.interpreter.exit_steps import ExitStep, at_exit, before_all_hooks, run_steps
 
 #: At exit, Ray gives the last lines of its tasks this long to reach the driver.
 _LAST_LINES_S = 0.5
@@ -87,6 +87,7 @@ def _hook_into_ray() -> None:
     from concoord_ray.on_ray.ray_private.shutdown import before_shutdown  # noqa: PLC0415
 
     before_shutdown(_leave)
+    before_all_hooks(lambda: _leave(is_final=False))
     at_exit[ExitStep.SAVE_STATE] = _leave
 
 
@@ -98,11 +99,14 @@ def _shut_down_ray() -> None:
     ray.shutdown()
 
 
-def _leave() -> None:
+def _leave(*, is_final: bool = True) -> None:
     """Bring the saved state up to date, if this process is a driver that is connected to Ray."""
     from concoord_ray.on_ray.ray_private.worker import is_worker, worker_id  # noqa: PLC0415
 
     if worker_id() and not is_worker():
-        from concoord_ray.on_ray.handover.driver_exit import leave  # noqa: PLC0415
+        from concoord_ray.on_ray.handover.driver_exit import leave, save_archives  # noqa: PLC0415
 
-        leave()
+        if is_final:
+            leave()
+        else:
+            save_archives()

@@ -4,7 +4,8 @@ A driver whose one-node Ray ends with it stops the ensembles that have ``storage
 That releases the archives, and leaves a final snapshot, without which a later release could not start. Any other driver
 waits until the archives have a snapshot that includes its calls, and leaves the ensembles running.
 
-``on_ray.exit_hook`` runs ``leave`` at exit, and in ``ray.shutdown``. At exit Python may refuse new threads, so nothing
+``on_ray.exit_hook`` runs ``leave`` in ``ray.shutdown``, and at exit after the program's hooks, which may make calls.
+They may also stop the cluster, so ``save_archives`` runs before them. At exit Python may refuse new threads, so nothing
 here may attach to an ensemble, or use another pool than ``interpreter.thread_pool``.
 """
 
@@ -14,14 +15,15 @@ import contextlib
 import logging
 import os
 import signal
+import socket
 import threading
 import time
 from collections.abc import Iterator
 
 import ray
 
-from concoord_ray.errors import ConcoordError
-from concoord_ray.on_ray.caller.ensemble_connection import connections, detach, last_saved_in
+from concoord_ray.errors import ConcoordError, OutcomeUnknown
+from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connections, detach, last_saved_in
 from concoord_ray.on_ray.cluster import archive_requests
 from concoord_ray.on_ray.cluster.placement import ray_nodes
 from concoord_ray.on_ray.cluster.records import gcs, run_plan
@@ -31,12 +33,17 @@ from concoord_ray.on_ray.handover.desired_state import stop
 from concoord_ray.on_ray.handover.flush import await_archive
 from concoord_ray.on_ray.ray_private.local_processes import has_started_gcs
 from concoord_ray.on_ray.ray_private.worker import connection_id, is_forked, is_ray_client, is_worker
+from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.net.probe import is_member
 from concoord_ray.storage.archive.manifest import ManifestKind
 
 logger = logging.getLogger(__name__)
 
 _RELEASE_TIMEOUT_S = 120.0
 _FLUSH_TIMEOUT_S = 30.0
+#: A server that is silent for this long is not probed further.
+_PROBE_S = 0.5
+_ADVICE = "Call concoord.flush() or concoord.shutdown() before you stop the cluster."
 #: A driver that does not end the run waits for a snapshot only if the state is no larger than this.
 _SNAPSHOT_BYTES = 64 << 20
 #: Ray aborts a driver this long after SIGTERM. A step that saves state gets the longer time.
@@ -46,6 +53,8 @@ _SAVE_WITHIN_S = 30
 _watched_id = b""
 #: The id of the connection that this process has left. At exit, Ray calls ``ray.shutdown`` after our own handler.
 _left_id = b""
+#: The id of the connection on which ``save_archives`` has saved all archives of the cluster.
+_saved_id = b""
 
 
 def watch_exit() -> None:
@@ -62,29 +71,108 @@ def _is_in_environment() -> bool:
     return bool(os.environ.get(variable_of("archive"), "").strip())
 
 
+def _may_leave() -> bool:
+    """Return whether this process is a driver on a node of the cluster, and has not left that cluster yet."""
+    return not (is_forked() or connection_id() in (b"", _left_id) or is_worker() or is_ray_client())
+
+
+def _archived_connections() -> list[EnsembleConnection]:
+    return [connection for connection in connections() if connection.plan.config.archive and connection.is_usable()]
+
+
+def _has_used_archive() -> bool:
+    return bool(_archived_connections()) or _watched_id == connection_id() or _is_in_environment()
+
+
+def save_archives() -> None:
+    """Bring the archives up to date, and end nothing. Failures are left for ``leave`` to retry and report."""
+    global _saved_id  # noqa: PLW0603
+    if not (_may_leave() and _has_used_archive()):
+        return
+    context = ray.get_runtime_context()
+    if context.namespace == run_plan.NAMESPACE:
+        return
+    are_flushed = _flush_archives(context.gcs_address, logging.DEBUG)
+    # A driver that has started Ray takes its snapshots when it stops the ensembles.
+    if not are_flushed or has_started_gcs(context.get_session_name()) or _is_gcs_gone(context.gcs_address):
+        return
+    with _logged("cannot save its archives before the program's exit hooks", logging.DEBUG):
+        for plan in gcs.find_plans():
+            if plan.config.archive:
+                with time_to_save():
+                    _checkpoint(plan)
+        _saved_id = connection_id()
+
+
 def leave() -> None:
     """Bring the saved state up to date, once for each connection to Ray. Failures are logged, and not raised."""
     global _left_id  # noqa: PLW0603
-    if is_forked() or connection_id() in (b"", _left_id) or is_worker() or is_ray_client():
+    if not _may_leave():
         return
     _left_id = connection_id()
     context = ray.get_runtime_context()
     # The ``concoord`` command uses this namespace. It only observes ensembles, so it does not wait for an archive.
     is_observer = context.namespace == run_plan.NAMESPACE
-    attached = [connection for connection in connections() if connection.plan.config.archive and connection.is_usable()]
+    has_used_archive = _has_used_archive()
     if not is_observer:
-        for connection in attached:  # This needs no Ray, which the same signal may be ending.
-            with _logged(f"ends before the archive of {connection.plan.name!r} has its calls"), time_to_save():
-                if not _is_released(connection.plan):
-                    await_archive(connection.client, _FLUSH_TIMEOUT_S)
+        _flush_archives(context.gcs_address, logging.CRITICAL)
     has_started_ray = has_started_gcs(context.get_session_name())
-    has_used_archive = attached or _watched_id == connection_id() or _is_in_environment()
     if not (has_started_ray or has_used_archive):
+        return
+    if _is_gcs_gone(context.gcs_address):
+        # Only this driver's tasks can have used an archive, so no flush above has reported on it.
+        if _is_in_environment() and not (last_saved_in or is_observer or _saved_id == connection_id()):
+            logger.critical("this driver ends after its cluster, so an archive may lack the last calls. %s", _ADVICE)
         return
     with _logged("cannot find the cluster's ensembles, so an archive may lack the last calls"):
         is_last = has_started_ray and len(ray_nodes.alive_nodes()) == 1  # The whole cluster ends with this driver.
         if is_last or not is_observer:
             _leave_runs(is_last=is_last)
+
+
+def _flush_archives(gcs_address: str, level: int) -> bool:
+    """Flush the archives of this process's ensembles, and return whether all succeeded. Log failures at ``level``.
+
+    This needs no Ray, which the same signal may be ending.
+    """
+    archived = _archived_connections()
+    n_flushed = 0
+    for connection in archived:
+        with _logged(f"ends before the archive of {connection.plan.name!r} has its calls", level), time_to_save():
+            if not _is_released(connection.plan):
+                _flush(connection, gcs_address)
+            n_flushed += 1
+    return n_flushed == len(archived)
+
+
+def _flush(connection: EnsembleConnection, gcs_address: str) -> None:
+    """Wait for an archive while its ensemble exists. If that is gone, raise unless the last call was flushed."""
+
+    def is_gone() -> bool:
+        replicas = (report for report in connection.directory.members if report.member.role is Role.REPLICA)
+        # Ray restarts dead replicas, and live ones need no Ray.
+        return _is_gcs_gone(gcs_address) and not any(
+            is_member(replica.address, replica.member, connection.plan.ensemble, _PROBE_S) for replica in replicas
+        )
+
+    try:
+        await_archive(connection.client, _FLUSH_TIMEOUT_S, is_gone)
+    except ConcoordError as error:
+        if not is_gone():
+            raise
+        if not connection.client.tracker.requests.is_flushed:
+            raise OutcomeUnknown(f"Its cluster has been stopped, so the last calls may be lost. {_ADVICE}") from error
+
+
+def _is_gcs_gone(address: str) -> bool:
+    """Return whether the GCS has ended. A request to it would then block for 60 s, and end this process."""
+    host, _, port = address.rpartition(":")
+    try:
+        with socket.create_connection((host.strip("[]"), int(port)), _PROBE_S) as connection:
+            # A killed process may accept a connection for a moment. A live one greets, except with TLS.
+            return not connection.recv(1)
+    except OSError as error:
+        return isinstance(error, ConnectionError)
 
 
 def _leave_runs(*, is_last: bool) -> None:
@@ -109,7 +197,12 @@ def _leave_run(plan: Plan, *, is_last: bool) -> None:
             stop(plan, time.monotonic() + _RELEASE_TIMEOUT_S)
         if (run := gcs.find_current(plan)) is not None:
             archive_requests.release(run.plan, time.monotonic() + _FLUSH_TIMEOUT_S)
-    elif gcs.find_view(plan) is not None:
+    else:
+        _checkpoint(plan)
+
+
+def _checkpoint(plan: Plan) -> None:
+    if gcs.find_view(plan) is not None:
         archive_requests.checkpoint(plan, time.monotonic() + _FLUSH_TIMEOUT_S, _SNAPSHOT_BYTES)
 
 
@@ -133,12 +226,12 @@ def time_to_save() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _logged(failure: str) -> Iterator[None]:
+def _logged(failure: str, level: int = logging.CRITICAL) -> Iterator[None]:
     """Log an exception of the block as "this driver <failure>", and go on after the block."""
     try:
         yield
     except Exception as error:
-        logger.critical("this driver %s: %s", failure, error, exc_info=not isinstance(error, ConcoordError))
+        logger.log(level, "this driver %s: %s", failure, error, exc_info=not isinstance(error, ConcoordError))
 
 
 def _is_released(plan: Plan) -> bool:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 
 from concoord_ray.client.client_thread import Client
+from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.client.sleep_and_wake import Sleeper
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, OutcomeUnknown
 from concoord_ray.errors.advice import advise_new_setting
@@ -12,22 +14,43 @@ from concoord_ray.on_ray.cluster import archive_requests
 from concoord_ray.protocol.commands import Flush
 
 _LOOK_AGAIN_S = 0.02
+_PROBE_INTERVAL_S = 0.5
 
 
-def await_archive(client: Client, timeout_s: float) -> None:
+def await_archive(client: Client, timeout_s: float, is_gone: Callable[[], bool] = lambda: False) -> None:
     """Wait until the archive has every call that has been acknowledged so far, and is whole: see ``flush``.
 
-    It needs no Ray, because the leader's reports on the archive reach the client in the directory.
+    It needs no Ray, because the leader's reports on the archive reach the client in the directory. While it
+    waits, it polls ``is_gone``, and raises OutcomeUnknown if that returns True.
     """
-    until_s = time.monotonic() + timeout_s
     name = client.boot.name
     if not client.boot.config.archive:
         raise ConfigurationError(
             f"The ensemble {name!r} has no archive to flush to. It can get one as follows. "
             f"{advise_new_setting(name, archive=...)}"
         )
-    slot = client.call(Flush(), timeout_s=timeout_s)
+    requests = client.tracker.requests
+    was_flushed = requests.is_flushed
+    requests.is_flushed = True  # Before the wait, so that another thread's call resets it.
+    call = PendingCall(Flush(), timeout_s=timeout_s)
+    try:
+        client.begin(call)
+        _await_flush(client, call, timeout_s, is_gone)
+    except BaseException:
+        requests.is_flushed &= was_flushed
+        client.cancel(call)
+        raise
+
+
+def _await_flush(client: Client, call: PendingCall, timeout_s: float, is_gone: Callable[[], bool]) -> None:
+    until_s = time.monotonic() + timeout_s
+    name = client.boot.name
+    while not call.wait(_PROBE_INTERVAL_S):
+        if is_gone():
+            raise OutcomeUnknown(f"The ensemble {name!r} has ended before the flush.")
+    slot = call.result()
     sleeper = Sleeper()
+    probe_at_s = time.monotonic() + _PROBE_INTERVAL_S
     while True:
         report = archive_requests.best_report(client.directory.members)
         if report is not None and (report.checked_slot >= slot or report.is_released):
@@ -39,4 +62,8 @@ def await_archive(client: Client, timeout_s: float) -> None:
         if time.monotonic() > until_s:
             reason = "There is no leader." if report is None else report.error or "The store is slow."
             raise ArchiveUnavailable(f"The archive of {name!r} is still behind after {timeout_s:g} s. {reason}")
+        if time.monotonic() > probe_at_s:
+            if is_gone():
+                raise OutcomeUnknown(f"The ensemble {name!r} has ended during the flush.")
+            probe_at_s = time.monotonic() + _PROBE_INTERVAL_S
         sleeper.sleep(_LOOK_AGAIN_S)

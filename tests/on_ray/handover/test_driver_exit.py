@@ -7,14 +7,18 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest.mock import MagicMock, Mock
 
 import pytest
 
+from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.on_ray.handover import driver_exit
 from concoord_ray.on_ray.ray_private.worker import RAYS_WORKER
 from concoord_ray.protocol.older_saved_state import OlderLog
@@ -256,6 +260,76 @@ def test_a_process_remembers_its_saved_ensemble_in_the_next_cluster(drivers: Dri
     assert drivers.run(source, connect=False, timeout_s=3 * PATIENCE_S, folder=str(tmp_path)) == ["1", "2"]
 
 
+#: Runs a cluster as its child, and kills it in a hook that is newer than the ensemble.
+KILLING_ITS_CLUSTER = """
+import atexit, os, signal, socket, subprocess, sys
+import ray
+import concoord_ray as concoord
+
+def count(times):
+    counter = concoord.Counter.options(name="counter", get_if_exists=True).remote()
+    return [counter.increment() for _ in range(times)][-1]
+
+def kill_cluster():
+    if caller == "hook":
+        count(1)
+    os.killpg(head.pid, signal.SIGKILL)
+
+os.environ.update(CONCOORD_ARCHIVE=url, CONCOORD_REPLICAS="1", CONCOORD_ACCEPTORS="1")
+with socket.create_server(("", 0)) as probe:
+    port = probe.getsockname()[1]
+command = [sys.executable, "-u", "-m", "ray.scripts.scripts", "start", "--head", "--block", f"--port={port}"]
+command += ["--num-cpus=1", "--include-dashboard=false", f"--temp-dir={folder}"]
+head = subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True)
+try:
+    next(line for line in head.stdout if b"--block" in line)
+    ray.init(f"127.0.0.1:{port}", log_to_driver=False)
+    print(ray.get(ray.remote(count).remote(200)) if caller == "task" else count(200))
+finally:
+    atexit.register(kill_cluster)
+"""
+
+
+@pytest.mark.ray
+@pytest.mark.weekly
+@pytest.mark.parametrize("caller", ["driver", "task", "hook"])
+def test_the_archive_is_saved_before_a_hook_kills_the_cluster(drivers: Drivers, tmp_path: Path, caller: str) -> None:
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:  # Ray's sockets need a short path.
+        driver = drivers.start(KILLING_ITS_CLUSTER, connect=False, url=tmp_path.as_uri(), folder=folder, caller=caller)
+        assert (driver.line(), driver.exit_code()) == ("200", 0)
+    chain = Chain(tmp_path.as_uri(), "default")
+    saved = chain.state(chain.end().manifest)
+    machine = StateMachine(saved.ensemble)
+    machine.restore(saved.snapshot)
+    assert [counter.getvalue() for _, counter in machine.objects.instances(0, 1)] == [200]
+    assert ("this driver" in driver.stderr()) is (caller == "hook"), driver.stderr()
+
+
+def test_the_interpreter_exits_by_its_threads_then_the_first_save_then_the_newest_hook(drivers: Drivers) -> None:
+    source = """
+        import atexit, threading
+        from concoord_ray.on_ray import exit_hook
+        import ray
+        exit_hook._leave = lambda is_final: print("save", is_final)
+        atexit.register(print, "program")
+        threading.Thread(target=lambda: threading.main_thread().join() or print("thread")).start()
+    """
+    assert drivers.run(source, connect=False) == ["thread", "save False", "program"]
+
+
+def test_a_gcs_that_greets_or_is_silent_is_not_gone() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as pool:
+        address = f"127.0.0.1:{server.getsockname()[1]}"
+        server.settimeout(PATIENCE_S)
+        assert not driver_exit._is_gcs_gone(address)  # It is silent, as with TLS.
+        server.accept()[0].close()
+        is_gone = pool.submit(driver_exit._is_gcs_gone, address)
+        with server.accept()[0] as connection:
+            connection.sendall(b"\0")
+        assert not is_gone.result(PATIENCE_S)
+    assert driver_exit._is_gcs_gone(address)
+
+
 @pytest.mark.parametrize("imports", ["ray, concoord_ray", "concoord_ray"])
 def test_the_interpreter_exits_by_the_programs_hook_then_our_steps_then_ray(
     drivers: Drivers, tmp_path: Path, imports: str
@@ -323,6 +397,7 @@ def test_a_driver_leaves_each_cluster_once_though_its_id_repeats(monkeypatch: py
     monkeypatch.setattr(driver_exit, "connections", list)
     monkeypatch.setattr(driver_exit, "_leave_runs", leave_runs)
     monkeypatch.setattr(driver_exit, "_left_id", b"")
+    monkeypatch.setattr(driver_exit, "_is_gcs_gone", lambda _: False)
     for session in ("monday", "monday", "tuesday"):
         with monkeypatch.context() as patched:
             driver = Mock(worker_id=b"first driver", node=Mock(session_name=session))
@@ -346,6 +421,7 @@ def test_a_step_that_fails_does_not_keep_the_archive_from_being_released(
     for name in (*STEPS, *of_ray, "archive_requests", "connections"):
         monkeypatch.setattr(driver_exit, name, getattr(parts, name))
     monkeypatch.setattr(driver_exit, "_left_id", b"")
+    monkeypatch.setattr(driver_exit, "_is_gcs_gone", lambda _: False)
     monkeypatch.setattr(driver_exit, "last_saved_in", {})
     driver_exit.leave()
     assert (parts.stop.called, parts.archive_requests.release.called, "a fault" in caplog.text) == (True, True, True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import queue
 import re
 import shutil
@@ -12,6 +13,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from operator import attrgetter
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -22,6 +24,8 @@ from concoord_ray.api.saved_state.restore_sources import read_source
 from concoord_ray.errors import ArchiveUnavailable, ConcoordError, ConfigurationError
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.on_ray.cluster.archive_requests import best_report
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.on_ray.handover import driver_exit
 from concoord_ray.on_ray.handover.claiming import members_answer
 from concoord_ray.on_ray.handover.flush import await_archive
 from concoord_ray.on_ray.handover.observer import Observation, Observer
@@ -121,6 +125,26 @@ def test_after_a_flush_the_archive_has_every_call_of_its_time_and_no_secret(arch
     secret = archived.ensemble.boot(Role.CLIENT, 0).secret
     with archived.ensemble.paused():
         assert not any(secret in path.read_bytes() for path in archived.directory.rglob("*") if path.is_file())
+
+
+@pytest.mark.parametrize("is_flushed", [True, False])
+def test_a_driver_does_not_wait_for_a_stopped_cluster_and_warns_of_unflushed_calls(
+    archived: Archived, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_flushed: bool
+) -> None:
+    client = archived.ensemble.client
+    plan = Plan.of(client.boot)
+    connection = Mock(client=client, plan=plan, directory=archived.ensemble.directory())
+    monkeypatch.setattr(driver_exit, "connections", lambda: [connection])
+    monkeypatch.setattr(driver_exit, "_FLUSH_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr(driver_exit, "_is_gcs_gone", lambda _: True)
+    archived.add(3)
+    assert driver_exit._flush_archives("", logging.CRITICAL)  # Live members need no GCS.
+    assert archived.count() == 3
+    archived.add(0 if is_flushed else 1)
+    for index in range(plan.config.replicas):
+        archived.ensemble.stop(Role.REPLICA, index)
+    assert driver_exit._flush_archives("", logging.CRITICAL) is is_flushed
+    assert ("the last calls may be lost" in caplog.text) is not is_flushed
 
 
 @pytest.mark.parametrize("days", [8, -8])
