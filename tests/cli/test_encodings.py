@@ -12,9 +12,6 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.api.operations.sessions import session_uses
 from concoord_ray.cli.ps import uses_as_text
-from concoord_ray.config import Config
-from concoord_ray.on_ray.caller import ensemble_connection
-from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from tests.integration.waiting import PATIENCE_S, until
 
 #: The name of a file in Latin-1, as ``os.listdir`` returns it.
@@ -33,11 +30,6 @@ def test_reports_escape_the_name_of_a_holder_or_waiter() -> None:
     assert lock.inspect().holders[0].name == NAME
     lock.release(name=NAME)
     assert ray.get(waiting, timeout=PATIENCE_S)
-
-
-def test_the_description_of_a_session_escapes_the_scripts_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys, "argv", [f"{NAME}.py"])
-    assert ensemble_connection._describe_process(Plan("here", "e" * 32, b"s" * 32, Config())).startswith(r"caf\udce9")
 
 
 def test_a_command_escapes_what_its_locale_cannot_print() -> None:

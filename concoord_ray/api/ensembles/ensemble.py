@@ -42,7 +42,7 @@ from concoord_ray.on_ray.cluster.records.settings import check_implicit_start, c
 from concoord_ray.on_ray.handover import desired_state
 from concoord_ray.on_ray.handover.driver_exit import time_to_save
 from concoord_ray.on_ray.handover.flush import await_archive
-from concoord_ray.on_ray.ray_private.worker import is_forked
+from concoord_ray.on_ray.ray_private.worker import is_forked, is_worker
 from concoord_ray.storage.archive.ownership import DesiredState
 
 logger = logging.getLogger(__name__)
@@ -452,7 +452,9 @@ def attach_or_init(ensemble: str) -> EnsembleConnection:
                 return connection_to(ensemble)
             raise
         if has_ray():
-            in_cluster(check_hides_no_state, ensemble, with_environment({}), last_saved_in.get(ensemble, {}))
+            # A worker knows only runs of this cluster, whose own note is never out of date.
+            saved_in = {} if is_worker() else last_saved_in.get(ensemble, {})
+            in_cluster(check_hides_no_state, ensemble, with_environment({}), saved_in)
         init(ensemble)
         connection = connection_to(ensemble)
     return connection

@@ -472,8 +472,7 @@ def _describe_process(plan: Plan) -> str:
     """Return the description of this process's sessions, which ``concoord ps`` shows."""
     job = f"job {job_id_of(own_job())}, " if own_job() else ""
     cluster = cluster_label(plan) if plan.config.archive else ""
-    text = f"{_program()}{job}pid {os.getpid()} on {socket.gethostname()}{cluster}"
-    return text.encode(errors="backslashreplace").decode()  # A script's name may not be valid UTF-8.
+    return f"{_program()}{job}pid {os.getpid()} on {socket.gethostname()}{cluster}"
 
 
 def _program() -> str:

@@ -145,6 +145,15 @@ def test_a_task_starts_no_empty_ensemble_in_place_of_one_that_its_driver_has_sav
     starting.check_hides_no_state("in-memory", {}, {})
 
 
+def test_a_worker_trusts_the_cluster_about_the_last_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    start = Mock()
+    monkeypatch.setattr("concoord_ray.api.ensembles.ensemble.init", start)
+    monkeypatch.setattr("concoord_ray.api.ensembles.ensemble.is_worker", lambda: True)
+    ensemble_connection.last_saved_in["here"] = {"storage": "/of-a-run-before-the-last"}
+    attach_or_init("here")
+    start.assert_called_once()
+
+
 @pytest.mark.parametrize(
     "use",
     [
