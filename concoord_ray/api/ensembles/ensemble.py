@@ -321,7 +321,7 @@ def _has_terminal() -> bool:
 def shutdown(
     ensemble: str | None = None, *, force: bool = False, timeout_s: float = 120.0, name: str | None = None
 ) -> None:
-    """Stop an ensemble. Does nothing if it is not running.
+    """Stop an ensemble. Does nothing if it is not running, or if this process is not connected to Ray.
 
     **Its state is lost, unless it has ``storage`` or an ``archive``,** from which ``init`` restores it. To delete saved
     state, remove ``<storage>/<ensemble>`` on every node, and ``<archive>/<ensemble>``.

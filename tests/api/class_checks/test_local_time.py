@@ -106,7 +106,8 @@ def test_a_class_gets_one_warning_unless_the_zone_is_always_utc(set_zone: SetZon
 
 @pytest.mark.usefixtures("concoord_local")
 def test_the_warning_has_the_line_and_the_remedy_also_after_calls_in_this_process() -> None:
-    assert concoord.replicated(class_with(lambda _: datetime.now(UTC).year)).remote().act() > 2000
+    agenda: Any = concoord.replicated(class_with(lambda _: datetime.now(UTC).year))
+    assert agenda.remote().act() > 2000
     (warning,) = warnings_of(class_with(lambda _: datetime.now()))
     assert "lambda _: datetime.now()" in linecache.getline(warning.filename, warning.lineno)
     assert "datetime.now(timezone.utc)" in str(warning.message)
