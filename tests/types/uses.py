@@ -36,7 +36,7 @@ class Untyped:
 def proxies() -> None:
     assert_type(concoord.proxy(concoord.get("a"), StringIO), StringIO)
     assert_type(concoord.proxy(concoord.get("a"), Complex), Complex)  # It is abstract.
-    assert_type(concoord.proxy(Untyped.remote(), Untyped).size, int)
+    assert_type(concoord.proxy(concoord.get("a"), Untyped).size, int)
     concoord.proxy(concoord.get("a"), StringIO).wirte("")  # type: ignore[attr-defined]
 
 

@@ -17,6 +17,7 @@ from dataclasses import astuple, dataclass, field, replace
 from functools import partial
 from itertools import chain
 from numbers import Number
+from operator import methodcaller
 from typing import Any, NoReturn
 
 import msgspec
@@ -183,12 +184,9 @@ class StoredHandle(Reference, AlwaysPicklable):
     def concoord_reference(self) -> tuple[str, int | FamilyKey]:
         return self._lineage, self._target
 
-    def concoord_proxy(self, *_: object) -> NoReturn:
-        """Refuse to unpickle a ``concoord.proxy`` on a replica."""
-        raise TypeError(
-            f"A replicated method cannot use the proxy of {self!r}, since its calls block. Pass a copy of the data; or "
-            f"pass the handle, and write 'await handle.method.remote()'."
-        )
+    def concoord_proxy(self, cls: type, kinds: dict[str, str]) -> _StoredProxy:
+        """Return a replica's form of a proxy. Pickles, also saved ones, call this method by its name."""
+        return _StoredProxy(self, cls, kinds)
 
     def concoord_key(self) -> FamilyKey:
         """Return the id of the object or of its family, and the text of its key or ""."""
@@ -226,6 +224,30 @@ def look_up(name: str, ensemble: object) -> StoredHandle:
     if info is None:
         raise inner(UnknownName(f"No object is called {name!r}. concoord.list_objects() lists those that exist."))
     return handle_for(effects.ensemble_id(), info)
+
+
+@dataclass(slots=True, unsafe_hash=True, repr=False)
+class _StoredProxy:
+    """A ``concoord.proxy`` on a replica, as in a configuration that a library passes around. It can only be passed on."""
+
+    _handle: StoredHandle
+    _cls: type = field(compare=False)
+    _kinds: dict[str, str] = field(compare=False)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return methodcaller("concoord_proxy", self._cls, self._kinds), (self._handle,)
+
+    def __repr__(self) -> str:
+        return f"<proxy of {self._handle!r}>"
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise (AttributeError if name.startswith("_") else TypeError)(
+            f"A replicated method cannot use {name!r} of {self!r}, since a proxy's calls block. Pass a copy of the "
+            f"data; or pass the handle, and write 'await handle.method.remote()'."
+        )
+
+    def __iter__(self) -> NoReturn:
+        self.__getattr__("items")
 
 
 class _OnlyInProcesses:

@@ -11,7 +11,7 @@ import functools
 import operator
 from collections.abc import AsyncIterator, Callable, Iterator, Sized
 from types import GeneratorType
-from typing import Any, Protocol, TypeVar, get_origin, overload
+from typing import Any, ClassVar, Protocol, TypeVar, get_origin, overload
 
 from msgspec.structs import replace
 from typing_extensions import override
@@ -70,7 +70,7 @@ def proxy(handle: object, cls: Any) -> Any:
     read to its end.
 
     Like a handle, a proxy can be passed to tasks and actors, and keeps an unnamed object alive. Replicated methods
-    cannot use a proxy: pass them the handle.
+    can store a proxy and pass it on, but cannot call it: give them the handle for that.
 
     Args:
         handle: The object's handle.
@@ -113,9 +113,9 @@ def proxy(handle: object, cls: Any) -> Any:
 def make_proxy(handle: Handle[Any], cls: type, kinds: dict[str, str]) -> Any:
     """Return a proxy, without a call. ``kinds`` is the result of ``PROXY_DESCRIBE``."""
     operators = frozenset((name, kinds[name]) for name in _OPERATORS.intersection(kinds))
-    made: Any = object.__new__(_with_operators(cls.__name__, operators))
-    for slot, value in (("_concoord_handle", handle), ("_concoord_class", cls), ("_concoord_kinds", kinds)):
-        object.__setattr__(made, slot, value)
+    made: Any = object.__new__(_proxy_class(cls, operators))
+    object.__setattr__(made, "_concoord_handle", handle)
+    object.__setattr__(made, "_concoord_kinds", kinds)
     return made
 
 
@@ -129,11 +129,20 @@ class _ProxyMethod(Method[..., Any]):
         return replace(super()._command(*args, **kwargs), addition="proxy")
 
 
-class _Proxy:
+class _ProxyType(type):
+    """The metaclass of proxies. Libraries look at ``type(backend)`` to see which methods a backend overrides."""
+
+    def __getattr__(cls, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(f"The class of a proxy has no attribute {name!r}.")
+        return getattr(cls._concoord_class, name)
+
+
+class _Proxy(metaclass=_ProxyType):
     """The base of all proxies. It has no public name, since that would hide a name of the object."""
 
-    __slots__ = ("__weakref__", "_concoord_class", "_concoord_handle", "_concoord_kinds")
-    _concoord_class: type
+    __slots__ = ("__weakref__", "_concoord_handle", "_concoord_kinds")
+    _concoord_class: ClassVar[type]
     _concoord_handle: Handle[Any]
     _concoord_kinds: dict[str, str]
 
@@ -175,7 +184,7 @@ class _Proxy:
         return hash(self._concoord_handle)
 
     def __reduce_ex__(self, _: object) -> tuple[Any, ...]:
-        # The handle makes the proxy, because a replica has another kind of handle, which refuses.
+        # The handle makes the proxy, because a replica has another kind of handle, and of proxy.
         make = operator.methodcaller("concoord_proxy", self._concoord_class, self._concoord_kinds)
         return make, (self._concoord_handle,)
 
@@ -192,11 +201,12 @@ class _Proxy:
     __copy__ = __deepcopy__
 
 
-@functools.cache
-def _with_operators(class_name: str, operators: frozenset[tuple[str, str]]) -> type:
+@functools.lru_cache(maxsize=256)
+def _proxy_class(cls: type, operators: frozenset[tuple[str, str]]) -> type:
     """Return a class of proxies with these operators, each with its kind. Python looks them up only on the class."""
     members = {name: functools.partialmethod(_operate, name, kind) for name, kind in operators}
-    return type(class_name, (_Proxy,), {**members, "__slots__": (), "__hash__": _Proxy.__hash__})
+    common = {"__slots__": (), "__hash__": _Proxy.__hash__, "_concoord_class": cls}
+    return _ProxyType(cls.__name__, (_Proxy,), members | common)
 
 
 def _check_public(stand_in: _Proxy, name: str) -> None:
@@ -212,7 +222,7 @@ def _method_for(stand_in: _Proxy, name: str) -> Callable[..., Any]:
     handle = stand_in._concoord_handle
     methods = handle.concoord_info().methods
     if name in methods:  # ``getattr`` would find the handle's own ``name`` or ``__enter__``.
-        return vars(handle)[name] if name in vars(handle) else handle.__getattr__(name)  # type: ignore[no-any-return]
+        return vars(handle)[name] if name in vars(handle) else handle.__getattr__(name)
     may_wait = any_has(methods, MethodFlag.SUSPENDS)  # The call may be async, or be queued behind an async call.
     return _ProxyMethod(handle, name, int(MethodFlag.PARKS | MethodFlag.SUSPENDS) if may_wait else 0)
 

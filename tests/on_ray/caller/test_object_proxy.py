@@ -72,7 +72,7 @@ class Store(Backend):
 
     def __exit__(self, kind: object, *_: object) -> bool:
         self.exits.append(kind)
-        return kind is KeyError
+        return kind is IndexError
 
     async def __aenter__(self) -> Store:
         return self
@@ -85,19 +85,8 @@ def round_down(number: float) -> int:
     return int(number)
 
 
-@concoord.replicated
-class SharedStore(Store):
-    pass
-
-
-@concoord.replicated
-class Tally(collections.Counter[str]):
-    pass
-
-
-@concoord.replicated
-class Row(list[int]):
-    pass
+SharedStore: Any = concoord.replicated(type("SharedStore", (Store,), {}))
+Tally: Any = concoord.replicated(collections.Counter)
 
 
 def new_store() -> Any:
@@ -176,6 +165,7 @@ def test_methods_have_their_signatures() -> None:
     assert list(inspect.signature(store.put).parameters) == ["items", "more"]
     assert (store.put.__name__, store.put.__doc__) == ("put", "Add items.")
     assert [inspect.iscoroutinefunction(method) for method in (store.put, store.wait)] == [False, True]
+    assert type(store).put is Store.put
 
 
 @pytest.mark.parametrize("name", ["wait", "wait_too"])
@@ -207,15 +197,14 @@ def test_operators_work() -> None:
     assert tally == {"a": 2, "b": 1} == tally
     assert tally != {"a": 2}
     assert dict(tally - collections.Counter("a")) == {"a": 1, "b": 1}
-    assert (len(tally), list(tally), "a" in tally, repr(tally)) == (2, ["a", "b"], True, "Tally({'a': 2, 'b': 1})")
+    assert (len(tally), list(tally), "a" in tally, repr(tally)) == (2, ["a", "b"], True, "Counter({'a': 2, 'b': 1})")
     with pytest.raises(TypeError, match="unsupported operand"):
         tally + 1
 
 
 def test_proxies_compare_as_their_objects() -> None:
-    first, second, third = (concoord.proxy(Row.remote(items), list) for items in ([1], [1], [2]))
-    assert first == second != third
-    assert first + third == [1, 2]
+    assert new_tally("ab") == new_tally("ba") != new_tally("a")
+    assert new_tally("a") + new_tally("ab") == {"a": 2, "b": 1}
     store = new_store()
     assert store
     assert {store} == {pickle.loads(pickle.dumps(store))} != {new_store()}
@@ -224,7 +213,7 @@ def test_proxies_compare_as_their_objects() -> None:
 def test_with_blocks_work() -> None:
     store = new_store()
     with store as entered:
-        raise KeyError
+        del entered.items[0]
 
     async def main() -> None:
         async with store as entered:
@@ -232,7 +221,7 @@ def test_with_blocks_work() -> None:
 
     asyncio.run(main())
     assert entered is store
-    assert store.exits == [KeyError, None]
+    assert store.exits == [IndexError, None]
 
 
 def test_a_proxy_keeps_an_unnamed_object_alive() -> None:
@@ -241,12 +230,14 @@ def test_a_proxy_keeps_an_unnamed_object_alive() -> None:
     assert store.put([1]).total == 1
 
 
-def test_a_container_passes_a_proxy_on_and_a_method_refuses_it() -> None:
+def test_replicated_objects_pass_a_proxy_on_but_cannot_use_it() -> None:
     store = new_store()
     queue = concoord.Queue[Any].remote()
     queue.put(store)
-    queue.get().put([1])
-    with pytest.raises(TypeError, match="A replicated method cannot use the proxy of"):
+    other = new_store()
+    other.config = {"store": queue.get()}
+    other.config["store"].put([1])
+    with pytest.raises(TypeError, match="A replicated method cannot use 'items' of <proxy of"):
         store.put(new_tally())
     assert store.items == [1]
 
