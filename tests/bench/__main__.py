@@ -37,6 +37,7 @@ from tests.bench.floor import DIRECT_CALL_TARGET, next_to_the_floor
 from tests.bench.many import many_callers, many_objects
 from tests.bench.measure import Row, Samples, latencies, rows, throughput_rows, throughputs
 from tests.bench.object_calls import MEASURES, object_calls
+from tests.bench.optuna_studies import optuna_studies
 from tests.bench.others import Etcd, Redis, others
 from tests.bench.outgoing_calls import outgoing_calls
 from tests.bench.pollers import beside_pollers
@@ -372,6 +373,7 @@ def main() -> None:
     parser.add_argument("--refs", action="store_true", help="only the cost at rest, and that of .remote()")
     parser.add_argument("--floor", action="store_true", help="only calls by size, awaited calls, and first calls")
     parser.add_argument("--map", action="store_true", help="only durable_map")
+    parser.add_argument("--optuna", action="store_true", help="only a study through a proxy; needs optuna")
     parser.add_argument("--values", action="store_true", help="only calls with rows, dataclasses, models and arrays")
     parser.add_argument("--callers", action="store_true", help="only the calls of up to 16 processes")
     parser.add_argument("--keys", type=int, nargs="?", const=100_000, metavar="N", help="only a restart with N keys")
@@ -399,6 +401,7 @@ def main() -> None:
         "refs": lambda: [*at_rest("bench"), *remote_calls("bench", rounds)],
         "floor": lambda: _goals(rounds),
         "map": lambda: durable_maps("bench", rounds),
+        "optuna": lambda: optuna_studies("bench", rounds),
         "values": lambda: ordinary_values("bench", rounds),
         "callers": lambda: many_callers("bench", rounds),
         "objects": lambda: object_calls("bench", rounds, options.objects),

@@ -17,7 +17,11 @@ from tests.integration.drivers import ROOT, Driver, Drivers
 
 #: It starts clusters of its own.
 INGEST = ROOT / "examples" / "durable_ingest.py"
-PROGRAMS = sorted({*ROOT.glob("examples/*.py")} - {INGEST, *ROOT.glob("examples/test_*.py")})
+#: ``tests/libraries`` runs these, in the environment that has their libraries.
+OF_LIBRARIES = [
+    ROOT / "examples" / f"{name}.py" for name in ("langgraph_approval", "limits_rate_limit", "optuna_study")
+]
+PROGRAMS = sorted({*ROOT.glob("examples/*.py")} - {INGEST, *OF_LIBRARIES, *ROOT.glob("examples/test_*.py")})
 EXPECTED = {
     "data_connection_cap": "1000 rows stored over at most [12] connections",
     "feature_flags": "price: 70.*price: 100",
