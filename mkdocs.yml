@@ -43,6 +43,7 @@ nav:
       - docs/ready-made.md
       - docs/async-methods.md
       - docs/from-ray.md
+      - docs/library-classes.md
       - docs/durable-map.md
       - docs/calling-ray.md
       - docs/calling-objects.md

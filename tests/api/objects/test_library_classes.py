@@ -36,6 +36,13 @@ class IfFilled:
             raise AttributeError("the store is empty")
         return self.function.__get__(store, owner)
 
+class Query:
+    def __init__(self):
+        self._path = ()
+
+    def __getattr__(self, name):
+        return getattr(self._path, name)
+
 class View:
     def __init__(self, store):
         self.store = store
@@ -301,3 +308,8 @@ def test_a_proxy_reaches_a_librarys_method_called_name(library: Any) -> None:
 def test_a_librarys_async_method_that_needs_a_thread_gets_advice(library: Any) -> None:
     with pytest.raises(TypeError, match=r"cannot use a thread.*call the method's plain counterpart"):
         concoord.replicated(library.Store).remote().add_in_thread(1)
+
+
+def test_an_argument_whose_unpickling_recurses_gets_advice(library: Any) -> None:
+    with pytest.raises(RecursionError, match=r"An argument cannot be unpickled.*__getattr__"):
+        concoord.replicated(library.Store).remote().add(library.Query())

@@ -166,7 +166,13 @@ class ClassTable:
         def fill(argument: Any) -> Any:
             return self.load(values[argument.position], resolve) if isinstance(argument, Placeholder) else argument
 
-        decoded = self.load(data, resolve)
+        try:
+            decoded = self.load(data, resolve)
+        except RecursionError as error:
+            raise RecursionError(
+                "An argument cannot be unpickled, so the call was not executed. A __getattr__ that reads an attribute "
+                "causes this: give the argument's class a __setstate__, or build the value in a method."
+            ) from error
         args, kwargs = decoded if isinstance(decoded, list) else (decoded, {})
         if values:
             return tuple(map(fill, args)), {name: fill(argument) for name, argument in kwargs.items()}
