@@ -52,13 +52,13 @@ examples:
 	$(PINNED) $(VENV)/examples/bin/python -m pip install --quiet --disable-pip-version-check '.[archive,examples]' pytest-timeout
 	$(LOOPBACK) HOME=$(abspath $(VENV))/examples $(VENV)/examples/bin/python -m pytest --noconftest tests/examples $(ARGS)
 
-# In an environment of their own too. The files are those that name one of the libraries, and here no test may be skipped.
-LIBRARIES := torch==2.13.0 pyarrow polars scipy scikit-learn grpcio omegaconf
+# In an environment of their own too. It runs tests/libraries and the other files that name a library, and allows no skips.
+LIBRARIES := torch==2.13.0 --requirement tests/libraries/requirements.txt
 libraries:
 	$(PYTHON) -m venv $(VENV)/libraries
 	$(PINNED) $(VENV)/libraries/bin/python -m pip install --quiet --disable-pip-version-check --editable '.[test]' $(LIBRARIES)
-	tests/isolated.sh $(VENV)/libraries/bin/python -m pytest --no-skips $(ARGS) \
-	  $$(grep -rlE --include='test_*.py' '"(torch|pyarrow|polars|scipy|sklearn|grpc)"|cls\.needs' tests)
+	tests/isolated.sh $(VENV)/libraries/bin/python -m pytest --no-skips $(ARGS) tests/libraries \
+	  $$(grep -rlE --exclude-dir=libraries --include='test_*.py' '"(torch|pyarrow|polars|scipy|sklearn|grpc)"|cls\.needs' tests)
 
 # Only the command line may name the cluster: a variable in the environment could be meant for something else.
 KUBERNETES := CONTEXT NAMESPACE IMAGE NEW_IMAGE KEEP
@@ -109,7 +109,7 @@ versions: $(DEV)
 constraints: | $(BIN)/python
 	$(PIP) uv
 	$(BIN)/uv pip compile --quiet --universal --upgrade --python-version 3.10 --all-extras --no-annotate \
-	  --custom-compile-command "make constraints" --output-file constraints.txt pyproject.toml
+	  --custom-compile-command "make constraints" --output-file constraints.txt pyproject.toml tests/libraries/requirements.txt
 
 clean:
 	rm -rf $(VENV) .tox build dist .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis .grimp_cache
