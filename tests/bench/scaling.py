@@ -25,10 +25,10 @@ from tests.executor.state_machine.log import Client, Log, calling
 Times = dict[str, list[float]]
 
 
-def _time_s(call: Callable[[], object]) -> float:
-    began_s = time.perf_counter()
+def _time_s(call: Callable[[], object], clock: Callable[[], float] = time.perf_counter) -> float:
+    began_s = clock()
     call()
-    return time.perf_counter() - began_s
+    return clock() - began_s
 
 
 class Arrays:
@@ -102,7 +102,7 @@ def _put(client: Client, cls: type, queue: int, priorities: Iterable[int]) -> No
 
 
 def _queue_costs(length: int) -> Times:
-    """Return the times of a put with a random priority and a get, for each item of batches of 100, on one replica."""
+    """Return the CPU times of a put with a random priority and a get, for each item of batches of 100, on one replica."""
 
     def put_and_get(cls: type) -> None:
         client, queue = _filled(cls, length)
@@ -110,7 +110,10 @@ def _queue_costs(length: int) -> Times:
         client.send(calling(queue, "receive_many" if cls is objects.WorkQueue else "get_many", 100))
 
     kinds = objects.Queue, objects.PriorityQueue, objects.WorkQueue
-    return {cls.__name__: [_time_s(partial(put_and_get, cls)) / 100 / 2 for _ in range(9)] for cls in kinds}
+    return {
+        cls.__name__: [_time_s(partial(put_and_get, cls), time.process_time) / 100 / 2 for _ in range(9)]
+        for cls in kinds
+    }
 
 
 def long_queues(rounds: int) -> None:

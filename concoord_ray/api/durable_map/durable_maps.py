@@ -328,7 +328,7 @@ def _begin_run(name: str, settings: dict[str, Any], data: BoundData, *, redo: by
 def _known_data(handle: Any) -> Any:
     try:
         return handle.known_data()
-    except AttributeError:  # The map has the class of 1.0.0rc1 or 0.9.0.
+    except AttributeError:  # The map was saved by 1.0.0rc1 or 0.9.0.
         return None
 
 
@@ -451,7 +451,7 @@ class _MapCaller:
     def _note_status(self, status: _RunStatus) -> None:
         self._check_same(status.signature, self._signature)
         if status.run != self._status.run:
-            # The status has no room for this, since the callers of 1.0.0rc1 refuse a field that they do not know.
+            # The status has no room for this, since the last release's callers refuse a field that they do not know.
             self._check_same(_known_data(self._handle), self._data_signature)
             self._start_over()
         self._status = status

@@ -299,7 +299,7 @@ class MapOfChunks:
     task: Any = None
     is_pool = False
     signature: Signature = "", {}
-    #: The same with the hashes of arrays, models and mappings, which the callers of 1.0.0rc1 do not compare.
+    #: The same with the hashes of arrays, models and mappings, which a map saved by 1.0.0rc1 or 0.9.0 lacks.
     data_signature: Signature = "", {}
     #: The resources that it asks Ray for, as text; and whether it holds any, so that Ray limits how many run.
     resources = ""
