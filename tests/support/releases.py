@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 
 TOO_OLD_RELEASE = "0.8.0"
-_COMMITS = {
+COMMITS = {
     TOO_OLD_RELEASE: "9e644b783a4f23f964ed445b23917122dae2a37a",
     "0.9.0": "a646a63a40f1d83b53f10df2586e81faddfe6219",
     "1.0.0rc1": "eec229d6bd58f1cc2f96fde80bdb77e099786f6e",
     "1.0.0rc2": "d621a8e215a768f2f78bded930d280f9838a3148",
 }
-_ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[2]
 
 
 def unpack_release(release: str, folder: Path, *paths: str) -> str:
@@ -27,11 +27,11 @@ def unpack_release(release: str, folder: Path, *paths: str) -> str:
 
     Skips the test in a checkout without history, such as a source distribution.
     """
-    commit = _COMMITS[release]
-    if subprocess.run(["git", "cat-file", "-e", commit], cwd=_ROOT, timeout=60, check=False).returncode:
+    commit = COMMITS[release]
+    if subprocess.run(["git", "cat-file", "-e", commit], cwd=ROOT, timeout=60, check=False).returncode:
         pytest.skip(f"release {release} is not in this checkout's history")
     command = ["git", "archive", "--format=zip", commit, "concoord_ray", *paths]
-    packed = subprocess.run(command, cwd=_ROOT, stdout=subprocess.PIPE, timeout=60, check=True)
+    packed = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, timeout=60, check=True)
     zipfile.ZipFile(io.BytesIO(packed.stdout)).extractall(folder)
     about = folder / f"concoord_ray-{release}.dist-info"
     about.mkdir(exist_ok=True)
@@ -43,5 +43,5 @@ def run_in_release(release: str, module: str, **variables: str) -> None:
     """Run a module of the present tests as a program, with the package of an earlier release."""
     with tempfile.TemporaryDirectory() as folder:
         unpack_release(release, Path(folder))
-        Path(folder, "tests").symlink_to(_ROOT / "tests")
+        Path(folder, "tests").symlink_to(ROOT / "tests")
         subprocess.run([sys.executable, "-m", module], cwd=folder, env=os.environ | variables, timeout=300, check=True)

@@ -1,0 +1,49 @@
+"""Run the last release's tests and examples against the present package, to find regressions before a release.
+
+    python -m tests.last_release [arguments of pytest]
+
+Without arguments, it runs the test files that have changed since then, and the code in that release's manual. The other
+files still exist, so the gate and the weekly run cover them. A test that names a private module or a message's wording
+may fail. Every other failure is a regression, unless the change was intended and is in the changelog.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE
+from tests.support.releases import COMMITS, ROOT
+
+_TESTS_OF_THE_MANUAL = ["tests/package/test_documents.py", "tests/package/test_tutorial_page.py"]
+
+
+def _git(*arguments: str) -> bytes:
+    return subprocess.run(["git", *arguments], cwd=ROOT, stdout=subprocess.PIPE, timeout=60, check=True).stdout
+
+
+def _changed_test_files(commit: str) -> list[str]:
+    """Return the commit's test files that were modified, moved or deleted. ``tests/examples`` needs other packages."""
+    patterns = ":(glob)tests/**/test_*.py", ":(exclude)tests/examples"
+    return _git("diff", "--name-only", "--no-renames", "--diff-filter=MD", commit, "--", *patterns).decode().split()
+
+
+def main() -> int:
+    """Return the exit code of pytest."""
+    commit = COMMITS[LAST_RELEASE]
+    arguments = sys.argv[1:] or sorted({*_changed_test_files(commit), *_TESTS_OF_THE_MANUAL})
+    with tempfile.TemporaryDirectory() as folder:
+        unpack = ["tar", "--extract", "--anchored", "--exclude=concoord_ray"]
+        subprocess.run(unpack, input=_git("archive", commit), cwd=folder, timeout=60, check=True)
+        Path(folder, "concoord_ray").symlink_to(ROOT / "concoord_ray")
+        pytest = [sys.executable, "-m", "pytest", "--continue-on-collection-errors", *arguments]
+        # Ray's workers must import that release's test modules too.
+        environment = os.environ | {"PYTHONPATH": folder}
+        return subprocess.run([ROOT / "tests/isolated.sh", *pytest], cwd=folder, env=environment, check=False).returncode
+
+
+if __name__ == "__main__":
+    sys.exit(main())
