@@ -39,10 +39,10 @@ def main() -> int:
         unpack = ["tar", "--extract", "--anchored", "--exclude=concoord_ray"]
         subprocess.run(unpack, input=_git("archive", commit), cwd=folder, timeout=60, check=True)
         Path(folder, "concoord_ray").symlink_to(ROOT / "concoord_ray")
-        pytest = [sys.executable, "-m", "pytest", "--continue-on-collection-errors", *arguments]
+        pytest = [f"{ROOT}/tests/isolated.sh", sys.executable, "-m", "pytest", "--continue-on-collection-errors"]
         # Ray's workers must import that release's test modules too.
         environment = os.environ | {"PYTHONPATH": folder}
-        return subprocess.run([ROOT / "tests/isolated.sh", *pytest], cwd=folder, env=environment, check=False).returncode
+        return subprocess.run([*pytest, *arguments], cwd=folder, env=environment, check=False).returncode
 
 
 if __name__ == "__main__":

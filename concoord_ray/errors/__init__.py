@@ -263,11 +263,19 @@ class UnreadableValue(ConcoordError):
 
 
 class ProtocolViolation(ConcoordError):
-    """A peer sent bytes that are not a frame of this protocol; the connection was closed."""
+    """A peer sent a message that is not valid in this package's network protocol.
+
+    The usual cause is an address that belongs to another service, so check the address. Otherwise the cause is a bug in
+    this package. A retry does not help.
+    """
 
 
 class Diverged(ConcoordError):
-    """A replica's state broke an invariant. The replica stopped rather than give wrong answers."""
+    """A replica has found its log inconsistent, and has stopped rather than give wrong answers.
+
+    This error appears in the replica's log, and means corrupted data or a bug in this package. A non-deterministic
+    method of yours does not cause it.
+    """
 
 
 class StorageError(ConcoordError):

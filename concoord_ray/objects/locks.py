@@ -168,7 +168,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
             name: A label for the holder, which ``inspect()`` shows.
             linger: How long the lock stays reserved after the holder's process or Ray task has ended without releasing
                 it, in seconds. During that time only a caller with the same ``name`` can acquire it, immediately and
-                with a new token. This lets a restarted program reclaim its lock.
+                with a new fencing token. This lets a restarted program reclaim its lock.
             ttl: The grant's time to live, in seconds, or None for no limit. When it expires, the caller loses the lock
                 even if its process is alive: ``lost`` returns True, and its ``release`` raises GrantLost. ``extend``
                 renews it.
@@ -271,12 +271,12 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     @method
     def extend(self, seconds: float, token: int | None = None, *, name: str | None = None) -> bool:
-        """Renew a grant's time to live (``ttl``).
+        """Renew the time to live (``ttl``) of a grant: one acquisition of the lock.
 
         Args:
             seconds: The new time to live, counted from now. It may be shorter than the remaining time.
             token: Selects the grant with this fencing token.
-            name: Selects the grant that was acquired with this ``name``.
+            name: Selects the grant that was acquired with this ``name``. The default is the caller's grant.
 
         Returns:
             True.
@@ -300,7 +300,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
         Args:
             token: Selects the grant with this fencing token.
-            name: Selects the grant that was acquired with this ``name``.
+            name: Selects the grant that was acquired with this ``name``. The default is the caller's grant.
 
         Returns:
             False if the lock was released normally. True if its ``ttl`` expired, the holder's session or Ray task
@@ -956,7 +956,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
         """Release the lock, wait for a notification, and reacquire the lock.
 
         The lock is released completely, even if it was acquired several times. If a task that awaits ``wait.aio()`` is
-        cancelled, it reacquires the lock before it raises, as in asyncio. After any other cancellation, and after
+        cancelled, it reacquires the lock before it raises, as in asyncio. After ``ray.cancel``, CallTimeout or
         OutcomeUnknown, the caller does not hold the lock.
 
         Args:

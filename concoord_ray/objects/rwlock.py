@@ -202,11 +202,11 @@ class RWLock(ShippedPrimitive):
 
     @method
     def extend(self, seconds: float, *, name: str | None = None) -> bool:
-        """Renew a grant's time to live (``ttl``).
+        """Renew the time to live (``ttl``) of a grant: one acquisition of the lock.
 
         Args:
             seconds: The new time to live, counted from now. It may be shorter than the remaining time.
-            name: Selects the grant that was acquired with this ``name``.
+            name: Selects the grant that was acquired with this ``name``. The default is the caller's grant.
 
         Returns:
             True.
@@ -229,7 +229,7 @@ class RWLock(ShippedPrimitive):
         once.
 
         Args:
-            name: Selects the grant that was acquired with this ``name``.
+            name: Selects the grant that was acquired with this ``name``. The default is the caller's grant.
 
         Returns:
             False if the lock was released normally. True if its ``ttl`` expired, the holder's session or Ray task

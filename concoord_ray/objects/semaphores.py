@@ -232,11 +232,11 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
 
     @method
     def extend(self, seconds: float, *, name: str | None = None) -> bool:
-        """Renew a grant's time to live (``ttl``).
+        """Renew the time to live (``ttl``) of a grant: the permits that one ``acquire`` has taken.
 
         Args:
             seconds: The new time to live, counted from now. It may be shorter than the remaining time.
-            name: Selects the grant that was acquired with this ``name``.
+            name: Selects the grant that was acquired with this ``name``. The default is the caller's grant.
 
         Returns:
             True.
@@ -257,7 +257,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         """Wait until a grant ends, and return whether its permits were lost rather than released.
 
         Args:
-            name: Selects the grant that was acquired with this ``name``.
+            name: Selects the grant that was acquired with this ``name``. The default is the caller's grant.
 
         Returns:
             False if the permits were released normally. True if their ``ttl`` expired, the holder's session or Ray task

@@ -241,7 +241,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         maxsize: The number of ready and delayed items at which ``put`` waits. Zero or less means no limit. Redelivered
             items may exceed it.
         retry_delay: The delay before the first retry, in seconds. It doubles with each retry, and up to 50% is added as
-            jitter. With the defaults, an item survives an outage of 75 seconds.
+            jitter. With the defaults, the attempts span at least 75 seconds.
         max_retry_delay: The maximum delay before a retry, in seconds.
 
     Examples:

@@ -106,7 +106,7 @@ def call_later(seconds: float, callback: Callable[..., object], *args: Any) -> T
     which the whole ensemble was stopped does not count. Deleting the object cancels it.
 
     The callback has no caller, so it cannot wait. If it raises an exception, its changes remain and the object stays
-    usable. The traceback is logged and shown by ``concoord.inspect``, and the status names the object.
+    usable. The traceback is logged and shown by ``concoord.inspect``, and ``concoord.status`` warns about the object.
 
     After ``concoord.upgrade``, a callback that is a method runs the new code, while a lambda keeps its old code. An
     upgrade is refused if the new class lacks the method of a pending timer, or if that method does not accept ``args``.

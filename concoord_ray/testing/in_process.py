@@ -299,8 +299,8 @@ class LocalEnsemble:
     def expire_session(self) -> None:
         """End this process's session, as if the process had hung for too long.
 
-        Everything that it held is released, and its waiting calls raise SessionExpired. If no call is waiting, the next
-        call that is not read-only raises SessionExpired.
+        The process loses its locks, permits and deliveries, and its waiting calls raise SessionExpired. If no call is
+        waiting, the next call that is not read-only raises SessionExpired.
         """
         for replica in self._clock.replicas:
             replica.settle()

@@ -56,7 +56,8 @@ class AsyncArrays(Arrays):
 @functools.cache
 def _arrays(*, is_actor: bool) -> Any:
     actor_class: Any = ray.remote(num_cpus=0)(AsyncArrays)
-    return actor_class.remote() if is_actor else concoord.replicated(type("Own", (Arrays,), {})).remote()
+    replicated_class: Any = concoord.replicated(type("Own", (Arrays,), {}))
+    return (actor_class if is_actor else replicated_class).remote()
 
 
 def _large_values(*, is_actor: bool) -> Times:
@@ -102,7 +103,7 @@ def _put(client: Client, cls: type, queue: int, priorities: Iterable[int]) -> No
 
 
 def _queue_costs(length: int) -> Times:
-    """Return the CPU times of a put with a random priority and a get, for each item of batches of 100, on one replica."""
+    """Return one replica's CPU times for a put with a random priority and a get, per item of batches of 100."""
 
     def put_and_get(cls: type) -> None:
         client, queue = _filled(cls, length)

@@ -245,14 +245,14 @@ def init(
 def take_over(
     ensemble: str | None = None, *, timeout_s: float = 120.0, name: str | None = None, **settings: Any
 ) -> Ensemble:
-    """Move an ensemble from the cluster that owns its archive to this cluster, and wait until it serves here.
+    """Move an ensemble to this cluster from another Ray cluster that has the same ``archive``, and wait for it.
 
     Use it when this cluster's classes need libraries that the other cluster lacks. No call is lost, and callers in both
-    clusters keep their sessions and notice only a pause. If no other cluster owns the archive, this is the same as
+    clusters keep their sessions and notice only a pause. If no other cluster runs the ensemble, this is the same as
     ``init``. Safe to retry.
 
-    The other cluster becomes a guest, and takes over again if this cluster stops, unless it has an older release of
-    this package. If it has a different Python version, its callers get errors.
+    The other cluster becomes a standby ("guest"), and takes over again if this cluster stops, unless it has an older
+    release of this package. If it has a different Python version, its callers get errors.
 
     Args:
         ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
@@ -265,6 +265,7 @@ def take_over(
 
     Raises:
         ConfigurationError: If no archive is configured, or if the hand-over has not finished within ``timeout_s``.
+            It may still finish later.
 
     Examples:
         ```py

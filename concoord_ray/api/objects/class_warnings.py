@@ -27,11 +27,14 @@ class EditedClassWarning(UserWarning):
 
 
 class ArgumentsIgnored(UserWarning):
-    """``get_if_exists=True`` found an object that was created with different arguments, and ignored the new ones."""
+    """A warning that ``get_if_exists=True`` has returned an existing object with different constructor arguments.
+
+    The handle works, and the object is unchanged.
+    """
 
 
 class LibraryMismatch(UserWarning):
-    """A replicated class uses a library that the members lack, or have with a different version or settings."""
+    """A warning that a class uses a library that the members lack, or have with a different version or settings."""
 
 
 #: The settings of a process that change what a library computes, each with a test for its default.

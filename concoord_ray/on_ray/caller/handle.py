@@ -154,7 +154,7 @@ class Method(Generic[P, R]):
     ensemble deduplicates the retries, so the method is executed once.
 
     ``help`` and ``inspect.signature`` describe the underlying method, even in a process that does not have its class.
-    Type checkers know the parameters (``P``) and the result (``R``) of the shipped objects' methods, and of methods
+    Type checkers know the parameters (``P``) and the result (``R``) of the built-in objects' methods, and of methods
     that are decorated with ``@method``.
 
     Examples:

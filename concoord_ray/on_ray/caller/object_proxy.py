@@ -80,7 +80,7 @@ def proxy(handle: object, cls: Any) -> Any:
         A proxy, for which ``isinstance(proxy, cls)`` is true.
 
     Raises:
-        TypeError: If the object is not an instance of ``cls``, or is a shipped object such as a ``Lock``.
+        TypeError: If the object is not an instance of ``cls``, or is a built-in object such as a ``Lock``.
         OtherVersion: If the ensemble runs a release before 1.0.0rc3.
 
     Examples:
