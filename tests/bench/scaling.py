@@ -6,10 +6,11 @@ import functools
 import os
 import random
 import statistics
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterable
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -143,16 +144,17 @@ def _counter(*, is_actor: bool) -> Any:
 
 
 def _first_call(*, is_actor: bool) -> Times:
-    """Return the times of a worker's start and of its first call, and its memory before that call."""
-    actor_class: Any = ray.remote(num_cpus=0)(AsyncArrays)
-    began_s = time.perf_counter()
-    fresh = actor_class.remote()
-    status = ray.get(fresh.__ray_call__.remote(lambda _: Path("/proc/self/status").read_text()))
-    start_s = time.perf_counter() - began_s
-    ray.kill(fresh)
-    private_kb = int(status.partition("RssAnon:")[2].split()[0])
-    first_s = first_call_s(_counter(is_actor=is_actor))
-    return {"first call": [first_s], "a worker's start": [start_s], "its private MB, not ms": [private_kb / 1e6]}
+    return {"first call": [first_call_s(_counter(is_actor=is_actor))]}
+
+
+_PRICE = """
+import pathlib, time, ray
+def private_mb(): return int(pathlib.Path("/proc/self/status").read_text().partition("RssAnon:")[2].split()[0]) / 1000
+ray_s, ray_mb = time.process_time(), private_mb()
+import concoord_ray.preload
+print(f"each worker: {time.process_time() - ray_s:.2f} s of CPU time and {private_mb() - ray_mb:.0f} MB,", end=" ")
+print(f"after {ray_s:.2f} s and {ray_mb:.0f} MB for Python and Ray")
+"""
 
 
 def preloading(rounds: int) -> None:
@@ -161,6 +163,7 @@ def preloading(rounds: int) -> None:
         both[0].run(_start_preloading)
         both[1].run(start_ray)
         print_comparison("with preloading", compare(both, _first_call, rounds))
+    subprocess.run([sys.executable, "-c", _PRICE], timeout=60, check=True)
 
 
 PARTS: dict[str, Callable[[int], None]] = {"values": large_values, "queues": long_queues, "preload": preloading}
