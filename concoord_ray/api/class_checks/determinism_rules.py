@@ -108,7 +108,7 @@ _RULES = (
     GLOBAL_SEED,
     RAYS_METRICS,
 )
-NUMPYS_CLOCK = Rule("reads the clock of its replica", "use numpy.datetime64(datetime.now())")
+NUMPYS_CLOCK = Rule("reads the clock of its replica", 'use numpy.datetime64(time.time_ns(), "ns")')
 REMOTE_CALL = Rule("uses .remote on a method of its own", "call it directly, as in self.method(...). If it is async, "
                    "await that, or give it to asyncio.create_task", can_run=False)
 SHARED_STATE = Rule("changes something outside of its object", "keep it in an attribute of the object", is_sure=False)

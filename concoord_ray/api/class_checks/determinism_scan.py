@@ -393,11 +393,12 @@ class _FunctionScan:
         has_no_zone = call.opname != "CALL_FUNCTION_EX" and call.argval <= LOCAL_CLOCKS.get(name, -1)
         if not has_no_zone or after_call.argval in ("timestamp", "astimezone"):
             return
-        if "_dflt_" in step.argument:  # The ``__init__`` of a dataclass has no source, so show the class.
-            cls = self._variables[self._code.co_varnames[0]].cls
+        instance = self._variables.get(self._code.co_varnames[0]) if self._code.co_argcount else None
+        # The ``__init__`` of a dataclass has no source, so show the class.
+        if "_dflt_" in step.argument and type(instance) is _Instance:
             with contextlib.suppress(OSError, TypeError):  # Nor may the class have any.
-                line = inspect.findsource(cls)[1] + 1
-                self._scan.report(inspect.getfile(cls), line, f"default_factory={name}", LOCAL_TIME)
+                line = inspect.findsource(instance.cls)[1] + 1
+                self._scan.report(inspect.getfile(instance.cls), line, f"default_factory={name}", LOCAL_TIME)
                 return
         self._note(step, f"{name}()", LOCAL_TIME)
 

@@ -28,6 +28,7 @@ from concoord_ray.api.durable_map.map_workers import DIGEST_BYTES, classes_of_sc
 from concoord_ray.api.shipped import MultiLock
 from concoord_ray.client.handle_base import HandleBase
 from concoord_ray.on_ray.caller.handle import Method
+from concoord_ray.on_ray.caller.object_proxy import is_proxy
 from concoord_ray.runtime.pickling.digests.array_and_table_parts import READERS, reader_of
 from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
 from concoord_ray.runtime.pickling.sampled_walk import hash_tokens
@@ -41,8 +42,6 @@ _KNOWN_BY_TEXT = (str, Number, PurePath, UUID, range, dt.date, dt.time, dt.timed
 _NOT_PLAIN = "<not plain>"
 #: The modules whose mappings, such as ``os.environ``, differ in each process.
 _OF_PROCESS = ("os", "multiprocessing.managers")
-#: Handles, their methods and loggers carry no data that could be compared, so a resumed map does not warn of them.
-_SERVICES = HandleBase, Method, MultiLock, ActorHandle, ActorMethod, logging.Logger, logging.LoggerAdapter
 #: A digest has a hash of the item's value, and then one of its pickle. Zeros stand for a hash that the item lacks.
 _HASH_BYTES = DIGEST_BYTES // 2
 _NO_HASH = bytes(_HASH_BYTES)
@@ -326,9 +325,15 @@ class BoundData:
         builtin = _as_plain(part)
         if builtin is _NOT_PLAIN and (builtin := _as_data(part)) is not _NOT_PLAIN:
             self._with_data.add(name)
-        if (builtin is _NOT_PLAIN or _is_more_than(part, builtin)) and not isinstance(part, _SERVICES):
+        if (builtin is _NOT_PLAIN or _is_more_than(part, builtin)) and not _is_service(part):
             self.uncompared.add(name)
         return builtin
+
+
+def _is_service(value: Any) -> bool:
+    """Return whether a value is a handle, its method, a proxy or a logger, which carry no data to compare."""
+    services = HandleBase, Method, MultiLock, ActorHandle, ActorMethod, logging.Logger, logging.LoggerAdapter
+    return is_proxy(value) or isinstance(value, services)
 
 
 def _is_more_than(value: Any, builtin: Any) -> bool:
@@ -348,7 +353,7 @@ def _is_more_than(value: Any, builtin: Any) -> bool:
 def _has_state(function: Any) -> bool:
     """Return whether a function is an instance with contents, or a method of one, such as ``model.predict``."""
     owner = getattr(function, "__self__", function)
-    if isinstance(owner, _SERVICES):
+    if _is_service(owner):
         return False
     # Functions, classes and modules have names. An instance without a ``__dict__``, such as an array, has contents.
     return owner is not None and not hasattr(owner, "__name__") and getattr(owner, "__dict__", None) != {}
@@ -390,6 +395,8 @@ def _name_of(function: Any) -> str:
 
 def _as_plain(value: Any) -> Any:
     """Return a builtin value to compare in place of an argument, or of a part of one. No module's name is in it."""
+    if is_proxy(value):  # It passes for its class, such as dict, but its contents change while the map runs.
+        return _NOT_PLAIN
     if isinstance(value, Enum):
         return [value.name, value.value]
     value = _as_compared(value)

@@ -119,6 +119,11 @@ def make_proxy(handle: Handle[Any], cls: type, kinds: dict[str, str]) -> Any:
     return made
 
 
+def is_proxy(value: object) -> bool:
+    """Return whether a value is a proxy, whichever class it passes for."""
+    return type(type(value)) is _ProxyType
+
+
 class _ProxyMethod(Method[..., Any]):
     """One of the calls that only proxies make. An ensemble of an earlier release is not sent them."""
 

@@ -12,12 +12,13 @@ from collections.abc import Callable, Iterator
 from datetime import date, datetime, timezone
 from typing import Any
 
+import numpy as np
 import pytest
 
 import concoord_ray as concoord
 
 UTC = timezone.utc
-now = datetime.now
+now = _dflt_clock = datetime.now
 SetZone = Callable[[str], None]
 
 
@@ -45,6 +46,10 @@ def class_with(method: Callable[..., Any]) -> type:
     return type("Agenda", (), {"__module__": __name__, "act": method})
 
 
+def read_clock(*_: object) -> datetime:
+    return _dflt_clock()  # A dataclass has such names for its factories.
+
+
 @dataclasses.dataclass
 class Entry:
     created: datetime = dataclasses.field(default_factory=datetime.now)
@@ -62,6 +67,7 @@ class Entry:
         (lambda _: time.strftime("%H"), "strftime()"),
         (lambda _, seconds: datetime.fromtimestamp(seconds), "datetime.fromtimestamp()"),
         (lambda _: Entry(), "default_factory=datetime.now"),
+        (lambda _: read_clock(), "datetime.now()"),
     ],
 )
 def test_local_time_is_reported(method: Callable[..., Any], text: str) -> None:
@@ -88,6 +94,12 @@ def test_local_time_is_reported(method: Callable[..., Any], text: str) -> None:
 )
 def test_an_instant_or_a_given_zone_is_not_reported(method: Callable[..., Any]) -> None:
     assert warnings_of(class_with(method)) == []
+
+
+def test_the_advice_for_the_clock_of_numpy_causes_no_warning() -> None:
+    with pytest.raises(concoord.NotDeterministic, match=r'numpy\.datetime64\(time\.time_ns\(\), "ns"\)'):
+        warnings_of(class_with(lambda _: np.datetime64("now")))
+    assert warnings_of(class_with(lambda _: np.datetime64(time.time_ns(), "ns"))) == []
 
 
 @pytest.mark.parametrize(("zone", "count"), [("UTC0", 0), ("GMT0", 0), ("GMT0BST,M3.5.0/1,M10.5.0", 1), ("JST-9", 1)])

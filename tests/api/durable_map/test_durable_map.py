@@ -441,6 +441,14 @@ def test_a_map_with_handles_and_a_logger_resumes_without_a_warning(caplog: pytes
     assert BoundData(partial(score, mixed=[limiter, object()])).uncompared == {"mixed"}
 
 
+def test_a_map_resumes_although_the_contents_of_a_bound_proxy_have_changed(caplog: pytest.LogCaptureFixture) -> None:
+    cache = concoord.proxy(concoord.replicated(dict).options(name="cache").remote(), dict)
+    for items in [1], [1, 2]:
+        cache[len(items)] = "cached"
+        assert len(concoord.durable_map(partial(score, factor=2, cache=cache), items, name="map")) == len(items)
+    assert not caplog.messages
+
+
 def test_a_function_that_carries_values_is_named_as_not_compared() -> None:
     def scaling_by(factor: int) -> Any:
         def scale(item: int) -> int:
