@@ -26,8 +26,17 @@ class TestStorage(StorageTestCase):  # type: ignore[misc]
     def storage(self, request: pytest.FixtureRequest) -> Iterator[Any]:
         is_example = request.param == "example"
         cls = import_module("optuna_study").StudyStorage if is_example else concoord.replicated(InMemoryStorage)
-        with testing.local(restart_every_call=True):
+        if request.node.get_closest_marker("ray"):
+            request.getfixturevalue("concoord_ensemble")
             yield concoord.proxy(cls.remote(), InMemoryStorage)
+        else:
+            with testing.local(restart_every_call=True):
+                yield concoord.proxy(cls.remote(), InMemoryStorage)
+
+    @pytest.mark.ray
+    def test_create_new_trial(self, storage: Any) -> None:
+        """This test compares a trial's start with the caller's clock, and a local ensemble's clock stands still."""
+        super().test_create_new_trial(storage)
 
 
 @pytest.mark.ray

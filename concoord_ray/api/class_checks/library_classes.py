@@ -12,6 +12,7 @@ from __future__ import annotations
 import sys
 from types import new_class
 
+from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import OnClass
 from concoord_ray.runtime.pickling.class_versions.class_names import found_at
@@ -38,7 +39,13 @@ def is_library_class(cls: type, caller: str) -> bool:
 def empty_subclass(cls: type) -> type:
     """Return a new subclass that stands for a library's class."""
     members = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, "__doc__": cls.__doc__, _MARK: True}
-    return new_class(cls.__name__, (cls,), exec_body=lambda namespace: namespace.update(members))
+    try:
+        return new_class(cls.__name__, (cls,), exec_body=lambda namespace: namespace.update(members))
+    except TypeError as error:
+        raise ConfigurationError(
+            f"{cls.__module__}.{cls.__qualname__} cannot be replicated, since it allows no empty subclass: {error}. "
+            f"Replicate a class of your own that keeps an instance in an attribute."
+        ) from error
 
 
 def authors_module(cls: type) -> str:

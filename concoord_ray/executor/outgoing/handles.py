@@ -17,7 +17,6 @@ from dataclasses import astuple, dataclass, field, replace
 from functools import partial
 from itertools import chain
 from numbers import Number
-from operator import methodcaller
 from typing import Any, NoReturn
 
 import msgspec
@@ -36,7 +35,7 @@ from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime import block_calls
 from concoord_ray.runtime.accepted_calls import OPERATORS, check_has_truth, no_method, warn_of_hidden_name
 from concoord_ray.runtime.context import AlwaysPicklable, current, executing
-from concoord_ray.runtime.pickling.references import OF_ANOTHER_ENSEMBLE, Reference, family_keys, mark_of
+from concoord_ray.runtime.pickling.references import OF_ANOTHER_ENSEMBLE, Reference, family_keys, mark_of, proxy_of
 from concoord_ray.runtime.wait_limits import checked_timeout
 
 #: Plain ints, because each operation on an enum flag takes half a microsecond.
@@ -185,7 +184,7 @@ class StoredHandle(Reference, AlwaysPicklable):
         return self._lineage, self._target
 
     def concoord_proxy(self, cls: type, kinds: dict[str, str]) -> _StoredProxy:
-        """Return a replica's form of a proxy. Pickles, also saved ones, call this method by its name."""
+        """Return a replica's form of a proxy."""
         return _StoredProxy(self, cls, kinds)
 
     def concoord_key(self) -> FamilyKey:
@@ -235,7 +234,7 @@ class _StoredProxy:
     _kinds: dict[str, str] = field(compare=False)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return methodcaller("concoord_proxy", self._cls, self._kinds), (self._handle,)
+        return proxy_of, (self._handle, self._cls, self._kinds)
 
     def __repr__(self) -> str:
         return f"<proxy of {self._handle!r}>"

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import operator
 from collections.abc import AsyncIterator, Callable, Iterator, Sized
 from types import GeneratorType
 from typing import Any, ClassVar, Protocol, TypeVar, get_origin, overload
@@ -29,6 +28,7 @@ from concoord_ray.protocol.commands import (
     any_has,
 )
 from concoord_ray.runtime.accepted_calls import shipped_class_of
+from concoord_ray.runtime.pickling.references import proxy_of
 
 T = TypeVar("T")
 
@@ -69,8 +69,9 @@ def proxy(handle: object, cls: Any) -> Any:
     async methods are awaited. Private names raise AttributeError. A generator that is passed as an argument is first
     read to its end.
 
-    Like a handle, a proxy can be passed to tasks and actors, and keeps an unnamed object alive. Replicated methods
-    can store a proxy and pass it on, but cannot call it: give them the handle for that.
+    Like a handle, a proxy can be passed to tasks and actors, and keeps an unnamed object alive. In an argument, the
+    object's own proxy arrives as ``self``. Other objects can store the proxy and pass it on, but need the handle for
+    calls.
 
     Args:
         handle: The object's handle.
@@ -156,7 +157,9 @@ class _Proxy(metaclass=_ProxyType):
         return self._concoord_class
 
     def __getattr__(self, name: str) -> Any:
-        _check_public(self, name)
+        # A protocol such as ``__array__`` is public. Without it, NumPy would silently iterate over the proxy instead.
+        if not (name.startswith("__") and name in self._concoord_kinds):
+            _check_public(self, name)
         flags = self._concoord_handle.concoord_info().methods.get(name)
         if flags is None or self._concoord_kinds.get(name) == "descriptor":
             with _as_self(self):
@@ -189,9 +192,7 @@ class _Proxy(metaclass=_ProxyType):
         return hash(self._concoord_handle)
 
     def __reduce_ex__(self, _: object) -> tuple[Any, ...]:
-        # The handle makes the proxy, because a replica has another kind of handle, and of proxy.
-        make = operator.methodcaller("concoord_proxy", self._concoord_class, self._concoord_kinds)
-        return make, (self._concoord_handle,)
+        return proxy_of, (self._concoord_handle, self._concoord_class, self._concoord_kinds)
 
     def __deepcopy__(self, _: object = None) -> _Proxy:
         # Libraries copy configurations that contain a backend, and a local copy would silently lose the writes. But

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from concoord_ray.protocol.commands import shares_locks
 from concoord_ray.protocol.family_keys import FamilyKey
@@ -28,6 +28,12 @@ class Reference:
     def concoord_ensemble_name(self) -> str:
         """Return the name of the object's ensemble; empty if that is unknown."""
         return ""
+
+
+@stored("proxy_of")
+def proxy_of(handle: Any, cls: type, kinds: dict[str, str]) -> Any:
+    """Unpickle a ``concoord.proxy``. The handle makes it, because a replica has another kind of handle, and of proxy."""
+    return handle.concoord_proxy(cls, kinds)
 
 
 def check_ensemble(handles: Iterable[Reference], name: str) -> None:

@@ -96,6 +96,9 @@ class Store:
     def doubled(self):
         return (2 * item for item in self.items)
 
+    def nested(self):
+        return [self.each()]
+
     async def each_async(self):
         for item in self.items:
             await asyncio.sleep(0)
@@ -313,3 +316,13 @@ def test_a_librarys_async_method_that_needs_a_thread_gets_advice(library: Any) -
 def test_an_argument_whose_unpickling_recurses_gets_advice(library: Any) -> None:
     with pytest.raises(RecursionError, match=r"An argument cannot be unpickled.*__getattr__"):
         concoord.replicated(library.Store).remote().add(library.Query())
+
+
+def test_a_class_that_allows_no_subclass_gets_advice() -> None:
+    with pytest.raises(concoord.ConfigurationError, match=r"builtins\.range .* no empty subclass.*in an attribute"):
+        concoord.replicated(range)
+
+
+def test_an_unpicklable_result_of_a_librarys_method_gets_advice(library: Any) -> None:
+    with pytest.raises(TypeError, match=r"result cannot be pickled.*Override a library's method"):
+        concoord.replicated(library.Store).remote().nested()

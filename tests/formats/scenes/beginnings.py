@@ -629,3 +629,8 @@ def account_after_a_restart(ensemble: LocalEnsemble) -> None:
     account.get(["EUR"])
     ensemble.restart()
     create(Shelf, [account.deposit(10) for _ in range(100)])
+
+
+@scene
+def stored_proxy(_: LocalEnsemble) -> None:
+    create(Shelf, concoord.proxy(create(collections.deque, [1]), collections.deque))

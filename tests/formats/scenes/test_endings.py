@@ -242,3 +242,9 @@ def test_an_object_that_was_losing_writes_keeps_them_from_now_on(loaded: LocalEn
     # The broken object had two balances. It has answered from one, and its snapshot has the other.
     assert (get("Shelf").get()[-1], balance) in [(1100, 1100), (110, 120)]
     assert [get("Account").deposit(10) - balance for _ in range(100)] == list(range(10, 1010, 10))
+
+
+@continuing("stored_proxy")
+def test_a_stored_proxy_reaches_its_librarys_object(loaded: LocalEnsemble) -> None:
+    get("Shelf").get().append(2)
+    assert list(get("deque")) == [1, 2]

@@ -13,6 +13,8 @@ import pickle
 from collections.abc import Callable, Iterable, Iterator, MutableMapping
 from typing import Any
 
+import numpy as np
+import pandas as pd
 import pytest
 
 import concoord_ray as concoord
@@ -202,6 +204,12 @@ def test_operators_work() -> None:
         tally + 1
 
 
+def test_the_special_methods_of_other_protocols_work() -> None:
+    frame = concoord.proxy(concoord.replicated(pd.DataFrame).remote({"a": [1, 2]}), pd.DataFrame)
+    assert np.asarray(frame).tolist() == [[1], [2]]
+    assert not hasattr(frame, "__dict__")
+
+
 def test_proxies_compare_as_their_objects() -> None:
     assert new_tally("ab") == new_tally("ba") != new_tally("a")
     assert new_tally("a") + new_tally("ab") == {"a": 2, "b": 1}
@@ -240,6 +248,22 @@ def test_replicated_objects_pass_a_proxy_on_but_cannot_use_it() -> None:
     with pytest.raises(TypeError, match="A replicated method cannot use 'items' of <proxy of"):
         store.put(new_tally())
     assert store.items == [1]
+
+
+def test_an_objects_own_proxy_arrives_as_the_object() -> None:
+    tally = new_tally("ab")
+    tally.update(tally)
+    assert tally == {"a": 2, "b": 2}
+    family = Tally.options(name="tallies").keyed()
+    first, second = (concoord.proxy(family[key], collections.Counter) for key in "ab")
+    first.update("a")
+    first.update(first)
+    assert first == {"a": 2}
+    with pytest.raises(TypeError, match="cannot use 'items' of <proxy of"):
+        second.update(first)
+    store = new_store()
+    store.config = {"store": store}
+    assert store.config["store"] is store
 
 
 @pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy])

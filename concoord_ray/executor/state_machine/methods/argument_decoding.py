@@ -28,7 +28,7 @@ from concoord_ray.runtime.context import CallContext, executing
 from concoord_ray.runtime.pickling.class_versions.code_versions import version_of
 from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
 from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle
-from concoord_ray.runtime.pickling.references import OF_ANOTHER_ENSEMBLE
+from concoord_ray.runtime.pickling.references import OF_ANOTHER_ENSEMBLE, proxy_of
 from concoord_ray.runtime.pickling.values.arguments import plain_arguments
 from concoord_ray.runtime.pickling.values.opaque_values import GroupTable, OpaqueValue
 from concoord_ray.runtime.pickling.values.unpickling import Makers
@@ -38,13 +38,17 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 class _ArgumentTable(GroupTable):
-    """Also turns Ray's handle of an actor that the object has created back into the object's own."""
+    """Also turns the object's proxy back into the object, and Ray's handle of an actor that it created into its own."""
 
     record: Record
 
     @override
     def makers(self) -> Makers:
-        return {**super().makers(), pickled_name(ActorHandle): self._actor_handle}
+        return {**super().makers(), pickled_name(ActorHandle): self._actor_handle, pickled_name(proxy_of): self._proxy}
+
+    def _proxy(self, handle: StoredHandle, *fields: Any) -> Any:
+        is_own = self.record.instance is not None and handle.concoord_reference()[1] == self.record.info.target
+        return self.record.instance if is_own else proxy_of(handle, *fields)
 
     def _actor_handle(self, actor_id: bytes, *fields: Any) -> ActorHandle:
         outbox = None if self.record.tasks is None else self.record.tasks.outbox

@@ -27,7 +27,9 @@ def _describe(instance: Any, cls: type) -> dict[str, str] | None:
         is_descriptor = hasattr(type(member), "__get__") and is_of_library(type(member).__module__)
         if is_descriptor and not callable(member) and not name.startswith("_"):
             kind = "descriptor"
-        if owner is not object and member is not None and (name.startswith("__") or kind != "plain"):
+        # Special attributes that are not methods stay hidden: ``__array_interface__`` has addresses in this process.
+        is_special = name.startswith("__") and (callable(member) or inspect.isroutine(member))
+        if owner is not object and (is_special or kind != "plain"):
             kinds[name] = kind
     return kinds
 
