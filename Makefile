@@ -57,6 +57,7 @@ LIBRARIES := torch==2.13.0 --requirement tests/libraries/requirements.txt
 libraries:
 	$(PYTHON) -m venv $(VENV)/libraries
 	$(PINNED) $(VENV)/libraries/bin/python -m pip install --quiet --disable-pip-version-check --editable '.[test]' $(LIBRARIES)
+	$(VENV)/libraries/bin/python -m pip install --quiet --disable-pip-version-check --requirement tests/libraries/tools.txt
 	tests/isolated.sh $(VENV)/libraries/bin/python -m pytest --no-skips $(ARGS) tests/libraries \
 	  $$(grep -rlE --exclude-dir=libraries --include='test_*.py' '"(torch|pyarrow|polars|scipy|sklearn|grpc)"|cls\.needs' tests)
 

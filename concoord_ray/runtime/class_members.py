@@ -16,6 +16,8 @@ _Found = TypeVar("_Found")
 _Function = TypeVar("_Function")
 _added_methods: set[Any] = set()
 _caches_by_class: list[Any] = []
+#: Replicas get the last two as the first. These add only a signature, and ``with`` over the function itself.
+_WRAPT_TYPES = "FunctionWrapper", "_AdapterFunctionWrapper", "_SynchronizedFunctionWrapper"
 
 
 class OnClass:
@@ -113,7 +115,7 @@ def functions_in(obj: Any) -> Iterator[FunctionType]:
 
 def is_function_proxy(kind: type) -> bool:
     """Return whether this is the type of a function with a decorator that is built on wrapt."""
-    return kind.__name__ == "FunctionWrapper" and hasattr(kind, "_self_wrapper")
+    return kind.__name__ in _WRAPT_TYPES and hasattr(kind, "_self_wrapper")
 
 
 def proxy_parts(proxy: Any) -> list[Any]:

@@ -406,6 +406,8 @@ class _FunctionScan:
         ban = self._scan.bans.get(id(value))
         if ban is None or ban.rule is None:
             return
+        if value is globals and "TypeCheckMemo" in self._code.co_varnames + self._code.co_names:  # typeguard's call.
+            return
         # A seed in any other function than a constructor is meant for that call, where it works.
         if ban.rule is not GLOBAL_SEED or self._code.co_name == "__init__":
             self._note(step, ban.code_text, ban.rule)

@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import random
 import socket
+import sys
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from types import ModuleType
@@ -30,6 +31,13 @@ except ImportError:  # not available on every platform; asyncio's own loop is sl
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """Return an event loop for this thread to run; the caller closes it."""
+    monkey = sys.modules.get("gevent.monkey")
+    # On a greenlet, the loop would block the whole process for ever. And gevent's queues do not connect real threads.
+    if monkey is not None and any(map(monkey.is_module_patched, ("threading", "queue"))):
+        raise ConfigurationError(
+            "gevent has patched threading or queue, and concoord_ray needs real threads. Write "
+            "monkey.patch_all(thread=False, queue=False). In gunicorn, use --worker-class gthread."
+        )
     return asyncio.new_event_loop() if uvloop is None else uvloop.new_event_loop()
 
 

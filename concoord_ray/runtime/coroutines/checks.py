@@ -34,10 +34,10 @@ _PRIMITIVES = asyncio.Event, asyncio.Lock, asyncio.Condition, asyncio.Semaphore,
 _IN_A_TASK = "Do that in a function with @ray.remote, and write 'await task.remote(...)'"
 #: The tools that generate or rewrite functions, by a part of a name that they leave in the bytecode, with the remedy.
 _REWRITERS = {
-    "beartype": ("beartype", "Exempt the method with @typing.no_type_check"),
+    "beartype": ("beartype", "To exempt the method, put @typing.no_type_check directly above its def"),
     "TypeCheckMemo": (
         "typeguard",
-        "Remove @typechecked; under the import hook, add @typing.no_type_check",
+        "Remove @typechecked from the method and its class; under the import hook, add @typing.no_type_check",
     ),
     "_cell_": ("marimo", "It renames the cell's private names, so use names without a leading underscore"),
 }

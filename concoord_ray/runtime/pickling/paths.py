@@ -83,7 +83,8 @@ def decorator_error(cls: type, culprit: Any) -> TypeError | None:
         function = next(functions_in(wrapper))
         if function is wrapper or not is_installed(wrapper.__code__.co_filename):
             continue
-        variables = [Variable("", *item) for item in variables_of(wrapper).bound.items() if item[1] is not function]
+        kept = [value for value in variables_of(wrapper).bound.values() if value is not function]
+        variables = [Variable("", "", value) for value in (*kept, *map(type, kept))]  # A local class has closures too.
         if any(_search(variables, culprit, skipped=function)):
             code = function.__code__  # Its first line is that of its first decorator.
             lines = map(str.strip, linecache.getlines(code.co_filename)[code.co_firstlineno - 1 :])

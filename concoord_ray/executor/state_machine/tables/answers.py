@@ -13,6 +13,7 @@ Invariants:
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable
 from functools import partial
 from types import CoroutineType, FunctionType, MethodType
@@ -42,6 +43,12 @@ from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 
 _CALLABLES = FunctionType, MethodType, type
 _OF_HANDLES = "remote", "aio", "options", "keyed"
+_REFUSED_OPERATOR = re.compile(r"[\w ']*'StoredHandle' [\w ]*(iterable|len\(\))")
+_INSTEAD_OF_OPERATORS = (
+    "A replicated method cannot block on a handle, so await a call: 'await handle.__len__.remote()', "
+    "'await handle.__contains__.remote(key)' or 'for key in await handle.keys.remote():'. List the keys of a family "
+    "in a function with @ray.remote."
+)
 
 
 @stored("RevocableGrant")
@@ -124,6 +131,9 @@ def raised(error: BaseException, method: str = "") -> Answer:
         error = RuntimeError(f"a replicated method raised {type(error).__name__}({text_of(error)})")
     if type(error) is AttributeError and error.name in _OF_HANDLES and issubclass(type(error.obj), _CALLABLES):
         error.args = (_explain_missing(error.name, error.obj),)
+    # Python words these errors. A handle with special methods that raise would claim to be a collection.
+    if type(error) is TypeError and _REFUSED_OPERATOR.fullmatch(text_of(error)):
+        error.args = (f"{text_of(error)}. {_INSTEAD_OF_OPERATORS}",)
     return Answer(Outcome.RAISED, encode_exception(for_caller(error, method) if method else error))
 
 

@@ -62,7 +62,7 @@ from concoord_ray.runtime.pickling.ray_types.ray_tasks import (
 from concoord_ray.runtime.pickling.references import Reference
 from concoord_ray.runtime.pickling.tracebacks import own_constants
 from concoord_ray.runtime.pickling.value_parts import PLAIN
-from concoord_ray.runtime.safe_repr import annotations_of, identity
+from concoord_ray.runtime.safe_repr import annotations_of, identity, type_name
 
 #: The class of a function with ``functools.lru_cache``.
 LruCache: type = type(functools.lru_cache(len))
@@ -293,6 +293,8 @@ class _Graph:
             if self._is_task or not is_code:
                 return [function, options]
             return [sorted(_Graph(function, is_task=True).reached_by(0)), options]
+        if type_name(kind) == "loguru._logger.Core":  # A logger's settings are no code, and differ in each process.
+            return []
         if is_adapter(kind):
             self._uses_pydantic = True
         if self._uses_pydantic and (written := as_written(value)) is not None:
@@ -469,6 +471,8 @@ def _function_content(function: FunctionType) -> list[Any]:
     if is_dispatcher(function):
         return [dict(function.registry)]  # type: ignore[attr-defined]
     code = function.__code__
+    if code.co_filename.startswith("<@beartype"):  # This generated wrapper has addresses and hashes of its process.
+        return [vars(function).get("__wrapped__"), sys.modules.get("beartype")]
     variables = variables_of(function)
     names = [name for inner in nested_code(code) for name in inner.co_names]
     changed = set(changed_by(code))
