@@ -34,7 +34,7 @@ _MODULES = {
     "take_over": "api.ensembles.ensemble",
     "Handle": "on_ray.caller.handle",
     "Method": "on_ray.caller.handle",
-    "proxy": "on_ray.caller.object_proxy",
+    "proxy": "api.objects.proxies",
     "EnsembleStatus": "api.ensembles.health",
     "MemberStatus": "api.ensembles.health",
     "inspect": "api.operations.inspection",

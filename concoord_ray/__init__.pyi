@@ -19,6 +19,7 @@ from concoord_ray.api.objects.decorator import replicated as replicated
 from concoord_ray.api.objects.deletion import delete as delete
 from concoord_ray.api.objects.lookup import get as get
 from concoord_ray.api.objects.lookup import list_objects as list_objects
+from concoord_ray.api.objects.proxies import proxy as proxy
 from concoord_ray.api.objects.upgrading import upgrade as upgrade
 from concoord_ray.api.operations.inspection import inspect as inspect
 from concoord_ray.api.operations.inspection import ps as ps
@@ -82,7 +83,6 @@ from concoord_ray.objects.values import Set as Set
 from concoord_ray.objects.work_queue import WorkQueue as WorkQueue
 from concoord_ray.on_ray.caller.handle import Handle as Handle
 from concoord_ray.on_ray.caller.handle import Method as Method
-from concoord_ray.on_ray.caller.object_proxy import proxy as proxy
 from concoord_ray.protocol.changes import Change as Change
 from concoord_ray.protocol.changes import Watch as Watch
 from concoord_ray.protocol.deliveries import DeadLetter as DeadLetter

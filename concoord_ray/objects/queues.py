@@ -519,7 +519,7 @@ class PriorityQueue(Queue[T]):
         with _ignoring_comparison_errors():
             self._sorted_items().add(item, self._key_with_number())
             return
-        self._sorted_items().appendleft(item)
+        self._sorted_items().appendleft(item)  # type: ignore[unreachable]  # After an ignored error.
 
     @override
     def _remove(self, item: _QueueItem) -> None:

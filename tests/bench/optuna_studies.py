@@ -23,7 +23,7 @@ class _ActorStorage:
     """What users write today: an adapter that forwards each call to an actor."""
 
     def __init__(self, cls: type) -> None:
-        self._actor = ray.remote(type("Storage", (cls,), {})).remote()
+        self._actor: Any = ray.remote(type("Storage", (cls,), {})).remote()
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         method = getattr(self._actor, name)

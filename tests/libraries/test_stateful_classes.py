@@ -166,7 +166,8 @@ def test_all_objects_survive_a_failover_and_their_replicas_agree(capfd: pytest.C
         faults.kill_leader()
         assert [[before, *run] for before, run in zip(first, runs, strict=True)] == expected
         status = faults.wait_ready()
-        assert status.quarantined == status.drifting == ()
+        assert not status.quarantined
+        assert not status.drifting
         assert ") Warning: " not in capfd.readouterr().err
     finally:
         concoord.shutdown()

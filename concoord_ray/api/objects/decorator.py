@@ -230,7 +230,7 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
     """
     caller = sys._getframe(1).f_globals.get("__name__", "")
 
-    def decorate(decorated: Any) -> type:
+    def decorate(decorated: Any) -> Any:
         if isinstance(decorated, ray.actor.ActorClass):
             raise ConfigurationError("@concoord.replicated takes the place of @ray.remote: remove that line.")
         if not isinstance(decorated, type):
@@ -247,7 +247,7 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
                 setattr(decorated, attribute, make_replicable(member))
         for attribute in ("remote", "options", "aio", "keyed", "__wrapped__"):
             setattr(decorated, attribute, _Attribute(decorated, attribute, chosen))
-        decorated.__init__ = _Constructor(decorated)  # type: ignore[misc]
+        decorated.__init__ = _Constructor(decorated)
         return decorated
 
     return decorate if cls is None else decorate(cls)

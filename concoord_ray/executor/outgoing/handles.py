@@ -227,7 +227,7 @@ def look_up(name: str, ensemble: object) -> StoredHandle:
 
 @dataclass(slots=True, unsafe_hash=True, repr=False)
 class _StoredProxy:
-    """A ``concoord.proxy`` on a replica, as in a configuration that a library passes around. It can only be passed on."""
+    """A ``concoord.proxy`` on a replica, as in a library's configuration. It can only be passed on."""
 
     _handle: StoredHandle
     _cls: type = field(compare=False)

@@ -1,7 +1,7 @@
 """The caller's side on Ray. ``client`` makes the calls and needs no Ray; this folder adds the parts that need it.
 
 - ``handle``: stands for a replicated object, and calls it. ``actor_compatibility``: Ray's options and errors for that.
-- ``object_proxy``: ``concoord.proxy``, which makes a handle look like its object.
+- ``object_proxy``: what ``concoord.proxy`` returns, which makes a handle look like its object.
 - ``ensemble_connection``: finds an ensemble by its name, and keeps this process's client for it, also over a fork.
 - ``spawned_children``: lets other children find the cluster. ``ray_connection``: joins it, also for the command.
 - ``object_refs``: the results of ``.remote()``. ``gateway_refs``: those that a gateway's task supplies.

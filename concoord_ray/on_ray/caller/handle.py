@@ -495,6 +495,16 @@ class Method(Generic[P, R]):
         )
 
 
+class _ProxyMethod(Method[..., Any]):
+    """One of the calls that only proxies make. An ensemble of an earlier release is not sent them."""
+
+    __slots__ = ()
+
+    @override
+    def _command(self, *args: Any, **kwargs: Any) -> Call:
+        return replace(super()._command(*args, **kwargs), addition="proxy")
+
+
 class _GivingBack(Method[P, R]):
     """A method that gives something back, such as ``release``. The call is sent even if its caller is interrupted."""
 
@@ -818,10 +828,14 @@ class Handle(HandleBase, Reference, Generic[T]):
         return client, make
 
     def concoord_proxy(self, cls: type, kinds: dict[str, str]) -> Any:
-        """Return a proxy of this handle. The pickle of a proxy calls this method by its name."""
+        """Return a proxy of this handle, without a call. ``kinds`` is the result of ``PROXY_DESCRIBE``."""
         from concoord_ray.on_ray.caller.object_proxy import make_proxy  # noqa: PLC0415
 
         return make_proxy(self, cls, kinds)
+
+    def concoord_proxy_method(self, name: str, flags: int) -> Method[..., Any]:
+        """Return the method for one of the calls that only proxies make."""
+        return _ProxyMethod(self, name, flags)
 
     def concoord_help(self, method: str) -> Help:
         """Return the docstring and signature of a method."""

@@ -1,4 +1,4 @@
-"""Provide ``proxy``, which lets a handle stand in for its object in code that knows nothing of handles.
+"""Implement the objects that ``concoord.proxy`` returns.
 
 A proxy calls the class's methods and properties through its handle, so that marks such as ``@readonly`` hold. For all
 else it makes the calls of ``executor.state_machine.methods.proxy_calls``.
@@ -10,27 +10,11 @@ import contextlib
 import functools
 from collections.abc import AsyncIterator, Callable, Iterator, Sized
 from types import GeneratorType
-from typing import Any, ClassVar, Protocol, TypeVar, get_origin, overload
-
-from msgspec.structs import replace
-from typing_extensions import override
+from typing import Any, ClassVar, Protocol
 
 from concoord_ray.client import calls
-from concoord_ray.on_ray.caller.handle import Handle, Method
-from concoord_ray.protocol.commands import (
-    PROXY_CALL,
-    PROXY_COPY,
-    PROXY_DESCRIBE,
-    PROXY_GET,
-    Call,
-    MethodFlag,
-    ObjectInfo,
-    any_has,
-)
-from concoord_ray.runtime.accepted_calls import shipped_class_of
+from concoord_ray.protocol.commands import PROXY_CALL, PROXY_COPY, PROXY_GET, MethodFlag, ObjectInfo, any_has
 from concoord_ray.runtime.pickling.references import proxy_of
-
-T = TypeVar("T")
 
 _ARITHMETIC = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
 #: The operators that only read their operand, so that a copy of the operand will do.
@@ -45,73 +29,17 @@ _OTHERS = (
 _OPERATORS = _BINARY | {f"__{name}__" for name in _OTHERS.split()}
 
 
-class _Decorated(Protocol[T]):
-    """A class with ``@replicated``, as type checkers see it."""
+class _Handle(Protocol):
+    """What a proxy needs of its ``Handle``."""
 
-    def remote(self, *args: Any, **kwargs: Any) -> Handle[T]: ...
+    def concoord_info(self) -> ObjectInfo: ...
 
+    def concoord_proxy_method(self, name: str, flags: int) -> Callable[..., Any]: ...
 
-@overload
-def proxy(handle: object, cls: _Decorated[T]) -> T: ...
-
-
-@overload
-def proxy(handle: object, cls: Callable[..., T]) -> T: ...
+    def __getattr__(self, name: str) -> Callable[..., Any]: ...
 
 
-def proxy(handle: object, cls: Any) -> Any:
-    """Return a stand-in for a replicated object, for code that expects the object itself.
-
-    **Results are copies,** as with the managers of ``multiprocessing``, so ``graph[1][2]["weight"] = 5`` changes
-    nothing. That suits a storage backend, and not a container that hands out live parts.
-
-    Each use of a public method, attribute, property or operator is one linearizable call. Plain methods block, and
-    async methods are awaited. Private names raise AttributeError. A generator that is passed as an argument is first
-    read to its end.
-
-    Like a handle, a proxy can be passed to tasks and actors, and keeps an unnamed object alive. In an argument, the
-    object's own proxy arrives as ``self``. Other objects can store the proxy and pass it on, but need the handle for
-    calls.
-
-    Args:
-        handle: The object's handle.
-        cls: The object's class, or one of its base classes.
-
-    Returns:
-        A proxy, for which ``isinstance(proxy, cls)`` is true.
-
-    Raises:
-        TypeError: If the object is not an instance of ``cls``, or is a built-in object such as a ``Lock``.
-        OtherVersion: If the ensemble runs a release before 1.0.0rc3.
-
-    Examples:
-        ```python
-        import collections
-
-        handle = concoord.replicated(collections.deque).remote([1, 2], maxlen=3)
-        recent = concoord.proxy(handle, collections.deque)
-        recent += [3, 4]
-        print(isinstance(recent, collections.deque), list(recent), recent.maxlen)  # True [2, 3, 4] 3
-        ```
-    """
-    cls = get_origin(cls) or cls  # As in ``deque[int]``.
-    if not isinstance(handle, Handle) or not isinstance(cls, type):
-        raise TypeError(f"proxy({handle!r}, {cls!r}): pass the handle of a replicated object, and then its class.")
-    info = handle.concoord_info()
-    if info.is_family:
-        raise TypeError(f"{handle!r} is not one object. Write concoord.proxy(family[key], {cls.__name__}).")
-    if shipped_class_of(info):
-        raise TypeError(f"{handle!r} is a shipped object, which has no proxy. Use the handle itself.")
-    kinds = _ProxyMethod(handle, PROXY_DESCRIBE, MethodFlag.READONLY)(cls)
-    if kinds is None:
-        raise TypeError(
-            f"The object of {handle!r} is not an instance of {cls.__module__}.{cls.__qualname__}. Pass the object's "
-            f"class, or one of its base classes."
-        )
-    return make_proxy(handle, cls, kinds)
-
-
-def make_proxy(handle: Handle[Any], cls: type, kinds: dict[str, str]) -> Any:
+def make_proxy(handle: _Handle, cls: type, kinds: dict[str, str]) -> Any:
     """Return a proxy, without a call. ``kinds`` is the result of ``PROXY_DESCRIBE``."""
     operators = frozenset((name, kinds[name]) for name in _OPERATORS.intersection(kinds))
     made: Any = object.__new__(_proxy_class(cls, operators))
@@ -123,16 +51,6 @@ def make_proxy(handle: Handle[Any], cls: type, kinds: dict[str, str]) -> Any:
 def is_proxy(value: object) -> bool:
     """Return whether a value is a proxy, whichever class it passes for."""
     return type(type(value)) is _ProxyType
-
-
-class _ProxyMethod(Method[..., Any]):
-    """One of the calls that only proxies make. An ensemble of an earlier release is not sent them."""
-
-    __slots__ = ()
-
-    @override
-    def _command(self, *args: Any, **kwargs: Any) -> Call:
-        return replace(super()._command(*args, **kwargs), addition="proxy")
 
 
 class _ProxyType(type):
@@ -149,7 +67,7 @@ class _Proxy(metaclass=_ProxyType):
 
     __slots__ = ("__weakref__", "_concoord_handle", "_concoord_kinds")
     _concoord_class: ClassVar[type]
-    _concoord_handle: Handle[Any]
+    _concoord_handle: _Handle
     _concoord_kinds: dict[str, str]
 
     @property  # type: ignore[misc]
@@ -230,7 +148,7 @@ def _method_for(stand_in: _Proxy, name: str) -> Callable[..., Any]:
     if name in methods:  # ``getattr`` would find the handle's own ``name`` or ``__enter__``.
         return vars(handle)[name] if name in vars(handle) else handle.__getattr__(name)
     may_wait = any_has(methods, MethodFlag.SUSPENDS)  # The call may be async, or be queued behind an async call.
-    return _ProxyMethod(handle, name, int(MethodFlag.PARKS | MethodFlag.SUSPENDS) if may_wait else 0)
+    return handle.concoord_proxy_method(name, int(MethodFlag.PARKS | MethodFlag.SUSPENDS) if may_wait else 0)
 
 
 def _prepare(stand_in: _Proxy, name: str, args: Any, kwargs: dict[str, Any]) -> tuple[Any, Any, dict[str, Any]]:
@@ -288,7 +206,7 @@ def _operate(stand_in: _Proxy, name: str, kind: str, /, *args: Any, **kwargs: An
         other = args[0]._concoord_handle
         if name in ("__eq__", "__ne__") and other == stand_in._concoord_handle:  # A copy might be stale already.
             return name == "__eq__"
-        args = (_ProxyMethod(other, PROXY_COPY, MethodFlag.READONLY)(), *args[1:])
+        args = (other.concoord_proxy_method(PROXY_COPY, MethodFlag.READONLY)(), *args[1:])
     if name in ("__exit__", "__aexit__"):
         args = (*args[:2], None)  # A traceback cannot be pickled.
     result = _CALLS[kind](stand_in, name, *args, **kwargs)

@@ -29,8 +29,8 @@ from concoord_ray.runtime.coroutines.contexts import kept_for
 
 # The classes in C. A library such as nest_asyncio rebinds asyncio's names to the pure-Python classes, at any moment.
 if TYPE_CHECKING:
-    from asyncio import Future as NativeFuture
-    from asyncio import Task as NativeTask
+    NativeFuture = asyncio.Future
+    NativeTask = asyncio.Task
 else:
     from _asyncio import Future as NativeFuture
     from _asyncio import Task as NativeTask

@@ -32,7 +32,7 @@ class Reference:
 
 @stored("proxy_of")
 def proxy_of(handle: Any, cls: type, kinds: dict[str, str]) -> Any:
-    """Unpickle a ``concoord.proxy``. The handle makes it, because a replica has another kind of handle, and of proxy."""
+    """Unpickle a ``concoord.proxy``. The handle makes it, because a replica has its own kinds of both."""
     return handle.concoord_proxy(cls, kinds)
 
 

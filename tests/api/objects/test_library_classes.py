@@ -17,12 +17,13 @@ from typing import Any
 
 import pytest
 import ray
-from ray import cloudpickle
 
 import concoord_ray as concoord
 from concoord_ray.api.objects.class_encoding import encode_for_ensemble
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.testing import local
+
+cloudpickle: Any = importlib.import_module("ray.cloudpickle")
 
 SOURCE = """
 import asyncio, itertools, os
@@ -169,9 +170,9 @@ def test_the_librarys_class_is_untouched_and_is_sent_by_name(library: Any) -> No
 
 def test_a_class_of_the_standard_library_is_untouched() -> None:
     with local(restart_every_call=True):
-        counts = concoord.replicated(collections.Counter).remote("aab")
-        assert counts.most_common(1) == [("a", 2)]
-        assert concoord.replicated(dict).remote(a=1)["a"] == 1
+        replicated: Any = concoord.replicated
+        assert replicated(collections.Counter).remote("aab").most_common(1) == [("a", 2)]
+        assert replicated(dict).remote(a=1)["a"] == 1
     assert not hasattr(collections.Counter, "remote")
 
 
@@ -213,7 +214,8 @@ def test_the_arguments_of_a_property_are_for_its_value(library: Any) -> None:
 
 
 def test_an_inherited_generator_is_read_to_its_end(library: Any) -> None:
-    store = concoord.replicated(type("Own", (library.Store,), {"__module__": __name__})).remote([1, 2, 3])
+    cls: Any = concoord.replicated(type("Own", (library.Store,), {"__module__": __name__}))
+    store = cls.remote([1, 2, 3])
     assert next(store.each(1)) == 2
     assert list(store.doubled()) == [2, 4, 6]
     assert list(store.each_async()) == [1, 2, 3]
@@ -260,7 +262,8 @@ def test_reading_a_handles_name_warns_if_that_hides_the_classs(library: Any) -> 
         def itself(self) -> Any:
             return self
 
-    person, store = Person.remote(), concoord.replicated(library.Store).options(name="store").remote()
+    cls: Any = Person
+    person, store = cls.remote(), concoord.replicated(library.Store).options(name="store").remote()
     with pytest.warns(UserWarning, match=r"hides Person\.name.*concoord\.proxy\(handle, Person\)\.name") as caught:
         assert person.name is None
     assert caught[0].filename == __file__
@@ -269,7 +272,7 @@ def test_reading_a_handles_name_warns_if_that_hides_the_classs(library: Any) -> 
     with pytest.warns(UserWarning, match=r"hides Store\.name"):
         assert person.name_of(store) == "store"
     assert ray.get(person.itself.remote()) == person
-    assert Person.options(name="people").keyed().name == "people"
+    assert cls.options(name="people").keyed().name == "people"
 
 
 DATABASE = ":memory:"

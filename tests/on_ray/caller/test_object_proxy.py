@@ -255,7 +255,7 @@ def test_an_objects_own_proxy_arrives_as_the_object() -> None:
     tally.update(tally)
     assert tally == {"a": 2, "b": 2}
     family = Tally.options(name="tallies").keyed()
-    first, second = (concoord.proxy(family[key], collections.Counter) for key in "ab")
+    first, second = (concoord.proxy(family[key], collections.Counter[str]) for key in "ab")
     first.update("a")
     first.update(first)
     assert first == {"a": 2}

@@ -8,7 +8,7 @@ import zlib
 import msgspec
 import pytest
 
-from concoord_ray.paxos.messages import Promised
+from concoord_ray.paxos.messages import Accepted, Promised
 from concoord_ray.storage.disk.vote_log import frame_of
 from tests.storage.disk.pieces import LOW, accepted
 
@@ -16,7 +16,8 @@ from tests.storage.disk.pieces import LOW, accepted
 @pytest.mark.parametrize("size_bytes", [1, 65_535, 65_536, 65_537, 1_000_000])
 @pytest.mark.parametrize("vote_at", [slice(None), slice(None, None, -1), slice(1, None)], ids=["last", "first", "only"])
 def test_a_frame_is_the_plain_encoding_with_zlibs_checksum(size_bytes: int, vote_at: slice) -> None:
-    records = (Promised(0, LOW), accepted(3, (b"\xc4\0" * size_bytes)[:size_bytes]))[vote_at]
+    both: list[Promised | Accepted] = [Promised(0, LOW), accepted(3, (b"\xc4\0" * size_bytes)[:size_bytes])]
+    records = both[vote_at]
     content = msgspec.msgpack.encode(records)
     start, rest, end = frame_of(records, 700)
     assert start + rest == struct.pack(">QQI", len(content), end, zlib.crc32(content)) + content
