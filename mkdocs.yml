@@ -44,6 +44,7 @@ nav:
       - docs/async-methods.md
       - docs/from-ray.md
       - docs/library-classes.md
+      - docs/third-party-tools.md
       - docs/durable-map.md
       - docs/calling-ray.md
       - docs/calling-objects.md

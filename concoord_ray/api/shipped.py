@@ -154,7 +154,10 @@ class MultiLock(ContextManager):
 
     @property
     def holding(self) -> Callable[..., FencedGrant]:
-        """Return a context manager for all locks. Takes ``timeout``, ``name`` and ``ttl``, like ``Lock.holding``."""
+        """Hold all locks in a ``with`` block, which yields one fencing token.
+
+        The arguments ``timeout``, ``name`` and ``ttl``, and the errors, are those of ``Lock.holding``.
+        """
         return ForWith(self, "holding", _ALL_LOCKS)
 
     @override

@@ -293,7 +293,7 @@ class StorageCorrupt(StorageError):
     """Saved data is damaged or incomplete, and none of it is used.
 
     If it is one member's data, move the directory away, so that the member starts as a new one and copies the state
-    from the rest of the ensemble.
+    from the rest of the ensemble. If it is a backup or an archive, restore an earlier one.
     """
 
 

@@ -351,7 +351,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         name: str | None = None,
         ttl: float | None = None,
     ) -> int:
-        """Acquire this lock and the locks in ``others``: either all of them or none.
+        """Acquire this lock and the locks in ``others`` atomically. Internal: use ``MultiLock``.
 
         Return one fencing token for all the locks, or True if ``fenced`` is False. If the locks were not granted,
         return 0 or False.
@@ -364,7 +364,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
     @method
     @gives_back
     def release_all(self, others: Iterable[Any], token: int | None = None, *, name: str | None = None) -> None:
-        """Release this lock and the locks in ``others``.
+        """Release this lock and the locks in ``others``. Internal: use ``MultiLock``.
 
         If some of the locks are no longer held, release the rest and then raise as ``release`` does.
         """
@@ -374,13 +374,13 @@ class Lock(ShippedPrimitive, Enterable[int]):
     def extend_all(
         self, others: Iterable[Any], seconds: float, token: int | None = None, *, name: str | None = None
     ) -> bool:
-        """Extend the ``ttl`` of this lock and of the locks in ``others``: either all of them or none."""
+        """Extend the ``ttl`` of this lock and of the locks in ``others`` atomically. Internal: use ``MultiLock``."""
         return DMultiLock([self, *others]).extend(seconds, token, name=name)
 
     @method
     @awaits_loss
     def lost_all(self, others: Iterable[Any], token: int) -> bool:
-        """Wait until the grant with this token ends in this lock or in one of ``others``, as ``lost`` does."""
+        """Wait until the grant ends in this lock or in one of ``others``. Internal: use ``MultiLock``."""
         locks = DMultiLock([self, *others])._locks
         if any(lock._holder is None or lock._holders_token() != token for lock in locks):
             return True

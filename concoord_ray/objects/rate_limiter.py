@@ -154,7 +154,8 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
             n: The number of permits.
 
         Returns:
-            The time in seconds, allowing for any pause, debt and waiting calls. It is ``math.inf`` while the rate is 0.
+            The time in seconds, including the effects of ``pause``, ``charge`` and waiting calls. It is ``math.inf``
+            while the rate is 0.
 
         Raises:
             ValueError: If ``n`` is greater than ``burst``.

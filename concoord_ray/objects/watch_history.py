@@ -411,9 +411,9 @@ class Watchable(ShippedContainer, Generic[K, V]):
         """Return the version of the latest change, for use with ``watch(after=...)``.
 
         Args:
-            reader: If given, the object retains the changes after this version for that reader, as in ``changes``.
-            key: On a ``Map``, start a separate history for this key, which changes to other keys cannot push out.
-            prefix: The same, for the keys that start with this prefix.
+            reader: A consumer's name. The object then retains the later changes for ``changes(reader=...)``.
+            key: Only for a ``Map``: start a separate history for this key, so that other keys cannot evict its changes.
+            prefix: Only for a ``Map``: start such a history for the keys with this prefix.
 
         Returns:
             The version of the whole object, even with ``key`` or ``prefix``.

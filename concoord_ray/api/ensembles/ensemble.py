@@ -95,7 +95,7 @@ class Ensemble:
             The current status.
 
         Raises:
-            ConfigurationError: If no ensemble with this ``id`` is running.
+            ConfigurationError: If this ensemble is no longer running, even if another now has its name.
         """
         current = status(self.name)
         # The id of this object's own run can change too: a guest goes on to a new ensemble if the owner is lost.
@@ -265,7 +265,6 @@ def take_over(
 
     Raises:
         ConfigurationError: If no archive is configured, or if the hand-over has not finished within ``timeout_s``.
-            It may still finish later.
 
     Examples:
         ```py

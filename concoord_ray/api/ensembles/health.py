@@ -158,7 +158,7 @@ class EnsembleStatus:
 
     @property
     def has_quorum(self) -> bool:
-        """Whether a majority of the view's acceptors is alive."""
+        """Whether a majority of the current acceptors is alive, so that calls can be committed."""
         voters = len(self.acceptors) if self.voters is None else self.voters
         return 2 * sum(acceptor.alive and acceptor.in_view for acceptor in self.acceptors) > voters
 

@@ -143,8 +143,7 @@ class ReplicatedClass(Generic[P, H_co]):
 
         ``family[key]`` returns an ordinary handle for a string or integer key, without making a call. The first call to
         a key creates its object. The object stays until it or its family is deleted, or until its ``idle_ttl`` expires.
-        A lock, semaphore, rate limiter, event, queue, map or set is also dropped, unnoticeably, whenever it is back in
-        its initial state.
+        A key's lock, semaphore, rate limiter, event, queue, map or set uses no memory while it is in its initial state.
 
         Args:
             *args: Positional arguments for the constructor. Each key's object gets a copy.

@@ -39,7 +39,7 @@ def delete(
         namespace: The namespace in which to look up a name.
         ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
         no_restart: For compatibility with ``ray.kill``. With True, it is not an error if the handle's object is already
-            deleted. False raises ConfigurationError.
+            deleted. False raises ConfigurationError, since an object has no process to restart.
 
     Raises:
         ObjectHeld: If a caller holds a lock, a permit or a delivery of the object. A new object with the same name

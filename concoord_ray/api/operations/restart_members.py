@@ -101,13 +101,13 @@ def restart(
 
     Args:
         ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
-        new_secret: Whether to rotate the ensemble's secret. Connected processes read the new secret from Ray. Proxies
-            and forked children cannot, and lose their sessions.
+        new_secret: Whether to rotate the ensemble's secret. Connected processes read the new secret from Ray. Forked
+            children, and the clients that ``concoord object`` generates, cannot, and lose their sessions.
         timeout_s: The maximum time to wait, in seconds.
         name: An older alias of ``ensemble``.
         **settings: The settings to change, as for ``init``. The others keep their values, regardless of environment
             variables. ``archive`` cannot change, and ``max_frame_bytes`` can only increase. Processes that are already
-            connected keep their timeouts and their lease.
+            connected keep their timeouts and their ``session_ttl_s``.
 
     Returns:
         The restarted ensemble.

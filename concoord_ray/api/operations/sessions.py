@@ -56,8 +56,8 @@ def kill_session(session: int, *, ensemble: str | None = None, limit: int = 100)
     The process itself keeps running. Its waiting calls, or else its next call, raise SessionExpired, and the call after
     that opens a new session. Until then, only a fencing token stops it from acting as if it still held a lock.
 
-    If the session belongs to a replicated object, the object loses its grants and its calls that wait for a grant. Its
-    other calls continue.
+    If the session belongs to a replicated object, the object loses the locks and permits that it holds, and stops
+    waiting for any. Its other calls continue.
 
     Args:
         session: The session number, as shown by ``ps`` and ``inspect``.
