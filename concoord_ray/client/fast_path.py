@@ -210,7 +210,8 @@ class FastPath:
             self._free.pop().close()
 
     def _may_open(self) -> bool:
-        is_plain_tcp = self._tracker.messenger.peers.is_plain_tcp
+        # A library such as gevent replaces the class of sockets with one that only its creating thread can use.
+        is_plain_tcp = self._tracker.messenger.peers.is_plain_tcp and socket.socket.__module__ == "socket"
         return is_plain_tcp and self.connection() is None and time.monotonic() >= self._open_at_s
 
     def _open(self) -> None:

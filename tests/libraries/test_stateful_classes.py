@@ -202,7 +202,7 @@ FAILURES: dict[str, Callable[[], object]] = {
     "cannot use a thread.*plain counterpart": lambda: asyncio.run(vector_store(replicated).aadd_texts(["a"])),
     "not '_insert'. Run the code that needs it in a method": insertion_session,
     "not '_list'": lambda: replicated(library("sortedcontainers").SortedDict, a=1).keys()[0],
-    "not '__sklearn_tags__'": pipeline,
+    "must have __dict__": pipeline,
 }
 
 

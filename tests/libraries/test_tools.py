@@ -205,8 +205,8 @@ def test_an_import_that_applies_nest_asyncio_leaves_other_objects_alone(run: Run
         gate = concoord.replicated(Gate).options(ensemble="nested").remote()
         waiting = gate.wait.remote()
         tallies = [workload.Actor.remote(), workload.Replicated.options(ensemble="nested").remote()]
+        tallies[1].load("tests.libraries.nesting")  # An async actor cannot: nest_asyncio refuses uvloop.
         for tally in tallies:
-            ray.get(tally.load.remote("tests.libraries.nesting"))
             assert workload.use(tally) == [1, 10, 14]
         concoord.restart("nested")  # The new executors load a snapshot, and do not import the library.
         gate.open()
@@ -217,11 +217,10 @@ def test_an_import_that_applies_nest_asyncio_leaves_other_objects_alone(run: Run
     )
 
 
-@pytest.mark.parametrize("arguments", ["", "thread=False"])
-def test_patches_of_gevent_that_would_hang_the_program_are_refused(run: Run, arguments: str) -> None:
+def test_patches_of_gevent_that_would_hang_the_program_are_refused(run: Run) -> None:
     run(
         "gevent",
-        f"from gevent import monkey; monkey.patch_all({arguments})",
+        "from gevent import monkey; monkey.patch_all(thread=False)",  # With patched threads, ray.init() itself hangs.
         _CONNECT,
         """
         import pytest, concoord_ray as concoord
@@ -232,7 +231,7 @@ def test_patches_of_gevent_that_would_hang_the_program_are_refused(run: Run, arg
 
 
 _SHOP = """
-    import asyncio, sys, typing, nest_asyncio, ray, sentry_sdk, structlog, wrapt, concoord_ray as concoord
+    import asyncio, os, typing, nest_asyncio, ray, sentry_sdk, structlog, wrapt, concoord_ray as concoord
     from beartype import beartype
     from loguru import logger
     from sentry_sdk.integrations.ray import RayIntegration
@@ -280,12 +279,13 @@ _SHOP = """
         return ray.get([method.remote(argument) for method, argument in calls])
     ray.init(log_to_driver=False)
     assert results(ray.remote(num_cpus=0)(type("Actor", (Shop,), {})).remote()) == ["caught", 3, 4, 5]
-    concoord.init("shop", storage="state", timeout_s=150)
-    shop = concoord.replicated(Shop).options(name="shop", get_if_exists=True, ensemble="shop").remote()
+    os.environ["CONCOORD_ENSEMBLE"] = "shop"
+    concoord.init(storage="state", timeout_s=150)
+    shop = concoord.replicated(Shop).options(name="shop", get_if_exists=True).remote()
     assert results(shop) == ["caught", 3, 4, 5]
     assert shop.wrapped(1) == 20
-    assert concoord.durable_map(price, [1], name="prices", ensemble="shop") == {1: 10}
-    visits = Visits.options(name="visits", get_if_exists=True, ensemble="shop").remote()
+    assert concoord.durable_map(price, [1], name="prices") == {1: 10}
+    visits = Visits.options(name="visits", get_if_exists=True).remote()
     concoord.upgrade(visits, Visits)
     assert visits.add() == number_of_run
     concoord.shutdown("shop")
@@ -354,5 +354,9 @@ def test_a_marimo_notebook(run: Run) -> None:
 def test_coverage_measures_the_subprocesses_too(run: Run, tmp_path: Path) -> None:
     (tmp_path / ".coveragerc").write_text("[run]\npatch = subprocess\ninclude = */libraries/*\n")
     script = _CONNECT.replace("ray.init(", "ray.init(num_cpus=4, include_dashboard=False, ")
-    run("coverage", script, "workload.check()", python=("-m", "coverage", "run"), cluster="local")
-    assert len(list(tmp_path.glob(".coverage.*"))) > 1
+    use = """
+        import coverage
+        assert ray.get(ray.remote(lambda: coverage.Coverage.current() is not None).remote())
+        workload.check()
+    """
+    run("coverage", script, use, python=("-m", "coverage", "run"), cluster="local")

@@ -143,9 +143,9 @@ class _FoundFunction(NamedTuple):
     last_line: int | None
     qualname: str
     class_name: str
-    #: The globals that the file imports, and those that the outermost statement around the function does.
-    file_imports: list[str]
-    statement_imports: list[str]
+    #: The names imported by each unit that may have been compiled as a module: the file, the outermost statement
+    #: around the function, or that statement's body, as in a cell of marimo.
+    imports: list[list[str]]
 
 
 def _parse(text: str) -> ast.Module:
@@ -162,7 +162,10 @@ def _functions(text: str) -> dict[str, list[_FoundFunction]]:
     except (SyntaxError, ValueError):  # The file is being edited.
         return {}
     file_imports = list(_imports(module))
-    todo: list[tuple[ast.AST, str, str, list[str]]] = [(node, "", "", list(_imports(node))) for node in module.body]
+    todo: list[tuple[ast.AST, str, str, list[list[str]]]] = []
+    for statement in module.body:
+        body_imports = [name for part in ast.iter_child_nodes(statement) for name in _imports(part)]
+        todo.append((statement, "", "", [file_imports, list(_imports(statement)), body_imports]))
     by_name: dict[str, list[_FoundFunction]] = {}
     for node, outer_prefix, outer_class, imports in todo:  # The loop appends to it.
         prefix = outer_prefix
@@ -171,7 +174,7 @@ def _functions(text: str) -> dict[str, list[_FoundFunction]]:
             prefix += f"{node.name}."
             class_name = node.name
         elif isinstance(node, FunctionNode):
-            found = _FoundFunction(node.lineno, node.end_lineno, prefix + node.name, class_name, file_imports, imports)
+            found = _FoundFunction(node.lineno, node.end_lineno, prefix + node.name, class_name, imports)
             by_name.setdefault(node.name, []).append(found)
             prefix += f"{node.name}.<locals>."
         children = (child for child in ast.iter_child_nodes(node) if not isinstance(child, ast.expr))
@@ -198,8 +201,8 @@ def _compilations(source: AsyncSource, found: _FoundFunction, rewrite: _Rewriter
     They differ, since Python calls ``a.b()`` in another way if it has seen ``a`` imported, and marks some line breaks.
     """
     variables = source.free_variables
-    yield compile_inside(source.parse(), variables, source, found.file_imports, rewrite)
-    yield compile_inside(source.parse(), variables, source, found.statement_imports, rewrite)
+    for imports in found.imports:
+        yield compile_inside(source.parse(), variables, source, imports, rewrite)
     yield compile_inside(_parse(ast.unparse(source.parse())).body[0], variables, source)
 
 

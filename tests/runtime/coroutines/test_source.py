@@ -134,3 +134,15 @@ def test_a_nested_function_may_have_an_assert_that_pytest_has_rewritten() -> Non
         assert asserts.check(1) == 1
         with pytest.raises(AssertionError):
             asserts.check(2)
+
+
+@pytest.mark.usefixtures("concoord_local")
+def test_a_functions_body_may_have_run_as_a_module_as_in_marimo(tmp_path: Path) -> None:
+    file = tmp_path / "notebook.py"
+    file.write_text(
+        "def cell():\n import asyncio\n class Shop:\n  async def price(self):\n   return await asyncio.sleep(0, 1)\n"
+    )
+    cell: Any = ast.parse(file.read_text()).body[0]
+    names: dict[str, Any] = {"__name__": "notebook"}
+    exec(compile(ast.Module(cell.body, []), str(file), "exec"), names)
+    assert concoord.replicated(names["Shop"]).remote().price() == 1
