@@ -32,23 +32,24 @@ from tests.support.ray_private import count_keys
 _KILLED_EVERY = 7
 #: A job waits for half of its time.
 _JOBS_AT_ONCE = 3
-_TIMEOUT_S = 300.0
+TIMEOUT_S = 300.0
 #: By then the ends of all jobs are reported, and their dispatchers have ended.
 _SETTLE_S = 45.0
 #: The namespaces of the GCS's keys: ours, and those in which Ray keeps functions and jobs' files.
 _NAMESPACES = "concoord", "fun", None
 
 
-def _run_job(address: str, number: int) -> None:
+def run_job(address: str, number: int) -> None:
+    """Run one ``ageing_job`` to its end."""
     is_killed = number % _KILLED_EVERY == _KILLED_EVERY - 1
     command = [sys.executable, str(Path(__file__).with_name("ageing_job.py")), str(number), *["die"] * is_killed]
     environment = os.environ | {"RAY_ADDRESS": address}
-    job = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=_TIMEOUT_S, check=False)
+    job = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     assert job.returncode == (-signal.SIGKILL if is_killed else 0), job.stderr
     print(f"{time.strftime('%T')} job {number} has ended, at a load of {os.getloadavg()[0]:.1f}", file=sys.stderr)
 
 
-def _measure_processes(names: dict[int | None, str]) -> Counter[str]:
+def measure_processes(names: dict[int | None, str]) -> Counter[str]:
     """Count all that Ray has started. Processes without a name go by their programs, and those of one are added up."""
     figures = Counter[str]()
     for pid in with_descendants(os.getpid())[1:]:
@@ -72,9 +73,9 @@ def _measure(folders: dict[str, Path]) -> Counter[str]:
     assert status.leader is not None, status
     print(*status.warnings, *status.notes, sep="\n", file=sys.stderr)
     members = *status.replicas, *status.acceptors, *status.registries
-    figures = _measure_processes({member.pid: f"{member.role} {member.index}" for member in members})
+    figures = measure_processes({member.pid: f"{member.role} {member.index}" for member in members})
     plan = connection_to(status.name).plan
-    figures["bytes of a snapshot"] = len(member_requests.snapshot_of(plan, status.leader.index, 0, _TIMEOUT_S))
+    figures["bytes of a snapshot"] = len(member_requests.snapshot_of(plan, status.leader.index, 0, TIMEOUT_S))
     for name, folder in folders.items():
         for path in folder.rglob("*"):
             with contextlib.suppress(FileNotFoundError):  # It has just been deleted.
@@ -97,9 +98,9 @@ def main(n_jobs: int = 200) -> None:
         storage = Path(folder, "storage")
         archive = Path(folder, "archive")
         logs = Path(cluster.address_info["session_dir"], "logs")
-        concoord.init(storage=str(storage), archive=archive.as_uri(), timeout_s=_TIMEOUT_S)
+        concoord.init(storage=str(storage), archive=archive.as_uri(), timeout_s=TIMEOUT_S)
         for numbers in stages:
-            list(pool.map(functools.partial(_run_job, cluster.address_info["address"]), numbers))
+            list(pool.map(functools.partial(run_job, cluster.address_info["address"]), numbers))
             measured.append(_measure({"the disks": storage, "the archive": archive, "Ray's logs": logs}))
 
         print(f"{'after jobs':44}", *(f"{numbers.stop:12}" for numbers in stages), "   for each job: earlier, later")
