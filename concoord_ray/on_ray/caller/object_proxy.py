@@ -130,14 +130,15 @@ def _proxy_class(cls: type, operators: frozenset[tuple[str, str]]) -> type:
     """Return a class of proxies with these operators, each with its kind. Python looks them up only on the class."""
     members = {name: functools.partialmethod(_operate, name, kind) for name, kind in operators}
     common = {"__slots__": (), "__hash__": _Proxy.__hash__, "_concoord_class": cls}
-    return _ProxyType(cls.__name__, (_Proxy,), members | common)
+    # Compiled code sees through ``__class__``. With the same name, its error would be "expected Graph, got Graph".
+    return _ProxyType(f"{cls.__name__}Proxy", (_Proxy,), members | common)
 
 
 def _check_public(stand_in: _Proxy, name: str) -> None:
     if name.startswith("_"):
         raise AttributeError(
-            f"A proxy has only the public attributes of its {type(stand_in).__name__}, not {name!r}. Run the code that "
-            f"needs it in a method of a replicated subclass, or let that subclass offer it under a public name."
+            f"A proxy has only the public attributes of its {stand_in.__class__.__name__}, not {name!r}. Run the code "
+            f"that needs it in a method of a replicated subclass, or let that subclass offer it under a public name."
         )
 
 
@@ -182,13 +183,21 @@ def _as_self(stand_in: _Proxy) -> Iterator[None]:
 def _call(stand_in: _Proxy, name: str, /, *args: Any, **kwargs: Any) -> Any:
     method, args, kwargs = _prepare(stand_in, name, args, kwargs)
     with _as_self(stand_in):
-        return method(*args, **kwargs)
+        return _with_own_sentinel(method(*args, **kwargs), args, kwargs)
 
 
 async def _call_async(stand_in: _Proxy, name: str, /, *args: Any, **kwargs: Any) -> Any:
     method, args, kwargs = _prepare(stand_in, name, args, kwargs)
     with _as_self(stand_in):
-        return await method.aio(*args, **kwargs)
+        return _with_own_sentinel(await method.aio(*args, **kwargs), args, kwargs)
+
+
+def _with_own_sentinel(result: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    """Let ``cache.get(key, MISSING) is MISSING`` hold. A copy of an ``object()`` would pass for a stored value."""
+    if type(result) is not object:
+        return result
+    sentinels = [argument for argument in (*args, *kwargs.values()) if type(argument) is object]
+    return sentinels[0] if len(sentinels) == 1 else result
 
 
 async def _iterate_async(stand_in: _Proxy, name: str, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:

@@ -57,6 +57,9 @@ class Store(Backend):
         await self._filled.wait()
         return self.items
 
+    async def first(self, default: object) -> object:
+        return self.items[0] if self.items else default
+
     @property
     def label(self) -> str:
         return self._label
@@ -187,6 +190,18 @@ def test_generators_among_the_arguments_are_read_in_the_caller() -> None:
     store = new_store()
     store.put((item for item in (1, 2)), more=(item for item in (3,)))
     assert store.items == [1, 2, 3]
+
+
+def test_a_sentinel_that_is_passed_as_a_default_comes_back_as_itself() -> None:
+    missing = object()
+    tally = new_tally("a")
+    assert [tally.get("a", missing), tally.get("b", missing), tally.pop("b", missing)] == [1, missing, missing]
+    assert asyncio.run(new_store().first(default=missing)) is missing
+
+
+def test_the_error_of_compiled_code_shows_that_it_got_a_proxy() -> None:
+    with pytest.raises(TypeError, match="CounterProxy"):
+        dict.keys(new_tally())
 
 
 def test_operators_work() -> None:
