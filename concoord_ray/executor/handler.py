@@ -174,7 +174,8 @@ class RequestHandler:
     def _collect_warnings(self) -> dict[str, str]:
         """Return a dict that collects the first warning from each "file:line". Call this inside ``catch_warnings``.
 
-        A library may warn of a value that its pickle leaves out. Deprecations say nothing about the data.
+        A library may warn of a value that its pickle leaves out. Deprecations say nothing about the data, and
+        neither does an unclosed resource, such as a library's event loop that a fork drops.
         """
         texts: dict[str, str] = {}
 
@@ -184,7 +185,7 @@ class RequestHandler:
             texts.setdefault(f"{file}:{line}", text[:_WARNING_CHARACTERS].encode(errors="backslashreplace").decode())
 
         warnings.simplefilter("always")
-        for category in (DeprecationWarning, PendingDeprecationWarning, FutureWarning):
+        for category in (DeprecationWarning, PendingDeprecationWarning, FutureWarning, ResourceWarning):
             warnings.simplefilter("ignore", category)
         warnings.showwarning = collect  # type: ignore[assignment]
         return texts

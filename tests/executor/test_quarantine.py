@@ -574,7 +574,8 @@ class Library:
             "from concurrent.futures import ThreadPoolExecutor\npool = ThreadPoolExecutor(1)\n"
             f"def pooled(n): return pool.submit({name}, n).result()\n"
             "class Pooled:\n    def __getstate__(self):\n"
-            "        import warnings; warnings.warn('the hook is dropped'); return {'n': pooled(1).n}\n"
+            "        import warnings; warnings.warn('unclosed loop, which says nothing of data', ResourceWarning)\n"
+            "        warnings.warn('the hook is dropped'); return {'n': pooled(1).n}\n"
             "def kept(n): pooled(n); return Pooled()\n"
             f"def scaled(n): return {name}(n * {len(name)})\n"
         )

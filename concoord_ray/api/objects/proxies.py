@@ -75,4 +75,5 @@ def proxy(handle: object, cls: Any) -> Any:
             f"The object of {handle!r} is not an instance of {cls.__module__}.{cls.__qualname__}. Pass the object's "
             f"class, or one of its base classes."
         )
+    handle.concoord_refresh()  # An upgrade may have turned a method into a property.
     return handle.concoord_proxy(cls, kinds)

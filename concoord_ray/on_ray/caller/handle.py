@@ -739,8 +739,7 @@ class Handle(HandleBase, Reference, Generic[T]):
             raise AttributeError(f"'handle' object has no public method {name!r}")
         if name not in self._info.methods and not name.startswith("_"):  # An upgrade may have added it.
             try:
-                latest = self.concoord_look_up()
-                self.concoord_update(_info_for_key(latest, self._info.key_text) if self._info.key_text else latest)
+                self.concoord_refresh()
             except (ConfigurationError, NoSuchObject) as error:
                 if not self._info.version:  # Its methods were never known, and the call will say why.
                     return Method(self, name, 0)
@@ -795,6 +794,11 @@ class Handle(HandleBase, Reference, Generic[T]):
         """Return the present ``ObjectInfo`` of this handle's object, or of its family. Raises NoSuchObject."""
         lookup = Lookup("", self._info.family or self._info.object_id)
         return cast("ObjectInfo", self.concoord_connection().client.call(lookup, readonly=True))
+
+    def concoord_refresh(self) -> None:
+        """Give this handle the methods that its object has now. Raises NoSuchObject."""
+        latest = self.concoord_look_up()
+        self.concoord_update(_info_for_key(latest, self._info.key_text) if self._info.key_text else latest)
 
     def concoord_update(self, info: ObjectInfo) -> None:
         """Update this handle's methods from ``info``, unless ``info`` describes an older version of the object.

@@ -143,6 +143,14 @@ def test_attributes_and_properties_are_read_and_assigned() -> None:
         store.total = 1
 
 
+def test_a_new_proxy_of_an_old_handle_follows_an_upgrade() -> None:
+    before: Any = concoord.replicated(type("Sized", (Store,), {"size": lambda _: 1}))
+    after: Any = concoord.replicated(type("Sized", (Store,), {"size": property(lambda _: 2)}))
+    handle = before.options(name="sized").remote()
+    concoord.upgrade("sized", after)
+    assert concoord.proxy(handle, after).size == 2
+
+
 def test_results_are_copies() -> None:
     store = new_store()
     store.items.append(1)
