@@ -495,7 +495,7 @@ class Method(Generic[P, R]):
         )
 
 
-class _ProxyMethod(Method[..., Any]):
+class _MethodForProxy(Method[..., Any]):
     """One of the calls that only proxies make. An ensemble of an earlier release is not sent them."""
 
     __slots__ = ()
@@ -839,7 +839,7 @@ class Handle(HandleBase, Reference, Generic[T]):
 
     def concoord_proxy_method(self, name: str, flags: int) -> Method[..., Any]:
         """Return the method for one of the calls that only proxies make."""
-        return _ProxyMethod(self, name, flags)
+        return _MethodForProxy(self, name, flags)
 
     def concoord_help(self, method: str) -> Help:
         """Return the docstring and signature of a method."""

@@ -29,7 +29,7 @@ _OTHERS = (
 _OPERATORS = _BINARY | {f"__{name}__" for name in _OTHERS.split()}
 
 
-class _Handle(Protocol):
+class _Proxied(Protocol):
     """What a proxy needs of its ``Handle``."""
 
     def concoord_info(self) -> ObjectInfo: ...
@@ -39,7 +39,7 @@ class _Handle(Protocol):
     def __getattr__(self, name: str) -> Callable[..., Any]: ...
 
 
-def make_proxy(handle: _Handle, cls: type, kinds: dict[str, str]) -> Any:
+def make_proxy(handle: _Proxied, cls: type, kinds: dict[str, str]) -> Any:
     """Return a proxy, without a call. ``kinds`` is the result of ``PROXY_DESCRIBE``."""
     operators = frozenset((name, kinds[name]) for name in _OPERATORS.intersection(kinds))
     made: Any = object.__new__(_proxy_class(cls, operators))
@@ -62,12 +62,12 @@ class _ProxyType(type):
         return getattr(cls._concoord_class, name)
 
 
-class _Proxy(metaclass=_ProxyType):
+class _ObjectProxy(metaclass=_ProxyType):
     """The base of all proxies. It has no public name, since that would hide a name of the object."""
 
     __slots__ = ("__weakref__", "_concoord_handle", "_concoord_kinds")
     _concoord_class: ClassVar[type]
-    _concoord_handle: _Handle
+    _concoord_handle: _Proxied
     _concoord_kinds: dict[str, str]
 
     @property  # type: ignore[misc]
@@ -104,7 +104,7 @@ class _Proxy(metaclass=_ProxyType):
         return f"<proxy of {self._concoord_handle!r}>"
 
     def __eq__(self, other: object) -> bool:
-        return self._concoord_handle == other._concoord_handle if isinstance(other, _Proxy) else NotImplemented
+        return self._concoord_handle == other._concoord_handle if isinstance(other, _ObjectProxy) else NotImplemented
 
     def __hash__(self) -> int:
         return hash(self._concoord_handle)
@@ -112,7 +112,7 @@ class _Proxy(metaclass=_ProxyType):
     def __reduce_ex__(self, _: object) -> tuple[Any, ...]:
         return proxy_of, (self._concoord_handle, self._concoord_class, self._concoord_kinds)
 
-    def __deepcopy__(self, _: object = None) -> _Proxy:
+    def __deepcopy__(self, _: object = None) -> _ObjectProxy:
         # Libraries copy configurations that contain a backend, and a local copy would silently lose the writes. But
         # code that copies a container may change the copy.
         if issubclass(type(self), Sized):
@@ -129,12 +129,12 @@ class _Proxy(metaclass=_ProxyType):
 def _proxy_class(cls: type, operators: frozenset[tuple[str, str]]) -> type:
     """Return a class of proxies with these operators, each with its kind. Python looks them up only on the class."""
     members = {name: functools.partialmethod(_operate, name, kind) for name, kind in operators}
-    common = {"__slots__": (), "__hash__": _Proxy.__hash__, "_concoord_class": cls}
+    common = {"__slots__": (), "__hash__": _ObjectProxy.__hash__, "_concoord_class": cls}
     # Compiled code sees through ``__class__``. With the same name, its error would be "expected Graph, got Graph".
-    return _ProxyType(f"{cls.__name__}Proxy", (_Proxy,), members | common)
+    return _ProxyType(f"{cls.__name__}Proxy", (_ObjectProxy,), members | common)
 
 
-def _check_public(stand_in: _Proxy, name: str) -> None:
+def _check_public(stand_in: _ObjectProxy, name: str) -> None:
     if name.startswith("_"):
         raise AttributeError(
             f"A proxy has only the public attributes of its {stand_in.__class__.__name__}, not {name!r}. Run the code "
@@ -142,7 +142,7 @@ def _check_public(stand_in: _Proxy, name: str) -> None:
         )
 
 
-def _method_for(stand_in: _Proxy, name: str) -> Callable[..., Any]:
+def _method_for(stand_in: _ObjectProxy, name: str) -> Callable[..., Any]:
     """Return the callable that makes a call, with an ``aio`` form for an async method. See ``_prepare``."""
     handle = stand_in._concoord_handle
     methods = handle.concoord_info().methods
@@ -152,7 +152,7 @@ def _method_for(stand_in: _Proxy, name: str) -> Callable[..., Any]:
     return handle.concoord_proxy_method(name, int(MethodFlag.PARKS | MethodFlag.SUSPENDS) if may_wait else 0)
 
 
-def _prepare(stand_in: _Proxy, name: str, args: Any, kwargs: dict[str, Any]) -> tuple[Any, Any, dict[str, Any]]:
+def _prepare(stand_in: _ObjectProxy, name: str, args: Any, kwargs: dict[str, Any]) -> tuple[Any, Any, dict[str, Any]]:
     """Return the ``Method`` and the arguments for a call of the object's attribute ``name``."""
     args = tuple(map(_sendable, args))
     kwargs = {keyword: _sendable(argument) for keyword, argument in kwargs.items()}
@@ -166,7 +166,7 @@ def _sendable(argument: Any) -> Any:
 
 
 @contextlib.contextmanager
-def _as_self(stand_in: _Proxy) -> Iterator[None]:
+def _as_self(stand_in: _ObjectProxy) -> Iterator[None]:
     """Let the object's ``self`` arrive as the proxy, also inside a result such as a view, whose code expects it."""
 
     def make(ensemble: str, info: ObjectInfo) -> Any:
@@ -180,13 +180,13 @@ def _as_self(stand_in: _Proxy) -> Iterator[None]:
         calls.make_for_proxy.reset(token)
 
 
-def _call(stand_in: _Proxy, name: str, /, *args: Any, **kwargs: Any) -> Any:
+def _call(stand_in: _ObjectProxy, name: str, /, *args: Any, **kwargs: Any) -> Any:
     method, args, kwargs = _prepare(stand_in, name, args, kwargs)
     with _as_self(stand_in):
         return _with_own_sentinel(method(*args, **kwargs), args, kwargs)
 
 
-async def _call_async(stand_in: _Proxy, name: str, /, *args: Any, **kwargs: Any) -> Any:
+async def _call_async(stand_in: _ObjectProxy, name: str, /, *args: Any, **kwargs: Any) -> Any:
     method, args, kwargs = _prepare(stand_in, name, args, kwargs)
     with _as_self(stand_in):
         return _with_own_sentinel(await method.aio(*args, **kwargs), args, kwargs)
@@ -200,7 +200,7 @@ def _with_own_sentinel(result: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     return sentinels[0] if len(sentinels) == 1 else result
 
 
-async def _iterate_async(stand_in: _Proxy, name: str, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+async def _iterate_async(stand_in: _ObjectProxy, name: str, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
     for item in await _call_async(stand_in, name, *args, **kwargs):
         yield item
 
@@ -209,9 +209,9 @@ async def _iterate_async(stand_in: _Proxy, name: str, /, *args: Any, **kwargs: A
 _CALLS: dict[str, Callable[..., Any]] = {"plain": _call, "async": _call_async, "async generator": _iterate_async}
 
 
-def _operate(stand_in: _Proxy, name: str, kind: str, /, *args: Any, **kwargs: Any) -> Any:
+def _operate(stand_in: _ObjectProxy, name: str, kind: str, /, *args: Any, **kwargs: Any) -> Any:
     """Call a special method."""
-    if name in _BINARY and isinstance(args[0], _Proxy):
+    if name in _BINARY and isinstance(args[0], _ObjectProxy):
         other = args[0]._concoord_handle
         if name in ("__eq__", "__ne__") and other == stand_in._concoord_handle:  # A copy might be stale already.
             return name == "__eq__"
