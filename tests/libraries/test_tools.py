@@ -171,7 +171,7 @@ def run(address: str, tmp_path: Path) -> Iterator[Run]:
         (tmp_path / "program.py").write_text("\n".join(map(textwrap.dedent, parts)))
         started.append(driver := Driver(*python, "program.py", cwd=tmp_path, RAY_ADDRESS=cluster))
         driver.finish(2 * INIT_TIMEOUT_S)
-        assert not re.search("concoord|Warning: a method|NondeterminismWarning", driver.stderr()), driver.stderr()
+        assert not re.search("concoord: |Warning: a method|NondeterminismWarning", driver.stderr()), driver.stderr()
         return driver
 
     yield run_script
@@ -277,7 +277,7 @@ _SHOP = """
     def results(shop):
         calls = (shop.logged, 0), (shop.checked, [1, 2]), (shop.exempt, 4), (shop.guarded, 5)
         return ray.get([method.remote(argument) for method, argument in calls])
-    ray.init(log_to_driver=False)
+    ray.init()
     assert results(ray.remote(num_cpus=0)(type("Actor", (Shop,), {})).remote()) == ["caught", 3, 4, 5]
     os.environ["CONCOORD_ENSEMBLE"] = "shop"
     concoord.init(storage="state", timeout_s=150)
@@ -295,7 +295,7 @@ _SHOP = """
 def test_an_application_with_decorators_runs_again_from_its_storage(run: Run) -> None:
     for number in 1, 2:
         stderr = run("loguru", f"number_of_run = {number}", _SHOP).stderr()
-        assert "ZeroDivisionError" in stderr  # loguru's output reaches the caller.
+        assert re.search(r"\(Shop\).*ZeroDivisionError", stderr), "loguru's output reaches the caller"
 
 
 @pytest.mark.parametrize(
