@@ -48,7 +48,8 @@ from concoord_ray.runtime.pickling.class_versions.sent_by_value import is_instal
 
 logger = logging.getLogger(__name__)
 
-_OUR_FILES = str(Path(__file__).resolve().parents[2])
+#: Symbolic links stay unresolved, as in the file names of bytecode.
+_OUR_FILES = str(Path(__file__).parents[2])
 #: The check reads at most this many functions for one class.
 _MAX_FUNCTIONS = 300
 #: Modules with lazily loaded attributes that the check may load. In all other modules it sees only the attributes that

@@ -15,6 +15,7 @@ from concoord_ray.client.pagination import list_all
 from concoord_ray.errors import ConfigurationError, NoEnsemble, NoSuchObject, UnknownEnsemble
 from concoord_ray.on_ray.caller.ensemble_connection import ask, ask_any, find_connection
 from concoord_ray.on_ray.caller.handle import Handle
+from concoord_ray.on_ray.caller.object_proxy import is_proxy
 from concoord_ray.protocol.commands import Command, ListObjects, Lookup, ObjectInfo
 from concoord_ray.protocol.reports import ListedObject
 from concoord_ray.runtime.class_members import OnClass
@@ -102,6 +103,8 @@ def handle_of(target: Any, ensemble: str | None, namespace: str | None = None) -
             "A replicated method cannot delete, upgrade or resume an object. Do that in a function with @ray.remote, "
             "and write 'await task.remote(handle)'."
         )
+    if is_proxy(target):
+        raise TypeError(f"{target!r} only stands in for its object. Pass the handle that you gave to concoord.proxy.")
     if type(target) is int:
         connection, info = ask(or_default(ensemble), Lookup("", checked_positive(target)))
         return Handle(connection.plan.name, connection.plan.ensemble, info)

@@ -295,3 +295,8 @@ def test_a_copy_of_a_backend_is_the_backend_and_a_container_refuses(duplicate: C
     assert duplicate(store) is store
     with pytest.raises(TypeError, match="would be the same container"):
         duplicate(new_tally())
+
+
+def test_a_proxy_in_place_of_a_handle_is_refused() -> None:
+    with pytest.raises(TypeError, match="Pass the handle"):
+        concoord.delete(new_store())
