@@ -74,6 +74,8 @@ MAIN_TESTS = (
     # The data of earlier releases.
     "formats/test_saved_names.py",
     "formats/scenes",
+    "formats/transcripts/test_transcripts.py::test_a_backup_of_the_last_release_gives_its_recorded_answers",
+    "formats/transcripts/test_transcripts.py::test_the_stories_call_every_public_method_of_every_shipped_object",
 )
 
 _TIME_LIMIT = pytest.StashKey[object]()

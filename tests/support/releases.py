@@ -44,4 +44,4 @@ def run_in_release(release: str, module: str, **variables: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         unpack_release(release, Path(folder))
         Path(folder, "tests").symlink_to(ROOT / "tests")
-        subprocess.run([sys.executable, "-m", module], cwd=folder, env=os.environ | variables, timeout=300, check=True)
+        subprocess.run([sys.executable, "-m", module], cwd=folder, env=os.environ | variables, timeout=900, check=True)

@@ -39,7 +39,7 @@ def without_paths(pickled: bytes) -> bytes:
 
 
 @contextlib.contextmanager
-def stage(snapshot: bytes = b"") -> Iterator[LocalEnsemble]:
+def stage(snapshot: bytes = b"", *, wakes_dispatchers: bool = True) -> Iterator[LocalEnsemble]:
     """Run the ensemble, from a snapshot or from nothing."""
     with (
         mock.patch.object(in_process, "Plan", lambda **fields: Plan(**fields | {"ensemble": "here"})),
@@ -53,6 +53,8 @@ def stage(snapshot: bytes = b"") -> Iterator[LocalEnsemble]:
     ):
         if snapshot:
             _start_from(snapshot, ensemble)
+        if snapshot and wakes_dispatchers:
+            wake_dispatchers()
         yield ensemble
 
 
@@ -68,6 +70,11 @@ def _start_from(snapshot: bytes, ensemble: LocalEnsemble) -> None:
         return machine
 
     with mock.patch.object(InProcessReplica, "_new_machine", restored):
-        started = replica()
+        replica()
+
+
+def wake_dispatchers() -> None:
+    """Let the loaded objects' calls of Ray go on."""
+    started = replica()
     for job in list(started.machine.state.dispatchers.jobs):
         started.on_orders(job)
