@@ -2,4 +2,5 @@
 
 ``beginnings`` has the first half of each, and ``test_endings`` the second. A golden ``.zip`` has one snapshot for each
 scene, which ``write`` has taken. The classes are in the snapshots, so give new cases a new scene.
+An ending without a beginning serves the files of earlier releases: a story in ``transcripts`` has taken its place.
 """

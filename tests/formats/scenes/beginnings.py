@@ -24,7 +24,7 @@ import ray
 from ray import cancel, kill
 
 import concoord_ray as concoord
-from concoord_ray import CallTimeout, call_later, objects, random
+from concoord_ray import CallTimeout, objects
 from concoord_ray.cli.classic import samples
 from concoord_ray.cli.classic.endpoints import Endpoints
 from concoord_ray.protocol import tags
@@ -36,7 +36,6 @@ from concoord_ray.runtime.coroutines import Vanished
 from concoord_ray.runtime.pickling.values.opaque_values import OpaqueValue
 from concoord_ray.runtime.waiting import PARKED
 from concoord_ray.testing import LocalEnsemble
-from tests.formats.scenes.constructs import Constructs
 from tests.formats.scenes.stage import replica
 from tests.integration.waiting import until
 
@@ -67,118 +66,6 @@ class WithTasks:
         """Return the result, or the class of the error, of each task that has ended."""
         ended = {name: task for name, task in self.tasks.items() if task.done()}
         return {name: type(task.exception()) if task.exception() else task.result() for name, task in ended.items()}
-
-
-@scene
-def constructs(ensemble: LocalEnsemble) -> None:
-    create(Constructs).begin.remote()
-    ensemble.advance(1)
-
-
-@concoord.replicated
-class Clockwork(concoord.Typed):
-    def __init__(self) -> None:
-        self.counts: collections.Counter[str] = collections.Counter()
-
-    async def start(self) -> None:
-        call_later(10, self._tick)
-        call_later(45, self.counts.update, ["once"])
-        self.sleeper = asyncio.create_task(self._sleep())
-
-    def _tick(self) -> None:
-        self.counts["ticks"] += random().randint(1, 1)
-        call_later(10, self._tick)
-
-    async def _sleep(self) -> None:
-        while True:
-            await asyncio.sleep(10)
-            self.counts["sleeps"] += 1
-
-    async def spin(self) -> None:
-        for _ in range(60):
-            await asyncio.sleep(0)
-        self.counts["spun"] += 1
-
-    def count(self) -> dict[str, int]:
-        return dict(self.counts)
-
-
-@scene
-def timers(ensemble: LocalEnsemble) -> Any:
-    clockwork = create(Clockwork)
-    clockwork.start()
-    ensemble.advance(25)
-    return clockwork.spin.remote()
-
-
-class Caller(WithTasks):
-    def __init__(self, **handles: Any) -> None:
-        self.of = SimpleNamespace(**handles)
-        self.wait = self.of.gate.wait
-        self.holding = self.of.lock.holding
-
-    async def begin(self) -> None:
-        self.answered = self.of.counter.increment.remote()
-        self.start(
-            timed_out=self._time_out(),
-            holder=self._hold(),
-            waiter=self._hold(),
-            acquirer=self._acquire(),
-            notified=self._await_notice(),
-            worker=self._work(),
-            leaver=self._leave(),
-        )
-
-    async def _time_out(self) -> Any:
-        try:
-            return await self.of.empty.get.options(timeout=30).remote()
-        except CallTimeout:
-            return await self.answered
-
-    async def _hold(self) -> Any:
-        async with self.holding(timeout=3600):
-            await self.wait.aio()
-            return await self.of.counter.increment.remote()
-
-    async def _acquire(self) -> None:
-        await self.of.permits.acquire.remote()
-        await self.wait.remote()
-        await self.of.permits.release.remote()
-
-    async def _await_notice(self) -> Any:
-        async with self.of.condition:
-            return await self.of.condition.wait.aio()
-
-    async def _work(self) -> Any:
-        async with self.of.work.processing() as delivery:
-            await self.wait.remote()
-        return delivery.item
-
-    async def _leave(self) -> None:
-        self.may_leave = asyncio.Event()
-        async with self.of.permits:
-            await self.may_leave.wait()
-
-    def leave(self) -> None:
-        self.may_leave.set()
-
-
-@scene
-def calls_between_objects(_: LocalEnsemble) -> None:
-    work = create(concoord.WorkQueue)
-    work.put("job")
-    caller: Any = concoord.replicated(name="Caller")(Caller).remote(
-        gate=create(concoord.Event),
-        lock=create(concoord.Lock),
-        counter=create(concoord.Counter),
-        empty=create(concoord.Queue),
-        permits=create(concoord.Semaphore, 2),
-        condition=create(concoord.Condition),
-        work=work,
-    )
-    caller.begin()
-    replica()._serve_objects = lambda *_, **__: []  # The release stays on its way.
-    caller.leave()
 
 
 def square(n: int) -> tuple[int, str]:

@@ -222,23 +222,3 @@ class Run:
     async def of(self, function: Any) -> Run:
         self.note(await function(self.stop, self.note))
         return self
-
-
-class Constructs:
-    def __init__(self) -> None:
-        self.gate = asyncio.Event()
-        self.tasks: dict[str, list[Any]] = {}
-
-    async def begin(self) -> None:
-        for function in FUNCTIONS:
-            stops = range(1, (await Run().of(function)).n_stops + 1)
-            self.tasks[function.__name__] = [asyncio.create_task(Run(n, self.gate).of(function)) for n in stops]
-
-    def count_ended(self) -> int:
-        return sum(task.done() for tasks in self.tasks.values() for task in tasks)
-
-    def open(self) -> None:
-        self.gate.set()
-
-    def notes(self) -> dict[str, list[list[str]]]:
-        return {name: [task.result().notes for task in tasks] for name, tasks in self.tasks.items()}

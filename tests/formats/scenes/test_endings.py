@@ -33,7 +33,7 @@ get: Any = concoord.get
 def continuing(*scenes: str) -> pytest.MarkDecorator:
     """Give a test a ``loaded`` ensemble for each snapshot of these scenes that this Python has taken."""
     CONTINUED.update(scenes)
-    cases = {(PRESENT, scene) for scene in scenes}
+    cases = {(PRESENT, scene) for scene in scenes if scene in SCENES}
     for path in FOLDER.glob(f"scenes*-{PYTHON}.zip"):
         with zipfile.ZipFile(path) as golden:
             cases |= {(path.name, scene) for scene in scenes if scene in golden.namelist()}
