@@ -14,6 +14,7 @@ tag instead, as in ``@stored("Lock")``. They can then be moved and renamed freel
 - A public name without a tag stays importable from its module, by which users' pickles name it.
 
 ``tests/formats/saved_names.json`` records all that, and a test fails if it changes. A new tag needs a golden scene.
+A stored value also keeps its meaning, such as its unit or its encoding. ``tests/formats/transcripts`` checks that.
 """
 
 from __future__ import annotations
