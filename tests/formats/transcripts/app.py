@@ -21,7 +21,7 @@ from fractions import Fraction
 from pathlib import PurePosixPath
 from random import Random
 from types import MappingProxyType, SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import numpy as np
 import ray
@@ -750,3 +750,61 @@ class Foreman(WithTasks):
         cancel_task(self.unwanted)
         kill_actor(self.actor)
         return results
+
+
+# The version of a class.
+
+Ware = TypeVar("Ware", bound=Point, covariant=True)  # noqa: PLC0105
+
+
+@functools.singledispatch
+def label_of(_: Any) -> str:
+    return "other"
+
+
+label_of.register(int, lambda _: "number")
+
+
+class Shelf(Generic[Ware]):
+    __slots__ = ("ware",)
+
+
+@replicated
+class Emporium(Shop):
+    """Has each kind of member that counts for a version."""
+
+    motto = "open"
+    n_visits = 0
+    constants = None, 1 << 70, 2.5, "Zoë", b"7", [1, (2,)], {"b": 1, "a": {3, 2}}, Point(1), collections.deque([1], 3)
+    kinds = Color, Level, Point, Pair, Declined, Shelf
+    helpers = closure(2), wrapped, cached, label_of, partial(slowly, scale=3), slow_task, ModelActor
+    settings = MappingProxyType({"a": 1})
+
+    @property
+    def sign(self) -> str:
+        return self.motto
+
+    @sign.setter
+    def sign(self, text: str) -> None:
+        self.motto = text
+
+    @functools.cached_property
+    def area(self) -> int:
+        return 40
+
+    @classmethod
+    def of_class(cls) -> str:
+        return cls.motto
+
+    @staticmethod
+    def static(price: float = 1.5, /, *more: Pair, tax: int = 7, **_: Any) -> float:
+        return price * tax + sum(len(each) for each in more)
+
+    def visit(self) -> list[Any]:
+        """Change a class attribute and a global, and use a context variable and a module."""
+        Emporium.n_visits += 1
+        SERIAL[0] += 1
+        try:
+            return [USER.get(), operator.neg(1), *map(lambda n: n + self.n_visits, (1, 2))]  # noqa: C417
+        except Declined:
+            return []

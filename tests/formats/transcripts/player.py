@@ -65,6 +65,7 @@ _PATIENCE_S = 60
 #: A longer word is shown by its checksum.
 _LONGEST_WORD = 80
 _FUNCTIONS = "at advance watch look end retry resend cancel until hold_object_calls needs_bytecode quarantine leases"
+_FUNCTIONS += " keep_state copy_in"
 _STEP = re.compile(r"(?:([\w.@]+)([~!]?)> )?(.*)")
 
 
@@ -125,10 +126,11 @@ def _wrapped(line: str) -> list[str]:
 
 
 class Player:
-    def __init__(self, ensemble: Any, *, is_before_backup: bool) -> None:
+    def __init__(self, ensemble: Any, backup: bytes) -> None:
         self._clock = ensemble._clock
         self._replica = replica()
-        self._is_before_backup = is_before_backup
+        self._is_before_backup = not backup
+        self._kept_state = backup
         self._zero_ns = self._clock.time_ns
         self._step = Step("", "", "")
         self._seq = 0
@@ -286,6 +288,20 @@ class Player:
         ttls_ns = {each.session: each.ttl_ns for each in restored.take_applied().events_of(LeaseGranted)}
         return {process: ttls_ns[session] / 1e9 for process, session in self._sessions.items()}
 
+    def keep_state(self) -> None:
+        """Make the present state the source of ``copy_in``. After a load, that is the backup."""
+        self._kept_state = self.backup()
+
+    def copy_in(self, name: str, to: str) -> None:
+        """Copy an object as ``restore`` does from another ensemble. It stays unloaded until ``resume``."""
+        with self._replica._executing():
+            source = self._replica._new_machine()
+            source.restore(self._kept_state, load=False)
+            command = source.reinstatement(source.objects.find(name), to, "elsewhere")
+        reply = self._decide(self._session, command)
+        assert reply is not None
+        calls.unpack(reply)
+
     def needs_bytecode(self, handle: Any, cls: type) -> None:
         """End the section unless an object's stored class has the bytecode of ``cls``."""
         stored = self._replica.machine.objects[handle.concoord_info().object_id].code.cls
@@ -429,7 +445,7 @@ def playing(backup: bytes = b"", *, saves_again: bool = False) -> Iterator[Playe
             ensemble.advance(_UPTIME_S)
         if saves_again:
             ensemble.restart()
-        player = Player(ensemble, is_before_backup=not backup)
+        player = Player(ensemble, backup)
         started = replica()
         with (
             mock.patch.object(started.client, "_run_call", player.run_call),
