@@ -15,19 +15,25 @@ import tempfile
 import time
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import ray
 
 import concoord_ray as concoord
-from tests.bench.last_release import Driver, compare, drivers, print_comparison, start_ray
+from tests.bench import network
+from tests.bench.last_release import Driver, compare, drivers, join_ray, print_comparison, start_ray
 from tests.bench.refs import bare_actor
+from tests.deploy.hosts import FIRST, PATIENCE_S, Host, run_isolated
 from tests.integration.members import await_full_strength, leader
 
 _TICK_S = 0.001
 _ROUND_S = 0.4
 _CONTENDERS = 6
 _TASKS = 100
+_ROUND_TRIP_S = 0.002
+_MEMBERS = {"members": "yes"}
 
 Times = dict[str, list[float]]
 
@@ -82,13 +88,14 @@ def _lags(lags_s: list[float]) -> Times:
 
 @functools.cache
 def _caller(_number: int) -> Any:
-    return _Caller.remote()
+    return _Caller.options(label_selector={"members": "!yes"}).remote()  # type: ignore[attr-defined]
 
 
 @functools.cache
 def _object(kind: str, permits: int, *, is_actor: bool) -> Any:
     if is_actor:
-        return bare_actor(permits=permits)
+        is_distant = network.ROUNDS in os.environ  # Then the actor is as far away as the members.
+        return bare_actor(permits=permits, label_selector=_MEMBERS if is_distant else None)
     return concoord.Counter.remote() if kind == "counter" else concoord.Semaphore.remote(permits)
 
 
@@ -107,6 +114,7 @@ def _contend(*, is_actor: bool) -> Times:
 def _lose_leader(signal_number: int, *, is_actor: bool) -> Times:
     """Send the leader a signal in the middle of a round. The round lasts until another replica leads."""
     pid = leader(await_full_strength("default")).pid
+    assert pid is not None
     _case(_hold, is_actor=is_actor)  # The caller finds the present leader.
     running = _caller(0).repeat.remote(_hold, _object("semaphore", 1, is_actor=is_actor), 1, ticks=True)
     time.sleep(_ROUND_S / 2)
@@ -118,7 +126,7 @@ def _lose_leader(signal_number: int, *, is_actor: bool) -> Times:
 
 
 #: The cases that are measured with each kind of ensemble.
-LOADS = {
+_LOADS = {
     "acquire and release, beside a ticker": partial(_case, _hold),
     "increment, beside a ticker": partial(_case, _increment),
     f"{_TASKS} tasks acquire and release": partial(_case, _hold, permits=_TASKS, n_tasks=_TASKS),
@@ -143,23 +151,44 @@ def print_cases(both: tuple[Driver, Driver], cases: dict[str, Any], rounds: int,
         print_comparison(title, compare(both, case, rounds, has_actor=has_actor))
 
 
-PARTS = ("calls", "contention", "leader", "storage")
+def over_a_network() -> None:
+    """Measure with all members on a second node. This runs on the first host of ``run_isolated``, and needs root."""
+    head, node = hosts = [Host(1), Host(2)]
+    delay_s = network.join_by_relay(hosts)
+    head.start_ray("--head --port=6379 --num-cpus=0 --include-dashboard=false")
+    node.start_ray(f"--address={FIRST}:6379 --num-cpus=0 --labels=members=yes")
+    with drivers() as both:
+        for driver in both:
+            driver.run(join_ray, f"{FIRST}:6379")
+        # The callers are what differs, so they share the last release's ensemble.
+        both[1].run(start_ensemble, label_selector=_MEMBERS, timeout_s=PATIENCE_S)
+        delay_s.value = _ROUND_TRIP_S / 2
+        cases = {f"with a round trip of {_ROUND_TRIP_S * 1e3:g} ms: {title}": case for title, case in _LOADS.items()}
+        print_cases(both, cases, int(os.environ[network.ROUNDS]))
+
+
+PARTS = ("calls", "contention", "leader", "storage", "network")
 
 
 def event_loops(rounds: int, part: str) -> None:
-    """Measure one of ``PARTS`` on one node, and print it."""
+    """Measure one of ``PARTS``, and print it."""
+    if part == "network":
+        rounds_passed = patch.dict(os.environ, {network.ROUNDS: str(rounds)})
+        with rounds_passed, tempfile.TemporaryDirectory(prefix="bench-") as directory:
+            run_isolated(over_a_network, Path(directory))
+        return
     with tempfile.TemporaryDirectory(prefix="bench-") as directory, drivers() as both:
         for driver in both:
             driver.run(start_ray)
             driver.run(start_ensemble, **{"storage": f"{directory}/{driver.name}"} if part == "storage" else {})
         if part == "calls":
-            print_cases(both, _CALLS | LOADS, rounds)
+            print_cases(both, _CALLS | _LOADS, rounds)
         elif part == "contention":
             print_cases(both, {"six async actors contend": _contend}, 2 * rounds)
-            print_cases(both, {"a held lock": partial(_case, _give_up, permits=0)}, rounds, has_actor=False)
+            print_cases(both, {"a held lock": partial(_case, _give_up, permits=0)}, rounds)
         elif part == "leader":
             signals = {"a frozen leader": signal.SIGSTOP, "a dead leader": signal.SIGKILL}
             cases = {title: partial(_lose_leader, number) for title, number in signals.items()}
             print_cases(both, cases, rounds, has_actor=False)
         else:
-            print_cases(both, {f"with storage=: {title}": case for title, case in LOADS.items()}, rounds)
+            print_cases(both, {f"with storage=: {title}": case for title, case in _LOADS.items()}, rounds)

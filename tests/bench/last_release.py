@@ -62,6 +62,12 @@ def start_ray() -> None:
     assert ray.get(ray.remote(_package_folder).remote()) == _package_folder()
 
 
+def join_ray(address: str) -> None:
+    """Connect to a running Ray, whose workers then import this driver's release."""
+    ray.init(address, log_to_driver=False, runtime_env={"env_vars": {"PYTHONPATH": _package_folder()}})
+    assert ray.get(ray.remote(num_cpus=0)(_package_folder).remote()) == _package_folder()
+
+
 def _stop_ray() -> None:
     ray.shutdown()
 

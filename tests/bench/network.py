@@ -63,6 +63,15 @@ def _relay(ends: dict[bytes, int], delay_s: Any) -> None:
             os.write(*packets.popleft()[1:])
 
 
+def join_by_relay(hosts: list[Host]) -> Any:
+    """Send all packets between the hosts through a relay. Return its one-way delay, whose ``value`` is in seconds."""
+    ends = {socket.inet_aton(each.address): _plug_in(each, [h for h in hosts if h is not each]) for each in hosts}
+    forking = multiprocessing.get_context("fork")
+    delay_s = forking.RawValue("d", 0.0)
+    forking.Process(target=_relay, args=(ends, delay_s), daemon=True).start()
+    return delay_s
+
+
 def _took_s(call: Callable[[], object]) -> float:
     began_s = time.perf_counter()
     call()
@@ -135,10 +144,7 @@ def measure() -> None:
     """Start the cluster, and print the table. This runs on the first host of ``run_isolated``."""
     round_trip_s, rounds = float(os.environ[ROUND_TRIP_MS]) / 1e3, int(os.environ[ROUNDS])
     head, *nodes = hosts = [Host(number) for number in range(1, 5)]
-    ends = {socket.inet_aton(each.address): _plug_in(each, [h for h in hosts if h is not each]) for each in hosts}
-    forking = multiprocessing.get_context("fork")
-    delay_s = forking.RawValue("d", 0.0)
-    forking.Process(target=_relay, args=(ends, delay_s), daemon=True).start()
+    delay_s = join_by_relay(hosts)
     head.start_ray("--head --port=6379 --num-cpus=0 --include-dashboard=false")
     for node in nodes:
         node.start_ray(f"--address={FIRST}:6379 --num-cpus=0 --labels=members=yes")
