@@ -151,6 +151,8 @@ class CallTracker(LeaderConnection):
         self.is_recovered = False
         #: Unnamed objects whose last handle is gone, to be reported at the next tick.
         self.unused: list[HandleRef] = []
+        #: How many calls of this process's callers have been answered.
+        self.answer_count = 0
         self._loss = LossNotice()
         self._config = boot.config
         self._limits = limits
@@ -326,6 +328,8 @@ class CallTracker(LeaderConnection):
         """
         if reply.output:
             self.show_output(reply.output)
+        if call.ending is None:
+            self.answer_count += 1
         if call.flags & PARKS and call.ending is None:
             call.state = ANSWERED
             self._answered[call] = None

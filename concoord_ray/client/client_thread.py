@@ -264,8 +264,14 @@ class Client:
             if span is not None:
                 span.end(call.ending)
 
-    def _run_call(self, call: PendingCall) -> None:
+    def attempt(self, call: PendingCall, wait_s: float) -> bool:
+        """Try a new call on the fast path, and return whether it has ended. If not, it still has to ``begin``."""
         if not self._inbox and self.tracker.may_pass(call):  # Else it could overtake an earlier call.
+            self._fast_path.attempt(call, wait_s)
+        return call.ending is not None
+
+    def _run_call(self, call: PendingCall) -> None:
+        if not self._inbox and self.tracker.may_pass(call):  # This is ``attempt``, inlined for speed.
             self._fast_path.attempt(call)
             if call.ending is not None:
                 return
@@ -467,9 +473,14 @@ class Client:
             except RuntimeError:  # The loop has ended.
                 self._fail_inbox()
 
+    def on_loop_unordered(self, step: Callable[[], object]) -> None:
+        """Queue a step that later calls may overtake. Unlike ``on_loop``, this keeps no call off the fast path."""
+        with contextlib.suppress(RuntimeError):  # The loop has ended.
+            self._loop.call_soon_threadsafe(self.tracker.messenger.fail_stop.step, step)
+
     def on_loop_later(self, delay_s: float, step: Callable[[], object]) -> asyncio.TimerHandle:
-        """Do ``on_loop`` after some time. Only the client's own thread may call this, or cancel the result."""
-        return self._loop.call_later(delay_s, self.on_loop, step)
+        """Run such a step after some time. Only the client's own thread may call this, or cancel the result."""
+        return self._loop.call_later(delay_s, self.tracker.messenger.fail_stop.step, step)
 
     def off_loop(self, callback: Callable[[], object]) -> None:
         """Run a callback on the client's second thread. This is for work that may block, or that runs user code."""

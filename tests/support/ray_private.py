@@ -193,3 +193,9 @@ def ray_start_options(arguments: list[str]) -> dict[str, Any]:
 def count_keys(namespace: str | None) -> int:
     """Return the number of keys in a namespace of the GCS's key-value store."""
     return len(_internal_kv_list("", namespace=namespace))
+
+
+def counts_of_refs() -> tuple[int, int]:
+    """Return how many refs this process knows of, and how many values it has in memory."""
+    worker: Any = ray._private.worker.global_worker
+    return len(worker.core_worker.get_all_reference_counts()), worker.core_worker.get_memory_store_size()

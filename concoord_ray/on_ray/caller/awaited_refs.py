@@ -14,13 +14,19 @@ means that the ref gets it, only when no await is left that could be cancelled:
 No timer ends that wait: a blocked event loop may have a timeout pending, and would then lose the item. The price is
 that a loop hangs if it blocks in ``ray.get`` of a ref that one of its tasks awaits. A warning says so.
 
+A grant that has come before ``.remote()`` returns follows the same rules, but needs no task of the gateway
+(``GrantRef``).
+
 The ref of a release has the same await, only because that is faster. A release is never cancelled.
+Speed is also the only reason for ``AnsweredRef``.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
+import weakref
 from abc import abstractmethod
 from collections.abc import Callable, Generator
 from functools import partial
@@ -34,6 +40,7 @@ from concoord_ray.client.client_thread import Client
 from concoord_ray.client.pending_call import TAKES, PendingCall
 from concoord_ray.client.sleep_and_wake import waker_of
 from concoord_ray.on_ray.ray_private.ref_counts import RefAlias
+from concoord_ray.on_ray.ray_private.refs_without_tasks import OwnRefs
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Outcome
 from concoord_ray.protocol.net.loop_logs import loop_safe_logger
@@ -129,6 +136,10 @@ class AwaitedResult:
         try:
             if call.ending is None:
                 yield from ended.__await__()
+            elif self._is_new:
+                # ``.remote()`` may have blocked the loop. Let other tasks run, and let a cancellation that has come
+                # meanwhile arrive while the grant can still go back.
+                yield
         except asyncio.CancelledError:
             # Decide while this task still counts as awaiting. A reply that came just after would be published.
             if call.flags & TAKES:
@@ -146,6 +157,10 @@ class AwaitedResult:
             return False
         self._look_again()
         return self._is_taken.propose(answer=True)
+
+    def share(self) -> bool:
+        """Rule out a later cancellation, since a reader is about to see the result. Return False if one has come."""
+        return self._is_published.propose(answer=True)
 
     def cancel_await(self) -> bool:
         """Handle a cancelled await: cancel the call, unless a reader may have seen its result. Return whether it is."""
@@ -190,13 +205,13 @@ class AwaitedResult:
     def _look_again(self) -> None:
         """Handle that a reason to hold the result is gone."""
         if self.call.ending is not None and self.published.ending is None:
-            self._client.on_loop(self._publish_unless_awaited)
+            self._client.on_loop_unordered(self._publish_unless_awaited)
 
     def _ended(self, call: PendingCall) -> None:
         for wake in tuple(self._wakers):
             wake(call)
         if call.flags & TAKES and is_result(call.ending) and (self._is_new or self._is_awaited):
-            self._client.on_loop(self._publish_unless_awaited)
+            self._client.on_loop_unordered(self._publish_unless_awaited)
         else:
             self._publish()
 
@@ -285,7 +300,7 @@ class NoticesCancellation:
 
 
 class AwaitedRef(NoticesCancellation, RefAlias):
-    """The ref of an acquire or a release. It differs from the gateway's ref only in its await."""
+    """The ref of an acquire or a release. It differs from the original ref only in its await."""
 
     __slots__ = ("_awaits", "_result")
 
@@ -303,3 +318,81 @@ class AwaitedRef(NoticesCancellation, RefAlias):
     def _cancel_await(self) -> None:
         if self._result.cancel_await():
             self.original.future()  # This counts as reading the ref's error, which Ray would otherwise print.
+
+
+class AnsweredRef(RefAlias):
+    """A ref that has its value, of a call that neither takes nor releases. Ray's await would wake another thread."""
+
+    __slots__ = ("_call",)
+
+    def __init__(self, ref: ray.ObjectRef[Any], call: PendingCall) -> None:
+        super().__init__(ref)
+        self._call = call
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        yield  # Or a loop of such calls would never let another task run.
+        with contextlib.suppress(Exception):  # The original raises it in Ray's form.
+            return self._call.result()
+        return (yield from self.original.__await__())
+
+
+class GrantRef(AwaitedRef):
+    """The ref of a call that has got its grant before ``.remote()`` returns. This process publishes the value itself.
+
+    Code that awaits or pickles the ref publishes on its own thread. So the client's thread seldom has to use Ray, which
+    in a worker stops without notice. ``ray.cancel`` does nothing, since the call has succeeded.
+
+    A ref that is dropped before it is published gives the grant back, like a gateway's ref that is dropped before the
+    reply. But the grant stays if a later call was answered before the drop, since the caller may then rely on it.
+    """
+
+    __slots__ = ("__weakref__", "_answer", "_own_refs")
+
+    def __init__(self, client: Client, call: PendingCall, own_refs: OwnRefs, value: Any) -> None:
+        result = AwaitedResult(client, call)
+        super().__init__(own_refs.empty(), result)
+        self._own_refs = own_refs
+        self._answer = answer = own_refs.answer_with(value)
+        key = self.binary()
+        answer_count = client.tracker.answer_count
+        is_known = False
+
+        def dropped() -> None:
+            nonlocal is_known
+            is_known = client.tracker.answer_count != answer_count
+
+        def publish(published: PendingCall) -> None:
+            if published.ending is not call.ending or call.is_taken:
+                return
+            with own_refs.in_use() as is_open:
+                if is_open and own_refs.is_referenced(key):  # Also by a task that has the ref as an argument.
+                    own_refs.fill(key, answer)
+                    call.is_taken = True
+            if is_known:
+                call.is_taken = True
+            elif not call.is_taken:
+                client.cancel(call)
+
+        weakref.finalize(self, dropped)
+        result.published.on_end = publish
+        result.follow()
+
+    @override
+    def shared(self) -> ray.ObjectRef[Any]:
+        if not self._result.share():
+            failure = ray.exceptions.RayTaskError("", _CANCELLED, ray.exceptions.TaskCancelledError(None, _CANCELLED))
+            return self._own_refs.fill(self.binary(), self._own_refs.answer_with(failure))
+        ready = self._own_refs.fill(self.binary(), self._answer)
+        self._result.call.is_taken = True
+        return ready
+
+    @override
+    def _await_result(self) -> Generator[Any, None, Any]:
+        may_take = yield from self._result.wait()
+        ready = self.shared()
+        return self._result.call.result() if may_take else (yield from ready.__await__())
+
+    @override
+    def _cancel_await(self) -> None:
+        if self._result.cancel_await():
+            self.shared().future()  # As in the base class.

@@ -52,6 +52,7 @@ from concoord_ray.errors import (
 from concoord_ray.errors.advice import advise
 from concoord_ray.interpreter.exit_steps import ExitStep, at_exit
 from concoord_ray.on_ray.caller.job_logs import job_logs
+from concoord_ray.on_ray.caller.loop_budget import LoopBudget
 from concoord_ray.on_ray.caller.spawned_children import join_parents_cluster, pass_address_to_children
 from concoord_ray.on_ray.cluster.discovery import RayDiscovery
 from concoord_ray.on_ray.cluster.member_requests import describe
@@ -150,6 +151,7 @@ class EnsembleConnection:
         #: The names of the methods whose result, in a driver's ``.remote()`` call, was large or contained handles.
         #: Later refs of these methods come from the gateway.
         self.needs_gateway: set[str] = set()
+        self.loop_budget = LoopBudget()
         #: The gateway that this process last used, and its actor handle. One assignment sets both, for other threads.
         self._gateway: tuple[Member | None, Any] = None, None
         if not self._is_inherited and not is_worker():  # A worker may be idle again before a gateway has started.

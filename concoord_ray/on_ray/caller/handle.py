@@ -368,9 +368,10 @@ class Method(Generic[P, R]):
         The ref resolves even if members of the ensemble die in the meantime. ``ray.cancel(ref)`` cancels a call that is
         waiting in its object, but not a call that is merely slow.
 
-        Outside an event loop, this first waits briefly for the result, because a ref that already has its value is
-        cheaper: up to 3 ms, or 20 ms if the call acquires something, plus 40 ms in a process's first call. It also
-        applies back-pressure to a loop that gets far ahead of the ensemble.
+        This first waits briefly for the result, because a ref that already has its value is cheaper: up to 3 ms, or
+        20 ms if the call acquires something, plus 40 ms in a process's first call. It also applies back-pressure to a
+        loop that gets far ahead of the ensemble. On an event loop it waits for at most 3 ms, and only while waiting
+        saves the event loop time.
 
         A call that acquires something, such as ``acquire`` or a queue's ``get``, is also cancelled in two other cases:
 

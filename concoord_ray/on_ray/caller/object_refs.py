@@ -4,6 +4,8 @@ A ref comes from the gateway (``client.gateway``), and Ray tells this process ho
 dropped. Two kinds of call leave nothing to cancel, and get a cheaper ref that this process resolves itself: a call that
 is answered before ``.remote()`` returns, and a driver's call that can neither park nor is held back.
 
+On an event loop, waiting for that answer blocks the loop, so ``loop_budget`` decides which calls wait.
+
 A cheaper ref is copied into every task that gets it, and Ray counts no references inside its value. So it is only for a
 *simple* result: one that is small and contains no handles. Any other result goes through the gateway, which makes it an
 ordinary result of an actor: Ray puts it into the object store if it is large, and counts the token that keeps its
@@ -16,16 +18,31 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import ray
 
-from concoord_ray.client.calls import EncodedError, for_reader, handles_in, has_handles, is_refused_as, portable
+from concoord_ray.client.calls import (
+    EncodedError,
+    for_reader,
+    handles_in,
+    has_handles,
+    is_refused_as,
+    is_result,
+    portable,
+)
 from concoord_ray.client.pending_call import GIVES_BACK, PARKS, PendingCall
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown, ResultTooLarge
-from concoord_ray.on_ray.caller.awaited_refs import AwaitedRef, AwaitedResult, NoticesCancellation
+from concoord_ray.on_ray.caller.awaited_refs import (
+    AnsweredRef,
+    AwaitedRef,
+    AwaitedResult,
+    GrantRef,
+    NoticesCancellation,
+)
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
 from concoord_ray.on_ray.caller.gateway_refs import Resolved, new_ref
 from concoord_ray.on_ray.caller.reference_counting import token_for
@@ -53,6 +70,8 @@ _WAIT_FOR_GRANT_S = 0.02
 _WAIT_FOR_SESSION_S = 0.04
 #: A result of this size or larger goes into the object store. The limit is Ray's own default for the results of tasks.
 _LARGE_BYTES = 100 << 10
+#: Arguments of this size fit into a socket's buffer, so sending them cannot block an event loop.
+_MOST_BYTES_ON_LOOP = 8 << 10
 
 #: If a ref resolves to one of these errors, its readers do not learn what the call was granted.
 _UNSEEN = (ray.exceptions.TaskCancelledError, OutcomeUnknown, FrameTooLarge, ResultTooLarge)
@@ -84,7 +103,10 @@ def start_for_ref(
     span = call.start_span()
     try:
         window.enter(call)
-        ref = _start(connection, call, finished, arguments)
+        if arguments is None and _suits_loop(connection, call):
+            ref = _start_on_loop(connection, call, finished)
+        else:
+            ref = _start(connection, call, finished, arguments)
         if isinstance(ref, NoticesCancellation):
             ref.hand_out()
         return ref
@@ -117,11 +139,57 @@ def _start(
     return _start_with_cheapest_ref(connection, call, finished)
 
 
+def _suits_loop(connection: EnsembleConnection, call: PendingCall) -> bool:
+    """Return whether this is a call on an event loop whose ref is cheaper if ``.remote()`` waits for the reply."""
+    if asyncio._get_running_loop() is None or connection.make_ref is not None or connection.own_refs is None:
+        return False
+    if type(call.command) is not Call or len(call.command.args) > _MOST_BYTES_ON_LOOP:
+        return False
+    # A cancelled await stops only a call that takes something. Any other that parks ``needs_ref_first``.
+    # A driver has a cheap ref for the rest without waiting.
+    return bool(call.flags & _TAKES) or (is_worker() and not call.flags & PARKS)
+
+
+def _start_on_loop(
+    connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None]
+) -> ray.ObjectRef[Any]:
+    """Wait for a call's reply if the ``LoopBudget`` allows that. Without a simple result, return the gateway's ref."""
+    budget = connection.loop_budget
+    method = _method_of(call)
+    if budget.may_wait(method):
+        began_s = time.perf_counter()
+        has_result = connection.client.attempt(call, _WAIT_FOR_REPLY_S) and _is_simple(call)
+        if call.entry is not None:  # Otherwise the fast path was not free.
+            budget.waited(method, time.perf_counter() - began_s, has_result=has_result)
+        if has_result:
+            ref = _answered_ref(connection, call)
+            finished()
+            return ref
+    began_s = time.perf_counter()
+    ref = _start(connection, call, finished, None)
+    budget.used_gateway(method, time.perf_counter() - began_s)
+    return ref
+
+
+def _answered_ref(connection: EnsembleConnection, call: PendingCall) -> ray.ObjectRef[Any]:
+    """Return a ref of this process for a simple result on an event loop. It is awaited as the gateway's would be."""
+    own_refs = connection.own_refs
+    assert own_refs is not None
+    if call.flags & _TAKES and is_result(call.ending):
+        return GrantRef(connection.client, call, own_refs, _value_of(call))
+    ref = own_refs.ready(_value_of(call))
+    call.is_taken = True
+    if call.flags & (_TAKES | GIVES_BACK):
+        return AwaitedRef(ref, AwaitedResult(connection.client, call))
+    return AnsweredRef(ref, call)
+
+
 def needs_ref_first(call: PendingCall) -> bool:
     """Return whether a call must not be sent before the gateway's task for its ref exists.
 
     Ray passes the cancellation of an async actor's method on only to the tasks that it has made so far. So a call that
-    was already waiting would stay. Code that blocks is interrupted instead, and may get a cheaper ref.
+    was already waiting would stay. Code that blocks is interrupted instead, and may get a cheaper ref. So may a call
+    that takes something, since the method's cancelled await stops it (``_start_on_loop``).
     """
     return bool(call.flags & _CANCELLABLE) and asyncio._get_running_loop() is not None
 

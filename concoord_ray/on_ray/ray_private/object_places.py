@@ -10,6 +10,7 @@ from typing import Any
 import ray
 
 from concoord_ray.on_ray.ray_private import find, signs_of_change
+from concoord_ray.on_ray.ray_private.ref_counts import RefAlias
 from concoord_ray.on_ray.ray_private.worker import ReadyRef, is_ray_client, own_job, worker_id
 from concoord_ray.protocol.callers import cluster_of
 from concoord_ray.protocol.outgoing import ObjectPlace
@@ -30,6 +31,8 @@ def place_of(ref: Any) -> ObjectPlace:
     If Ray's internals change: this raises, and no ref can be stored.
     """
     core = _core_worker()
+    if isinstance(ref, RefAlias):
+        ref = ref.shared()
     if type(ref) is ReadyRef:
         return ObjectPlace(cluster_of(own_job()), *ref._parts)
     return ObjectPlace(cluster_of(own_job()), ref.binary(), core.get_owner_address(ref))

@@ -115,8 +115,12 @@ class RefAlias(ray.ObjectRef):  # type: ignore[type-arg]
         super().__init__(original.binary(), original.owner_address(), skip_adding_local_ref=False)
         self.original = original
 
+    def shared(self) -> ray.ObjectRef[Any]:
+        """Return the ref that other processes get in place of this alias."""
+        return self.original
+
     def __reduce__(self) -> tuple[Any, ...]:
-        return operator.getitem, ((self.original,), 0)  # A process without this package can load that.
+        return operator.getitem, ((self.shared(),), 0)  # A process without this package can load that.
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, ray.ObjectRef) and other.binary() == self.binary()

@@ -92,7 +92,7 @@ class OwnRefs:
 
     ``new`` and ``resolve`` are only for drivers. In a worker process Ray stops the core worker without notice, and the
     process crashes if another thread uses the core worker then. Also, Ray never reports that an actor has dropped such
-    a ref, so the value would stay in memory.
+    a ref, so the value would stay in memory. A worker may ``fill`` a ref, but only while it ``is_referenced``.
     """
 
     def __init__(self) -> None:
@@ -135,15 +135,32 @@ class OwnRefs:
 
     def bell(self) -> RefBell:
         """Return a new ``RefBell``. Unlike ``new``, this is safe in a worker: a bell rings only while a task waits."""
+        ref = self.empty()
+        register = functools.partial(self._register, ref.binary(), ray.ObjectRef.nil(), self._address)
+        return RefBell(ref, functools.partial(register, self.answer_with(b"rung")))
+
+    def empty(self) -> ray.ObjectRef[Any]:
+        """Return a ref without a value. Unlike ``new``, this keeps no reference to it."""
         key = ray.ObjectRef.from_random().binary()
         ref: ray.ObjectRef[Any] = ray.ObjectRef(key, self._address, "", skip_adding_local_ref=False)
-        register = functools.partial(self._register, key, ray.ObjectRef.nil(), self._address)
-        register(b"")
-        return RefBell(ref, functools.partial(register, self._answer_with(b"rung")))
+        self._register(key, ray.ObjectRef.nil(), self._address, b"")
+        return ref
+
+    def fill(self, key: bytes, answer: bytes) -> ray.ObjectRef[Any]:
+        """Give an ``empty`` ref its value, unless it has one. Return a copy of the ref whose pickle has the value."""
+        return ReadyRef(key, self._address, answer)
+
+    def is_referenced(self, key: bytes) -> bool:
+        """Return whether a ref still exists in this process, or as an argument of one of its tasks."""
+        try:
+            self._core.get_owner_address(ray.ObjectRef(key))
+        except ValueError:  # Ray has forgotten the ref.
+            return False
+        return True
 
     def ready(self, value: Any) -> ray.ObjectRef[Any]:
         """Return a ref with this value; a RayTaskError is raised where the ref is read."""
-        return ReadyRef(ray.ObjectRef.from_random().binary(), self._address, self._answer_with(value))
+        return self.fill(ray.ObjectRef.from_random().binary(), self.answer_with(value))
 
     def new(self) -> ray.ObjectRef[Any]:
         """Return a ref without a value yet. Raises ConfigurationError after ``ray.shutdown``."""
@@ -152,10 +169,8 @@ class OwnRefs:
             self._in_use.add(use)  # Add before reading ``_is_closed``; ``close`` works in the opposite order.
             if self._is_closed:
                 raise ConfigurationError("Ray was shut down in this process: call ray.init() first.")
-            key = ray.ObjectRef.from_random().binary()
-            ref: ray.ObjectRef[Any] = ray.ObjectRef(key, self._address, "", skip_adding_local_ref=False)
-            self._register(key, ray.ObjectRef.nil(), self._address, b"")
-            self._unresolved[key] = ref
+            ref = self.empty()
+            self._unresolved[ref.binary()] = ref
             return ref
         finally:
             self._in_use.discard(use)
@@ -173,7 +188,7 @@ class OwnRefs:
             self._in_use.add(key)
             answer = None if self._is_closed or store is None else self._store(key, value, store, kept)
             if not self._is_closed:
-                self._register(key, ray.ObjectRef.nil(), self._address, answer or self._answer_with(value))
+                self._register(key, ray.ObjectRef.nil(), self._address, answer or self.answer_with(value))
                 del self._unresolved[key]
         finally:
             self._in_use.discard(key)
@@ -218,12 +233,10 @@ class OwnRefs:
                 if not is_open:
                     continue
                 for key in tuple(self._stored):
-                    try:
-                        self._core.get_owner_address(ray.ObjectRef(key))
-                    except ValueError:  # Ray has forgotten the ref.
+                    if not self.is_referenced(key):
                         lingering.append(_Lingering(time.monotonic(), self._stored.pop(key, None)))
 
-    def _answer_with(self, value: Any) -> bytes:
+    def answer_with(self, value: Any) -> bytes:
         """Return the encoded reply by which an owner tells a reader the value of a ref."""
         serialized = self._context.serialize(value)
         answer = self._make_answer()

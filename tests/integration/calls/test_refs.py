@@ -168,7 +168,7 @@ def test_a_grant_that_was_ready_before_its_ref_was_dropped_is_kept() -> None:
         lock.release()
 
 
-def test_remote_waits_for_no_reply_on_an_event_loop_or_behind_an_unanswered_call() -> None:
+def test_remote_waits_for_no_held_permit_on_an_event_loop_or_behind_an_unanswered_call() -> None:
     semaphore = taken_semaphore()
 
     async def on_loop() -> ray.ObjectRef[Any]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from typing import Any, cast
 
 import pytest
 import ray
@@ -78,3 +78,22 @@ def test_the_ref_gets_its_result_if_the_coroutine_that_awaits_it_is_closed() -> 
 
     asyncio.run(main())
     assert ray.get(ref, timeout=WAIT_S) == "job"
+
+
+def test_a_cancellation_that_comes_while_remote_blocks_the_loop_gives_the_item_back(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Ray discards the result of a cancelled method, so the method must not return the item."""
+    monkeypatch.setattr(awaited_refs, "_NEW_FOR_S", WAIT_S)
+    items: Any = concoord.Queue.remote()
+    items.put("job")
+
+    async def method() -> Any:
+        ref = items.get.remote()
+        until(lambda: ref._result.call.ending is not None)
+        asyncio.get_running_loop().call_soon(cast("Any", asyncio.current_task()).cancel)
+        return await ref
+
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(method())
+    assert items.get(timeout=WAIT_S) == "job"

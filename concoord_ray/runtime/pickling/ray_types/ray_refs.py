@@ -19,7 +19,17 @@ from concoord_ray.runtime.context import AlwaysPicklable
 from concoord_ray.runtime.pickling.references import Reference
 
 _OBJECT_REFS = frozenset(
-    {"ObjectRef", "ClientObjectRef", "AwaitedRef", "ReadyRef", "LocalRef", "LocalAwaitedRef", "LocalTaskRef"}
+    {
+        "ObjectRef",
+        "ClientObjectRef",
+        "AnsweredRef",
+        "AwaitedRef",
+        "GrantRef",
+        "ReadyRef",
+        "LocalRef",
+        "LocalAwaitedRef",
+        "LocalTaskRef",
+    }
 )
 
 
