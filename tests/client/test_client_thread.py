@@ -67,9 +67,13 @@ def test_interrupting_a_wait_after_its_reply_withdraws_the_call(
     client: Client, answering: Answering, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wait = PendingCall.wait
+    caller = threading.current_thread()
 
     def interrupted(call: PendingCall, timeout_s: float = -1) -> bool:
-        assert wait(call, timeout_s)
+        has_ended = wait(call, timeout_s)
+        if threading.current_thread() is not caller:  # A thread of an earlier test may still be making a call.
+            return has_ended
+        assert has_ended
         raise KeyboardInterrupt
 
     monkeypatch.setattr(PendingCall, "wait", interrupted)

@@ -147,7 +147,7 @@ class Runner:
         return self.later()
 
     def steps(self) -> Any:
-        yield self.count
+        return [(self.count for _ in range(2))]
 
 
 def raising(kind: type[BaseException], *args: Any, **attributes: Any) -> Callable[[], NoReturn]:
@@ -252,7 +252,7 @@ def test_exceptions_contain_no_memory_addresses() -> None:
         (ExitsWhenPickled, "SystemExit: 9"),
         (Opaque, "asked"),
         (lambda: nested(100_000), "deep"),
-        (lambda: (n for n in ""), "generator"),
+        (lambda: [(n for n in "")], "generator"),
         (sys._getframe, "frame"),
         (lambda: OddPickle, None),
         (EveryAttribute, None if sys.version_info >= (3, 11) else "not callable"),  # There it has a ``__getstate__``.
@@ -279,7 +279,7 @@ def test_unpickling_a_result_cannot_end_the_process() -> None:
         calls.unpack(Reply(1, 1, Outcome.RAISED, refusing))
 
 
-def test_coroutines_and_generators_are_refused_as_results() -> None:
+def test_a_coroutine_and_a_nested_generator_are_refused_as_results() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         assert "await it" in str(error(ask(lambda: None, "later")))
