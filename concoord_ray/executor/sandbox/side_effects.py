@@ -13,6 +13,7 @@ import contextlib
 import os
 import re
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from functools import wraps
 from pathlib import Path
@@ -126,6 +127,14 @@ def warn_of_side_effects(machine: StateMachine) -> None:
                 _warn_once(machine, call, _EVENTS[event](*arguments), warned)
 
     sys.addaudithook(hook)
+    if sys.version_info < (3, 12):  # These raise no audit event for a new thread.
+        start = threading.Thread.start
+
+        def start_audited(thread: threading.Thread) -> None:
+            hook("_thread.start_new_thread", ())
+            start(thread)
+
+        threading.Thread.start = start_audited  # type: ignore[method-assign,assignment,unused-ignore]
 
 
 def _warn_once(machine: StateMachine, call: CallContext, action: str, warned: set[tuple[bytes, str, str]]) -> None:
