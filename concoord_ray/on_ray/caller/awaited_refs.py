@@ -332,7 +332,9 @@ class AnsweredRef(RefAlias):
     def __await__(self) -> Generator[Any, None, Any]:
         yield  # Or a loop of such calls would never let another task run.
         with contextlib.suppress(Exception):  # The original raises it in Ray's form.
-            return self._call.result()
+            result = self._call.result()
+            if not isinstance(result, ray.exceptions.RayError):  # Ray raises these even if a method returns them.
+                return result
         return (yield from self.original.__await__())
 
 

@@ -29,6 +29,8 @@ pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble"), pytest.mark.
 
 ROUNDS = 2000
 WAIT_S = 60
+#: How many items a worker gives back as it exits.
+JOBS = 50
 #: Waits that nearly every reply misses, that some miss, and that nearly none misses.
 WAITS_S = (0.0001, 0.003, 0.02)
 
@@ -119,7 +121,7 @@ def test_the_ref_of_a_grant_that_comes_at_once_serves_every_reader(taker: Any) -
 async def answered(values: Any, key: str) -> Any:
     """Return the ``AnsweredRef`` of a lookup."""
     while not isinstance(ref := values.__getitem__.remote(key), AnsweredRef):
-        with contextlib.suppress(KeyError):
+        with contextlib.suppress(KeyError, ray.exceptions.GetTimeoutError):
             await ref
     return ref
 
@@ -136,6 +138,9 @@ async def read_answers(_: Any, values: Any) -> list[Any]:
     with pytest.raises(KeyError, match="missing") as raised:
         await (await answered(values, "missing"))
     assert isinstance(raised.value, ray.exceptions.RayTaskError)
+    values["error"] = ray.exceptions.GetTimeoutError("stored")
+    with pytest.raises(ray.exceptions.GetTimeoutError, match="stored"):  # As with the gateway's ref, and an actor's.
+        await (await answered(values, "error"))
     return [ref]
 
 
@@ -300,8 +305,18 @@ def test_no_item_is_lost_to_dropped_refs_and_ray_forgets_them(taker: Any) -> Non
     assert max(kept) < ROUNDS / 10
 
 
-async def acquire_and_exit(self: Any, permits: Any, items: Any, count: int, is_abrupt: bool) -> None:
-    """Exit while the client's thread publishes grants that nobody has awaited."""
+def cancel_grants(jobs: Any) -> None:
+    """Get ``JOBS`` items at once, and cancel their awaits together."""
+    usual_s = awaited_refs._NEW_FOR_S
+    vars(awaited_refs)["_NEW_FOR_S"] = 1.0  # A stall of this process would otherwise publish a grant.
+    tasks = [asyncio.ensure_future(granted(jobs, job)) for job in range(JOBS)]
+    vars(awaited_refs)["_NEW_FOR_S"] = usual_s
+    for task in tasks:
+        task.cancel()
+
+
+async def acquire_and_exit(self: Any, permits: Any, items: Any, jobs: Any, count: int, is_abrupt: bool) -> None:
+    """Exit while the client's thread publishes grants that nobody has awaited, or while it gives items back."""
     open_fast_path(items)
     self.refs = []
     for _ in range(count):
@@ -311,21 +326,29 @@ async def acquire_and_exit(self: Any, permits: Any, items: Any, count: int, is_a
     items.put(sum(isinstance(ref, GrantRef) for ref in self.refs))
     if is_abrupt:  # After ``exit_actor``, Ray would wait for the gateway's task of a waiting call.
         vars(object_refs)["_WAIT_FOR_REPLY_S"] = 0.003
-        self.refs.append(permits.acquire.remote())
+        self.refs += [jobs.get.remote(), permits.acquire.remote()]
         os._exit(0)
+    if jobs is not None:
+        cancel_grants(jobs)
+        await asyncio.sleep(0)
     ray.actor.exit_actor()  # type: ignore[no-untyped-call]
 
 
 @pytest.mark.weekly
-def test_no_permit_is_lost_to_a_workers_exit() -> None:
-    """A worker takes seconds to start, so each exits with many grants."""
+def test_no_permit_or_item_is_lost_to_a_workers_exit() -> None:
+    """A worker takes seconds to start, so each exits with many grants. An item that it has received stays with it."""
     count, quick_grants = 200, 0
-    permits, items = concoord.Semaphore.remote(count), concoord.Queue.remote()
+    permits, items, jobs = concoord.Semaphore.remote(count), concoord.Queue.remote(), concoord.Queue.remote()
     for number in range(ROUNDS // count):
+        is_abrupt, has_jobs = number % 2 == 1, number % 4 != 0
         taker = Taker.remote()  # type: ignore[attr-defined]
+        ref = taker.run.remote(acquire_and_exit, permits, items, jobs if has_jobs else None, count, is_abrupt)
         with pytest.raises(ray.exceptions.RayActorError):
-            ray.get(taker.run.remote(acquire_and_exit, permits, items, count, number % 2), timeout=2 * WAIT_S)
+            ray.get(ref, timeout=2 * WAIT_S)
         quick_grants += items.get(timeout=0)
-        until(lambda: permits.value() == count and not permits.inspect().waiting)
+        until(lambda: permits.value() == count and not permits.inspect().waiting and not jobs.inspect().waiting)
+        if is_abrupt or not has_jobs:  # A call that the worker has left behind would take one of these.
+            jobs.put_many(list(range(JOBS)))
+        assert sorted(jobs.get_many(2 * JOBS, timeout=0)) == list(range(JOBS))
     print(f"{quick_grants} grants came at once")  # noqa: T201
     assert quick_grants
