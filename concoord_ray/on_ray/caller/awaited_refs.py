@@ -319,6 +319,17 @@ class AwaitedRef(NoticesCancellation, RefAlias):
         if self._result.cancel_await():
             self.original.future()  # This counts as reading the ref's error, which Ray would otherwise print.
 
+    def follow_pending_cancellation(self) -> None:
+        """Cancel the call if a cancellation of the current task has reached the blocked loop. Needs Python 3.11.
+
+        A recursive ``ray.cancel`` that came before this ref existed has missed the call, and the task may never await
+        the ref itself.
+        """
+        task: Any = asyncio.current_task()
+        if task is not None:
+            count = task.cancelling()
+            task.get_loop().call_soon(lambda: task.cancelling() > count and self._cancel_await())
+
 
 class AnsweredRef(RefAlias):
     """A ref that has its value, of a call that neither takes nor releases. Ray's await would wake another thread."""

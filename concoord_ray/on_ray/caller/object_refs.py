@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import time
 from collections.abc import Callable
 from functools import partial
@@ -145,9 +146,10 @@ def _suits_loop(connection: EnsembleConnection, call: PendingCall) -> bool:
         return False
     if type(call.command) is not Call or len(call.command.args) > _MOST_BYTES_ON_LOOP:
         return False
-    # A cancelled await stops only a call that takes something. Any other that parks ``needs_ref_first``.
-    # A driver has a cheap ref for the rest without waiting.
-    return bool(call.flags & _TAKES) or (is_worker() and not call.flags & PARKS)
+    if call.flags & _TAKES:  # Before Python 3.11, a task does not show that it has been cancelled meanwhile.
+        return sys.version_info >= (3, 11)
+    # Any other call that parks ``needs_ref_first``. A driver has a cheap ref for the rest without waiting.
+    return is_worker() and not call.flags & PARKS
 
 
 def _start_on_loop(
@@ -165,9 +167,12 @@ def _start_on_loop(
             ref = _answered_ref(connection, call)
             finished()
             return ref
+    has_waited = call.entry is not None
     began_s = time.perf_counter()
     ref = _start(connection, call, finished, None)
     budget.used_gateway(method, time.perf_counter() - began_s)
+    if has_waited and call.flags & _TAKES and is_worker() and isinstance(ref, AwaitedRef):
+        ref.follow_pending_cancellation()
     return ref
 
 
@@ -189,7 +194,7 @@ def needs_ref_first(call: PendingCall) -> bool:
 
     Ray passes the cancellation of an async actor's method on only to the tasks that it has made so far. So a call that
     was already waiting would stay. Code that blocks is interrupted instead, and may get a cheaper ref. So may a call
-    that takes something, since the method's cancelled await stops it (``_start_on_loop``).
+    that takes something, since it follows the cancellation of its task (``_start_on_loop``).
     """
     return bool(call.flags & _CANCELLABLE) and asyncio._get_running_loop() is not None
 

@@ -10,6 +10,7 @@ import contextlib
 import gc
 import os
 import random
+import sys
 import time
 from collections import Counter
 from typing import Any
@@ -25,7 +26,12 @@ from concoord_ray.on_ray.caller.loop_budget import LoopBudget
 from tests.integration.waiting import until
 from tests.support.ray_private import counts_of_refs
 
-pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble"), pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.ray,
+    pytest.mark.usefixtures("ensemble"),
+    pytest.mark.timeout(600),
+    pytest.mark.skipif(sys.version_info < (3, 11), reason="there, a call that takes something never waits on a loop"),
+]
 
 ROUNDS = 2000
 WAIT_S = 60
@@ -279,6 +285,27 @@ def test_no_item_is_lost_to_recursive_cancels(taker: Any) -> None:
         ref.future()  # Ray would print an error that nobody reads.
     check_no_item_is_lost(taker, items)
     until(lambda: not never_filled.inspect().waiting)
+
+
+async def announce_and_read_indirectly(self: Any, wrap: Any) -> None:
+    items, started = self.handles
+    open_fast_path(items)
+    vars(object_refs)["_WAIT_FOR_REPLY_S"] = 1.0  # The cancellation is to come while ``.remote()`` waits.
+    started.release()
+    await wrap(items.get.remote())
+
+
+@pytest.mark.parametrize("wrap", [asyncio.shield, lambda ref: asyncio.wrap_future(ref.future())])
+def test_a_recursive_cancel_reaches_a_call_whose_ref_did_not_exist_yet(taker: Any, wrap: Any) -> None:
+    items, started = concoord.Queue.remote(), concoord.Semaphore.remote(0)
+    ray.get(taker.run.remote(keep_handles, items, started), timeout=WAIT_S)
+    ref = taker.run.remote(announce_and_read_indirectly, wrap)
+    assert started.acquire(timeout=WAIT_S)
+    until(lambda: items.inspect().waiting)
+    ray.cancel(ref, recursive=True)
+    with pytest.raises(TaskCancelledError):
+        ray.get(ref, timeout=WAIT_S)
+    until(lambda: not items.inspect().waiting)
 
 
 async def drop_refs(self: Any, items: Any, never_filled: Any) -> list[int]:
