@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import copyreg
 import pickle
+import sys
 from collections.abc import Callable, Collection, Mapping
 from pickle import _Unpickler  # noqa: TID251
 from types import CodeType, FunctionType, ModuleType
@@ -69,6 +70,15 @@ def pickles_by_value(code: Any) -> bool:
 def has_class_id(cls: type) -> bool:
     """Return whether cloudpickle has drawn an id for a class, which it does when it first copies the class."""
     return cls in cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS
+
+
+def may_be_discarded(cls: type) -> bool:
+    """Return whether a class may be garbage: Ray's cloudpickle makes an empty copy even of a class that it has already.
+
+    If Ray's internals change: this is true of every class that no function has defined.
+    """
+    tracked = getattr(sys.modules.get("ray.cloudpickle.cloudpickle"), "_DYNAMIC_CLASS_TRACKER_BY_CLASS", ())
+    return "<locals>" not in cls.__qualname__ and cls not in tracked
 
 
 def global_names(code: CodeType) -> Collection[str]:

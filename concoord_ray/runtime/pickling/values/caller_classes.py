@@ -31,6 +31,7 @@ from concoord_ray.runtime.pickling.cloudpickle_private import (
     make_empty_class,
     make_empty_enum,
     make_typevar,
+    may_be_discarded,
     pickled_name,
 )
 from concoord_ray.runtime.pickling.python_types.enums import fill_enum, make_enum
@@ -201,8 +202,8 @@ def _own_class(version: Version, module: object, qualname: str, bases: Any, pref
     newest_first = reversed(type.__subclasses__(first_base))
     namesakes = [cls for cls in newest_first if cls.__name__ == name and cls.__module__ == module]
     if len(namesakes) > 1:
-        # The copies that a local ensemble has unpickled come last.
-        namesakes.sort(key=lambda cls: (cls not in preferred(), sent_version(cls) is not None))
+        # The copies that a local ensemble has unpickled come last. A discarded copy has the version of an empty class.
+        namesakes.sort(key=lambda cls: (cls not in preferred(), sent_version(cls) is not None, may_be_discarded(cls)))
     for cls in namesakes:
         # A class defined in a function is not the one that the module defines under the same name.
         is_another = "<locals>" in qualname and cls.__qualname__ == name and found_at(module, name) is cls

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import builtins
 import enum
+import gc
+import importlib
 import pickle
 import sys
 import types
@@ -158,6 +160,8 @@ def test_empty_arguments_take_no_bytes() -> None:
 
 SOURCE = """
 import enum
+import gc
+import importlib
 class MyError(Exception):
     pass
 class Colour(enum.Enum):
@@ -381,3 +385,15 @@ def test_a_scripts_class_is_searched_once_until_a_newer_copy_comes(monkeypatch: 
         assert arrives_as() is first
     second = copy_from_ray()
     assert arrives_as() is second
+
+
+def test_an_empty_copy_that_ray_has_discarded_is_not_taken_for_the_callers_class() -> None:
+    rays: Any = importlib.import_module("ray.cloudpickle")
+    cls = type("Overdrawn", (Exception,), {"__module__": "__main__"})  # As in a worker, no module has it.
+    encoded = encode_exception(cls())
+    gc.disable()
+    try:
+        assert rays.loads(rays.dumps(cls)) is cls
+        assert type(decode_exception(encoded, no_handles)) is cls
+    finally:
+        gc.enable()
