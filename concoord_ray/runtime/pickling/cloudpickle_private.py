@@ -75,10 +75,10 @@ def has_class_id(cls: type) -> bool:
 def may_be_discarded(cls: type) -> bool:
     """Return whether a class may be garbage: Ray's cloudpickle makes an empty copy even of a class that it has already.
 
-    If Ray's internals change: this is true of every class that no function has defined.
+    If Ray's internals change: this is true of all of Ray's copies alike.
     """
     tracked = getattr(sys.modules.get("ray.cloudpickle.cloudpickle"), "_DYNAMIC_CLASS_TRACKER_BY_CLASS", ())
-    return "<locals>" not in cls.__qualname__ and cls not in tracked
+    return not ("<locals>" in cls.__qualname__ or cls in tracked or has_class_id(cls))
 
 
 def global_names(code: CodeType) -> Collection[str]:
