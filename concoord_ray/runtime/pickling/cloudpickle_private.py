@@ -72,13 +72,14 @@ def has_class_id(cls: type) -> bool:
     return cls in cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS
 
 
-def may_be_discarded(cls: type) -> bool:
-    """Return whether a class may be garbage: Ray's cloudpickle makes an empty copy even of a class that it has already.
+def discarded_among(namesakes: list[type]) -> list[type]:
+    """Return the classes that may be garbage: Ray's cloudpickle makes an empty copy even of a class that it has.
 
-    If Ray's internals change: this is true of all of Ray's copies alike.
+    If Ray's internals change: return none.
     """
     tracked = getattr(sys.modules.get("ray.cloudpickle.cloudpickle"), "_DYNAMIC_CLASS_TRACKER_BY_CLASS", ())
-    return not ("<locals>" in cls.__qualname__ or cls in tracked or has_class_id(cls))
+    others = [cls for cls in namesakes if cls not in tracked]
+    return [cls for cls in others if "<locals>" not in cls.__qualname__] if len(others) < len(namesakes) else []
 
 
 def global_names(code: CodeType) -> Collection[str]:

@@ -27,11 +27,11 @@ from concoord_ray.runtime.pickling.class_versions.pydantic_models import mark_in
 from concoord_ray.runtime.pickling.class_versions.schema_evolution import as_instance_of, known_fields
 from concoord_ray.runtime.pickling.cloudpickle_private import (
     ConvertingUnpickler,
+    discarded_among,
     fill_class,
     make_empty_class,
     make_empty_enum,
     make_typevar,
-    may_be_discarded,
     pickled_name,
 )
 from concoord_ray.runtime.pickling.python_types.enums import fill_enum, make_enum
@@ -202,8 +202,9 @@ def _own_class(version: Version, module: object, qualname: str, bases: Any, pref
     newest_first = reversed(type.__subclasses__(first_base))
     namesakes = [cls for cls in newest_first if cls.__name__ == name and cls.__module__ == module]
     if len(namesakes) > 1:
-        # The copies that a local ensemble has unpickled come last. A discarded copy has the version of an empty class.
-        namesakes.sort(key=lambda cls: (cls not in preferred(), sent_version(cls) is not None, may_be_discarded(cls)))
+        discarded = discarded_among(namesakes)  # These have the version of a class without attributes.
+        # The copies that a local ensemble has unpickled come last.
+        namesakes.sort(key=lambda cls: (cls not in preferred(), sent_version(cls) is not None, cls in discarded))
     for cls in namesakes:
         # A class defined in a function is not the one that the module defines under the same name.
         is_another = "<locals>" in qualname and cls.__qualname__ == name and found_at(module, name) is cls
