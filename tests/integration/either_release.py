@@ -18,7 +18,7 @@ import concoord_ray as concoord
 
 
 class Overdrawn(Exception):
-    pass
+    code = 402  # A reused worker of 1.0.0rc2 takes a discarded copy for a class without attributes.
 
 
 @concoord.replicated
