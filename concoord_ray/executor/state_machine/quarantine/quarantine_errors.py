@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from concoord_ray.errors import OutcomeUnknown, Quarantined
 from concoord_ray.executor.state_machine.snapshots.snapshot import REFUSED_BY_PICKLE
-from concoord_ray.executor.state_machine.tables.answers import Answer, raised, refuse
+from concoord_ray.executor.state_machine.tables.answers import AFTER_UPDATE, Answer, raised, refuse
 from concoord_ray.protocol.commands import Command, ObjectInfo, Quarantine, Resume
 from concoord_ray.protocol.family_keys import split_name
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
@@ -17,11 +17,6 @@ CALL_IS_KEPT = OutcomeUnknown(
 ADVICE_ON_OTHER_REPLIES = (
     "If a library has changed, put it back. To go on although callers were told something else, use "
     "concoord.upgrade(..., force=True) (--force)."
-)
-_AFTER_UPDATE = (
-    " If a library was updated, give each object and family that uses it its present class again: call "
-    "concoord.upgrade(..., force=True) (--force) without migrate, and name in classes= those that it only stores. If "
-    "that does not help, go back to the earlier version of the library: the data are kept."
 )
 _ONLY_IN_MEMORY = (
     " If pickling crashes, or its own __getstate__ fails, no snapshot has its data, and they are lost when the "
@@ -51,7 +46,7 @@ def refuse_quarantined(info: ObjectInfo, fault: FaultRecord, n_others: int) -> A
     if fault.kind is FaultKind.PICKLING:
         text += _ONLY_IN_MEMORY
     elif fault.kind is FaultKind.UNPICKLING and OtherPython.__name__ not in fault.cause:
-        text += _AFTER_UPDATE
+        text += f" {AFTER_UPDATE.format(library='a library')}"
     return refuse(Quarantined(text))
 
 

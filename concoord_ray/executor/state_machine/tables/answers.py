@@ -16,6 +16,7 @@ import inspect
 import re
 from collections.abc import Callable
 from functools import partial
+from traceback import walk_tb
 from types import CoroutineType, FunctionType, MethodType
 from typing import Any, NamedTuple
 
@@ -35,12 +36,19 @@ from concoord_ray.runtime.accepted_calls import cannot_create
 from concoord_ray.runtime.context import CallContext, Primitive
 from concoord_ray.runtime.last_act import WHAT_TO_WRITE
 from concoord_ray.runtime.methods import may_wait
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.values import values
+from concoord_ray.runtime.pickling.values.class_resolution import is_of_library, package_of
 from concoord_ray.runtime.pickling.values.exceptions import encode_exception
 from concoord_ray.runtime.pickling.values.opaque_values import encode_result
 from concoord_ray.runtime.safe_repr import text_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 
+AFTER_UPDATE = (
+    "If {library} was updated, give each object and family that uses it its present class again: call "
+    "concoord.upgrade(..., force=True) (--force) without migrate, and name in classes= those that it only stores. If "
+    "that does not help, go back to the earlier version of the library: the data are kept."
+)
 _CALLABLES = FunctionType, MethodType, type
 _OF_HANDLES = "remote", "aio", "options", "keyed"
 _REFUSED_OPERATOR = re.compile(r"[\w ']*'StoredHandle' [\w ]*(iterable|len\(\))")
@@ -131,10 +139,29 @@ def raised(error: BaseException, method: str = "") -> Answer:
         error = RuntimeError(f"a replicated method raised {type(error).__name__}({text_of(error)})")
     if type(error) is AttributeError and error.name in _OF_HANDLES and issubclass(type(error.obj), _CALLABLES):
         error.args = (_explain_missing(error.name, error.obj),)
+    elif type(error) is AttributeError and (library := _library_at_fault(error)):
+        advice = f". {AFTER_UPDATE.format(library=library)}"
+        error.args = (text_of(error).removesuffix(advice) + advice,)  # Several callers may get the same error.
     # Python words these errors. A handle with special methods that raise would claim to be a collection.
     if type(error) is TypeError and _REFUSED_OPERATOR.fullmatch(text_of(error)):
         error.args = (f"{text_of(error)}. {_INSTEAD_OF_OPERATORS}",)
     return Answer(Outcome.RAISED, encode_exception(for_caller(error, method) if method else error))
+
+
+def _library_at_fault(error: AttributeError) -> str:
+    """Return a library's name if one of its objects lacks a slot or a property that its class declares; else "".
+
+    That shows an object which another version of the library has pickled. No class declares a misspelled name.
+    """
+    if f"has no attribute {error.name!r}" not in text_of(error):  # The library has raised it on purpose.
+        return ""
+    if not any(error.name in vars(base) for base in type(error.obj).__mro__):
+        return ""
+    library = package_of(str(type(error.obj).__module__))
+    askers = [frame for frame, _ in walk_tb(error.__traceback__) if frame.f_code.co_name != "__getattr__"]
+    if not askers or package_of(askers[-1].f_globals.get("__name__", "")) != library:
+        return ""
+    return library if is_of_library(library) and not goes_by_value(type(error.obj)) else ""
 
 
 def _explain_missing(attribute: str, called: Any) -> str:
