@@ -784,7 +784,8 @@ def _work_queue(queue: Any) -> str:
         return "a call waits, though there is an item or room"
     in_flight = list(queue._in_flight.values())
     ready = [item_id for line in queue._ready._lines.values() for item_id in line]
-    if len(ready) != len(queue._ready) or sorted(queue._ready._lines) != list(queue._ready._priorities):
+    priorities = [priority for block in queue._ready._priorities._blocks for priority in block]
+    if len(ready) != len(queue._ready) or sorted(queue._ready._lines) != priorities:
         return "the indexes of the ready items are wrong"
     if queue._receipts != {item.id: item.receipt for item in in_flight}:
         return "the index of the items in flight is wrong"
