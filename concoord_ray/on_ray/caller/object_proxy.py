@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import weakref
 from collections.abc import AsyncIterator, Callable, Iterator, Sized
 from types import GeneratorType
 from typing import Any, ClassVar, Protocol
@@ -168,10 +169,13 @@ def _sendable(argument: Any) -> Any:
 @contextlib.contextmanager
 def _as_self(stand_in: _ObjectProxy) -> Iterator[None]:
     """Let the object's ``self`` arrive as the proxy, also inside a result such as a view, whose code expects it."""
+    # The client's timers may inherit this context, and would then keep an unnamed object alive.
+    reference = weakref.ref(stand_in)
 
     def make(ensemble: str, info: ObjectInfo) -> Any:
         handle = calls.make_handle(ensemble, info)
-        return stand_in if handle == stand_in._concoord_handle else handle
+        own = reference()
+        return own if own is not None and handle == own._concoord_handle else handle
 
     token = calls.make_for_proxy.set(make)
     try:

@@ -10,6 +10,7 @@ import functools
 import gc
 import inspect
 import pickle
+import weakref
 from collections.abc import Callable, Iterable, Iterator, MutableMapping
 from typing import Any
 
@@ -300,3 +301,11 @@ def test_a_copy_of_a_backend_is_the_backend_and_a_container_refuses(duplicate: C
 def test_a_proxy_in_place_of_a_handle_is_refused() -> None:
     with pytest.raises(TypeError, match="Pass the handle"):
         concoord.delete(new_store())
+
+
+def test_a_call_does_not_keep_its_proxy_alive() -> None:
+    tally = new_tally("ab")
+    assert len(tally) == 2
+    reference = weakref.ref(tally)
+    del tally
+    assert reference() is None
