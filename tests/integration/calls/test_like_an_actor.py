@@ -504,7 +504,8 @@ def test_outcome(case: Case, ensemble: concoord.Ensemble, monkeypatch: pytest.Mo
     monkeypatch.setattr("concoord_ray.on_ray.ray_private.refs_without_tasks._HANDOVER_S", 0.0)
     connection_to(ensemble.name).needs_gateway.clear()  # As in a new driver.
     assert (case.program(ACTORS), case.program(REPLICATED)) == (case.of_actor, case.of_replicated)
-    assert case.documented_as in (Path(__file__).parents[3] / "docs" / "from-ray.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "from-ray.md").read_text()
+    assert case.documented_as in " ".join(page.split())
 
 
 def test_outcomes_during_a_change_of_leader(own_ensemble: MakeEnsemble) -> None:
