@@ -1,4 +1,4 @@
-"""What frameworks find when they inspect a handle, and what becomes of methods with a library's decorator."""
+"""Tests of handles under a framework's inspection, and of methods with a library's decorator."""
 
 from __future__ import annotations
 

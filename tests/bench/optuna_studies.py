@@ -20,7 +20,7 @@ _N_TRIALS = 200
 
 
 class _ActorStorage:
-    """What users write today: an adapter that forwards each call to an actor."""
+    """An adapter that forwards each call to an actor, as users write without this package."""
 
     def __init__(self, cls: type) -> None:
         self._actor: Any = ray.remote(type("Storage", (cls,), {})).remote()

@@ -31,7 +31,7 @@ _OPERATORS = _BINARY | {f"__{name}__" for name in _OTHERS.split()}
 
 
 class _Proxied(Protocol):
-    """What a proxy needs of its ``Handle``."""
+    """The methods of a ``Handle`` that a proxy uses."""
 
     def concoord_info(self) -> ObjectInfo: ...
 
