@@ -7,6 +7,7 @@ block it returns at once, even if the next call needs it again.
 from __future__ import annotations
 
 import ctypes
+import functools
 import gc
 import time
 
@@ -45,14 +46,19 @@ def shrink_heap_of_thread() -> None:
 
 def _set_option(parameter: int, value: int) -> None:
     """Call ``mallopt``, if the C library has it."""
-    getattr(ctypes.CDLL(None), "mallopt", lambda *_: 0)(parameter, value)
+    getattr(_c_library(), "mallopt", lambda *_: 0)(parameter, value)
+
+
+@functools.cache  # Each CDLL defines a class, which only the garbage collector frees.
+def _c_library() -> ctypes.CDLL:
+    return ctypes.CDLL(None)
 
 
 class Trimmer:
     """Trims the heap of this process. Only glibc needs that, and has a function for it."""
 
     def __init__(self) -> None:
-        self._trim = getattr(ctypes.CDLL(None), "malloc_trim", lambda _: 0)
+        self._trim = getattr(_c_library(), "malloc_trim", lambda _: 0)
         self._not_before_s = 0.0
 
     def trim(self, *, collects: bool = False) -> bool:

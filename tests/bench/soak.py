@@ -7,10 +7,10 @@ which also upgrade a class. The user's state stays bounded, and no member restar
 from __future__ import annotations
 
 import asyncio
+import statistics
 import sys
 import tempfile
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -23,8 +23,12 @@ import ray
 import concoord_ray as concoord
 from tests.bench.ageing import TIMEOUT_S, measure_processes, run_job
 
-_N_SAMPLES = 9
+_N_PERIODS = 9
+#: Memory rises and falls with each snapshot, so a period's figure is the median of many samples.
+_SAMPLES_PER_PERIOD = 60
 _N_KEYS = 500
+#: Key ``n`` always has a value of ``n`` times this size, so the map holds a constant 5 MB.
+_SIZE_STEP_BYTES = 40
 
 
 @ray.remote(num_cpus=0)
@@ -53,8 +57,9 @@ def _mixed_calls() -> Callable[[int], None]:
     queue, work = concoord.PriorityQueue.remote(), concoord.WorkQueue.remote()
 
     def one_round(number: int) -> None:
+        key = number % _N_KEYS
         with lock:
-            values.set(number % _N_KEYS, bytes(number % 20_000), ttl=30)
+            values.set(key, bytes(key * _SIZE_STEP_BYTES), ttl=30)
         ray.get(queue.put.remote((number % 7, str(number))))
         queue.get()
         work.put(number)
@@ -80,6 +85,7 @@ def _repeat(step: Callable[[int], None], stop: threading.Event) -> int:
 
 def main(minutes: float = 90) -> None:
     """Run the load, and print each process's private memory in MB over time."""
+    n_samples = _N_PERIODS * _SAMPLES_PER_PERIOD
     samples: list[Counter[str]] = []
     stop = threading.Event()
     with (
@@ -92,17 +98,18 @@ def main(minutes: float = 90) -> None:
         steps = _mixed_calls(), partial(run_job, cluster.address_info["address"])
         loads = [pool.submit(_repeat, step, stop) for step in steps]
         try:
-            while len(samples) < _N_SAMPLES and not stop.wait(minutes * 60 / _N_SAMPLES):
+            while len(samples) < n_samples and not stop.wait(minutes * 60 / n_samples):
                 samples.append(measure_processes(dict(names)))
-                print(time.strftime("%T"), dict(samples[-1]), file=sys.stderr)
         finally:
             stop.set()
         print("{:,} rounds of calls, and {:,} jobs".format(*(load.result() for load in loads)))
         assert _names_by_pid() == names, "a member has restarted"
 
-    print(f"{'MB after minutes':40}", *(f"{minutes * (index + 1) / _N_SAMPLES:6.0f}" for index in range(_N_SAMPLES)))
+    periods = [samples[start : start + _SAMPLES_PER_PERIOD] for start in range(0, n_samples, _SAMPLES_PER_PERIOD)]
+    print(f"{'MB until minute':40}", *(f"{minutes * (index + 1) / _N_PERIODS:6.0f}" for index in range(_N_PERIODS)))
     for name in sorted(name for name in samples[-1] if name.startswith("kB of memory")):
-        print(f"{name.partition(': ')[2]:40}", *(f"{sample[name] / 1000:6.1f}" for sample in samples))
+        medians_kb = (statistics.median(sample[name] for sample in period) for period in periods)
+        print(f"{name.partition(': ')[2]:40}", *(f"{median_kb / 1000:6.1f}" for median_kb in medians_kb))
 
 
 def _names_by_pid() -> dict[int | None, str]:
