@@ -327,5 +327,5 @@ def test_a_class_that_allows_no_subclass_gets_advice() -> None:
 
 
 def test_an_unpicklable_result_of_a_librarys_method_gets_advice(library: Any) -> None:
-    with pytest.raises(TypeError, match=r"result cannot be pickled.*Override a library's method"):
+    with pytest.raises(TypeError, match=r"result cannot be pickled.*override it in a subclass"):
         concoord.replicated(library.Store).remote().nested()

@@ -122,7 +122,7 @@ def value(result: Any, objects: Callable[[], values.Objects] = dict) -> Answer:
             result.close()  # Else Python warns that it was never awaited.
             return raised(TypeError("the result is a coroutine: await it in the method"))
         text = "the call was executed, and its changes stay, but its result cannot be pickled"
-        advice = "Return plain data, such as a list. Override a library's method in a subclass for that."
+        advice = "Return plain data, such as a list. If the method is a library's, override it in a subclass."
         return raised(TypeError(f"{text}: {type(error).__name__}: {text_of(error)}. {advice}"))
 
 
