@@ -25,7 +25,8 @@ from tests.bench.ageing import TIMEOUT_S, measure_processes, run_job
 
 _N_PERIODS = 9
 #: Memory rises and falls with each snapshot, so a period's figure is the median of many samples.
-_SAMPLES_PER_PERIOD = 60
+#: The number is a prime, or the samples would keep in phase with the members' trimming of their heaps.
+_SAMPLES_PER_PERIOD = 97
 _N_KEYS = 500
 #: Key ``n`` always has a value of ``n`` times this size, so the map holds a constant 5 MB.
 _SIZE_STEP_BYTES = 40
