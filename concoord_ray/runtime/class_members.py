@@ -16,8 +16,13 @@ _Found = TypeVar("_Found")
 _Function = TypeVar("_Function")
 _added_methods: set[Any] = set()
 _caches_by_class: list[Any] = []
-#: Replicas get the last two as the first. These add only a signature, and ``with`` over the function itself.
-_WRAPT_TYPES = "FunctionWrapper", "_AdapterFunctionWrapper", "_SynchronizedFunctionWrapper"
+#: Replicas get each of these as the first. What the others add plays no part in a call.
+_WRAPT_TYPES = (
+    "FunctionWrapper",
+    "_AdapterFunctionWrapper",  # A signature.
+    "_SynchronizedFunctionWrapper",  # ``with`` over the function itself.
+    "_DeprecatedFunctionWrapper",  # Pickling by name, for the library Deprecated.
+)
 
 
 class OnClass:

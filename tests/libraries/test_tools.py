@@ -233,6 +233,7 @@ def test_patches_of_gevent_that_would_hang_the_program_are_refused(run: Run) -> 
 _SHOP = """
     import asyncio, os, typing, nest_asyncio, ray, sentry_sdk, structlog, wrapt, concoord_ray as concoord
     from beartype import beartype
+    from deprecated import deprecated
     from loguru import logger
     from sentry_sdk.integrations.ray import RayIntegration
     from typeguard import typechecked
@@ -260,6 +261,9 @@ _SHOP = """
         @typing.no_type_check
         async def exempt(self, number: int) -> int:
             return await asyncio.sleep(0.05, number)
+        @deprecated(reason="use checked")
+        def older(self, number):
+            return number
         @typechecked
         def guarded(self, number: int) -> int:
             return number
@@ -271,6 +275,7 @@ _SHOP = """
         @wrapt.synchronized
         def add(self):
             log.info("visit")
+            logger.info("visit")
             self.logger.info("visit")
             self.count += 1
             return self.count
@@ -284,10 +289,12 @@ _SHOP = """
     shop = concoord.replicated(Shop).options(name="shop", get_if_exists=True).remote()
     assert results(shop) == ["caught", 3, 4, 5]
     assert shop.wrapped(1) == 20
+    assert shop.older(6) == 6
     assert concoord.durable_map(price, [1], name="prices") == {1: 10}
     visits = Visits.options(name="visits", get_if_exists=True).remote()
     concoord.upgrade(visits, Visits)
     assert visits.add() == number_of_run
+    concoord.upgrade(visits, Visits, force=True)  # What the logger has cached meanwhile is no change of a global.
     concoord.shutdown("shop")
 """
 

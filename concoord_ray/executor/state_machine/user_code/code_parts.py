@@ -41,7 +41,7 @@ from concoord_ray.runtime.pickling.python_types.corrections import dict_getter
 from concoord_ray.runtime.pickling.value_parts import PLAIN, is_iterator
 from concoord_ray.runtime.pickling.values.class_resolution import package_of
 from concoord_ray.runtime.pickling.values.values import is_generator_manager
-from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.runtime.safe_repr import identity, type_name
 
 #: A variable is compared with its initial value by a digest. The digest looks at no more than this many values.
 _BUDGET = 20_000
@@ -149,10 +149,12 @@ class Parts:
 
     def _note_if_changeable(self, name: str) -> bool:
         """List a part as changeable, unless it is code. Return whether it is a variable."""
-        is_variable = not issubclass(type(self.values[name]), _NO_VARIABLES)
+        kind = type(self.values[name])
+        is_variable = not issubclass(kind, _NO_VARIABLES)
         if is_variable:
             self.changeable[name] = None
-        if is_adapter(type(self.values[name])):  # pydantic adds to its schema whenever another model uses that.
+        # pydantic adds to an adapter's schema whenever another model uses that. loguru caches which modules may log.
+        if is_adapter(kind) or type_name(kind) == "loguru._logger.Logger":
             self.of_libraries.add(name)
         return is_variable
 
