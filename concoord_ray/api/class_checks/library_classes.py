@@ -17,6 +17,7 @@ from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import OnClass
 from concoord_ray.runtime.pickling.class_versions.class_names import found_at
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import is_installed
+from concoord_ray.runtime.pickling.values.class_resolution import package_of
 
 #: Takes the place of such a subclass's module wherever the module's package would be sent by value.
 LIBRARY = "<library>"
@@ -51,6 +52,22 @@ def empty_subclass(cls: type) -> type:
 def authors_module(cls: type) -> str:
     """Return the module in which the user has written a class, or ``LIBRARY`` for an ``empty_subclass``."""
     return LIBRARY if _MARK in vars(cls) else str(cls.__module__)
+
+
+def class_to_send(cls: type, recorded_module: str) -> type:
+    """Return what to send for ``cls`` to an existing object, whose ``About.module`` is ``recorded_module``.
+
+    An object that has an installed package's class by value, as all have that 1.0.0rc2 created, goes on getting that
+    class by value. With the empty subclass, an unchanged class would be a new version, and an edited class would not.
+    """
+    has_by_value = _MARK in vars(cls) and package_of(recorded_module) == package_of(cls.__module__)
+    return cls.__bases__[0] if has_by_value else cls
+
+
+def library_modules(cls: type) -> list[str]:
+    """Return the modules of the library that define the bases of an ``empty_subclass``. Python's own do not count."""
+    packages = {package_of(cls.__module__)} - sys.stdlib_module_names
+    return sorted({base.__module__ for base in cls.__mro__ if package_of(base.__module__) in packages})
 
 
 def is_users_base(cls: type, base: type) -> bool:

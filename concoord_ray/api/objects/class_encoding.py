@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import inspect
+import sys
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from concoord_ray.api.class_checks.library_classes import authors_module
+from concoord_ray.api.class_checks.library_classes import LIBRARY, authors_module, library_modules
 from concoord_ray.api.class_checks.timed_reads import timed_reads
 from concoord_ray.api.objects.class_warnings import warn_of_settings
 from concoord_ray.errors import NotDeterministic
@@ -160,7 +161,8 @@ def needs_asyncio(cls: type) -> bool:
 def _source_digest(cls: type) -> bytes:
     """Return a hash of the source code of a class and the classes it uses, or ``b""`` if its source is unavailable."""
     uses = version_of(cls).uses if goes_by_value(cls) else ()
-    own_source = _source_text(cls)
+    definitions = map(sys.modules.get, library_modules(cls)) if authors_module(cls) == LIBRARY else [cls]
+    own_source = "".join(map(_source_text, definitions))
     if not own_source:
         return b""
     used_sources = [_source_text(found_at(*place.split(":"))) for place, _ in uses if place]

@@ -8,12 +8,12 @@ from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from concoord_ray.api.class_checks.library_classes import LIBRARY, authors_module
+from concoord_ray.api.class_checks.library_classes import LIBRARY
 from concoord_ray.api.ensembles.ensemble import has_ray
 from concoord_ray.api.names import or_default
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
 from concoord_ray.on_ray.cluster.environment import differing_libraries
-from concoord_ray.protocol.commands import OTHER_LIMIT, Create, MethodFlag, ObjectInfo, any_has
+from concoord_ray.protocol.commands import OTHER_LIMIT, About, Create, MethodFlag, ObjectInfo, any_has
 from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import is_shipped
@@ -53,27 +53,40 @@ _warned: WeakSet[type] = WeakSet()
 _compared: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
 
-def warn_of_edit(cls: type, creation: Create, info: ObjectInfo, ensemble: str) -> None:
-    """Warn, once for each class, if the object that ``creation`` has found runs another version of the class."""
-    if info.about.class_id == creation.about.class_id or cls in _warned or is_shipped(cls):
+def warn_of_edit(cls: type, own: About, info: ObjectInfo, ensemble: str) -> None:
+    """Warn, once for each class, if an existing object runs another version of the class than ``own`` describes."""
+    if info.about.class_id == own.class_id or cls in _warned or is_shipped(cls):
         return
-    # A library's class has no code of the user's. Up to 1.0.0rc2 its objects recorded the library's module.
-    is_of_library = info.about.module in (LIBRARY, cls.__module__) and info.class_name == cls.__name__
-    if is_of_library and authors_module(cls) == LIBRARY:
+    if info.about.module == own.module == LIBRARY and info.class_name == cls.__name__:  # It has no code of the user's.
         return
     _warned.add(cls)
     theirs, ours = (
         f"version {about.class_id.hex()[:6]}" + (f", {about.place}" if about.place else "")
-        for about in (info.about, creation.about)
+        for about in (info.about, own)
     )
+    origin = f"{cls.__module__}.{cls.__qualname__}"
     # Without it, the advice would upgrade a namesake in the default ensemble.
     keyword = "" if ensemble == or_default() else f", ensemble={ensemble!r}"
     text = (
-        f"The object called {info.name!r} exists, and was created from another version of {creation.origin} ({theirs}) "
+        f"The object called {info.name!r} exists, and was created from another version of {origin} ({theirs}) "
         f"than the one here ({ours}). Its methods do what the other version says. To give it the code here, and keep "
         f"its state: handle = concoord.upgrade({info.name!r}, {cls.__name__}{keyword})."
     )
     warn_caller(text, EditedClassWarning)
+
+
+def warn_of_unsent_edit(cls: type, own: About, info: ObjectInfo) -> None:
+    """Warn if an upgrade cannot give an object the source that ``own`` describes, since the replicas import it."""
+    has_other_source = all((own.source, info.about.source)) and own.source != info.about.source
+    if has_other_source and info.about.module == own.module == LIBRARY:
+        text = (
+            f"The installed source of {cls.__module__}.{cls.__qualname__} has changed, but an upgrade does not send "
+            f"it: the class was not decorated in its own package, so the replicas import it as a library. If the class "
+            f"is your own, put @concoord.replicated on its definition, and upgrade again before the ensemble restarts. "
+            f"If you have updated a library, restart the ensemble. One upgrade with force=True and without migrate "
+            f"then ends this warning."
+        )
+        warn_caller(text, EditedClassWarning)
 
 
 def warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:

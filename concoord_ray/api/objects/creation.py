@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, TypeVar, 
 
 import msgspec
 
+from concoord_ray.api.class_checks.library_classes import class_to_send
 from concoord_ray.api.ensembles.ensemble import advising_take_over, attach_or_init
 from concoord_ray.api.names import ensembles_in, full_name, name_prefix
 from concoord_ray.api.objects import import_time_handles
@@ -241,7 +242,9 @@ class ReplicatedClass(Generic[P, H_co]):
         self, connection: EnsembleConnection, creation: Create, info: ObjectInfo, texts: dict[str, str]
     ) -> Handle[Any]:
         """Return a handle for the ensemble's answer ``info``. Warn if that is an existing object, and differs."""
-        warn_of_edit(self._cls, creation, info, connection.plan.name)
+        sent = class_to_send(self._cls, info.about.module)
+        about = creation.about if sent is self._cls else encode_for_ensemble(sent).about
+        warn_of_edit(self._cls, about, info, connection.plan.name)
         warn_of_other_arguments(info, texts)
         warn_of_other_limit(creation, info)
         counted_ref = None

@@ -9,10 +9,10 @@ from typing import Any, Literal, NamedTuple, overload
 
 from msgspec.structs import replace
 
-from concoord_ray.api.class_checks.library_classes import empty_subclass, is_library_class
+from concoord_ray.api.class_checks.library_classes import class_to_send, empty_subclass, is_library_class
 from concoord_ray.api.ensembles.ensemble import advising_take_over
 from concoord_ray.api.objects.class_encoding import encode_for_ensemble
-from concoord_ray.api.objects.class_warnings import EditedClassWarning, warn_caller
+from concoord_ray.api.objects.class_warnings import EditedClassWarning, warn_caller, warn_of_unsent_edit
 from concoord_ray.api.objects.creation import ClassWithOptions, find_options
 from concoord_ray.api.objects.decorator import check_class
 from concoord_ray.api.objects.lookup import handle_of
@@ -164,7 +164,9 @@ def upgrade(
     classes = tuple(classes)
     _check_arguments(decorated.cls, classes, migrate)
     handle = _find_handle(name_or_handle, decorated, ensemble)
-    command, may_call_ray = _make_command(_with_kept_order(decorated, handle), migrate, classes)
+    decorated = _with_kept_order(_with_sent_class(decorated, handle), handle)
+    command, may_call_ray = _make_command(decorated, migrate, classes)
+    warn_of_unsent_edit(decorated.cls, command.about, handle.concoord_info())
     command = replace(command, force=force, skips_checks=not check, is_trial=dry_run)
     if dry_run:
         return _try_shards(handle, command)
@@ -192,6 +194,14 @@ def _with_options(cls: Any) -> ClassWithOptions:
             cls = empty_subclass(cls)
         check_class(cls, "refuse")
     return decorated or ClassWithOptions(cls, {})
+
+
+def _with_sent_class(decorated: ClassWithOptions, handle: Handle[Any]) -> ClassWithOptions:
+    """Replace an empty subclass by its base, if the object has that base by value."""
+    cls = class_to_send(decorated.cls, handle.concoord_info().about.module)
+    if cls is not decorated.cls:
+        check_class(cls, "warn")  # The decorator has not read this code, and its ``determinism`` is not known here.
+    return decorated._replace(cls=cls)
 
 
 def _with_kept_order(decorated: ClassWithOptions, handle: Handle[Any]) -> ClassWithOptions:

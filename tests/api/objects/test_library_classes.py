@@ -206,6 +206,65 @@ def test_an_installed_application_keeps_its_own_class(install: Callable[[str], A
     assert concoord.replicated(application.Own) is application.Own
 
 
+_TILL = """
+import concoord_ray as concoord
+
+{decorator}
+class Till:
+    def release(self):
+        return {release!r}
+"""
+
+
+def _reinstalled(module: Any, source: str) -> Any:
+    Path(module.__file__).write_text(source)
+    return importlib.reload(module)
+
+
+def _count_migration(till: Any) -> None:
+    till.n_migrations = getattr(till, "n_migrations", 0) + 1
+
+
+def _deploy(module: Any) -> Any:
+    """Run a deployment script from outside the installed package."""
+    cls: Any = concoord.replicated(module.Till)
+    cls.options(name="till", get_if_exists=True).remote()
+    return concoord.upgrade("till", cls, _count_migration)
+
+
+def test_an_object_that_has_an_installed_class_by_value_keeps_getting_its_edits(install: Callable[[str], Any]) -> None:
+    with local():
+        module = install(_TILL.format(decorator="@concoord.replicated", release="first"))  # As 1.0.0rc2 sent any class.
+        _deploy(module)
+        module = _reinstalled(module, _TILL.format(decorator="", release="first"))
+        assert _deploy(module).concoord_info().version == 1
+
+        module = _reinstalled(module, _TILL.format(decorator="", release="the second"))
+        with pytest.warns(concoord.EditedClassWarning, match="created from another version"):
+            _deploy(module)
+        till = _deploy(module)
+        assert (till.release(), till.concoord_info().version) == ("the second", 2)
+        assert not hasattr(module.Till, "remote")
+
+
+@pytest.mark.parametrize("is_own", [True, False])
+def test_an_upgrade_warns_of_an_edit_that_it_does_not_send(install: Callable[[str], Any], *, is_own: bool) -> None:
+    with local():
+        module = install(_TILL.format(decorator="", release="first"))
+        _deploy(module)
+        module = _reinstalled(module, _TILL.format(decorator="", release="the second"))
+        with pytest.warns(concoord.EditedClassWarning, match="an upgrade does not send it"):
+            assert _deploy(module).release() == "first"
+
+        if is_own:
+            module = _reinstalled(module, _TILL.format(decorator="@concoord.replicated", release="the second"))
+            assert concoord.upgrade("till", module.Till).release() == "the second"
+        else:
+            with pytest.warns(concoord.EditedClassWarning, match="an upgrade does not send it"):
+                concoord.upgrade("till", module.Till, force=True)
+            _deploy(module)  # The advice has ended the warning.
+
+
 def test_the_arguments_of_a_property_are_for_its_value(library: Any) -> None:
     store = concoord.replicated(library.Store).remote("aab")
     assert store.count("a") == 2
