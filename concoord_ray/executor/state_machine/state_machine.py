@@ -192,18 +192,18 @@ class StateMachine:
         self.quarantine_modes = QuarantineModes(state, effects, outbox, parked, cancellation, answers)
         self._quarantines = quarantines = Quarantines(state, outbox, self.quarantine_modes)
         self._faults = FaultRecords(state, effects, quarantines)
-        resumption = Resumption(state, effects, notes, quarantines, self.quarantine_modes, self._new_temporary)
+        self.resumption = Resumption(state, effects, notes, quarantines, self.quarantine_modes, self._new_temporary)
 
         self.deletion = deletion = Deletion(state, effects, cancellation, quarantines, config)
         creation = Creation(state, effects, notes, cancellation, deletion, config)
-        upgrades = Upgrades(state, effects, notes, resumption, deletion)
+        upgrades = Upgrades(state, effects, notes, self.resumption, deletion)
         self._object_restore = ObjectRestore(state, effects, creation, quarantines, self.quarantine_modes)
         self._families = Families(state, effects, notes, creation, self._faults)
         self._idle_keys = IdleKeys(state, effects, deletion, config)
         self._object_calls = ObjectCalls(state, effects, cancellation, self._sessions, self._faults, deletion, config)
         self.offer_sizes = self._object_calls.sizes
 
-        self._handlers = self._make_handlers(creation, upgrades, resumption)
+        self._handlers = self._make_handlers(creation, upgrades, self.resumption)
 
     def _make_handlers(
         self, creation: Creation, upgrades: Upgrades, resumption: Resumption

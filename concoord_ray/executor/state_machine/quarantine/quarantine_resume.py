@@ -48,6 +48,7 @@ class TemporaryMachine(Protocol):
     state: ReplicatedState
     effects: LogEffects
     quarantine_modes: QuarantineModes
+    resumption: Resumption
 
     def apply_batch(self, slot: int, batch: Batch, fault_records: Sequence[FaultRecord]) -> None:
         """Execute one slot."""
@@ -81,7 +82,7 @@ class Resumption:
         object_id = command.object_id
         if self._state.objects.info(object_id) is None:
             return no_such_id(object_id)
-        self._replay_kept_calls(object_id, None, Findings())
+        self.replay_kept_calls(object_id, None, Findings(), checks_replies=True)
         component = self._state.quarantines.component_of(object_id)
         self._thaw(component, blamed_id=object_id)
         for member_id in component:  # Each replica has replayed the kept calls by itself, and may differ now.
@@ -113,7 +114,8 @@ class Resumption:
         replayed_ids = dict.fromkeys(filter(quarantines.has_kept_calls, quarantined_ids))
         for object_id in replayed_ids:
             # One replay covers a whole component, and this does nothing for its other objects.
-            if (error := self._replay_kept_calls(object_id, command, findings)) is not None:
+            error = self.replay_kept_calls(object_id, command, findings, checks_replies=not command.force)
+            if error is not None:
                 return error
         for object_id in replayed_ids:
             successor = objects.find(by_id[object_id].info.name or "")
@@ -148,7 +150,9 @@ class Resumption:
                 raise cannot_execute(blamed_id, FaultKind.UNPICKLING, "unpickling", cause) from error
         self._quarantines.forget_ended()
 
-    def _replay_kept_calls(self, object_id: int, upgrade: Upgrade | None, findings: Findings) -> Answer | None:
+    def replay_kept_calls(
+        self, object_id: int, upgrade: Upgrade | None, findings: Findings, *, checks_replies: bool
+    ) -> Answer | None:
         """Replay the kept calls of an object's component, if it has any, but leave it frozen.
 
         Returns the error if ``upgrade`` raises. Raises CannotExecute.
@@ -158,7 +162,8 @@ class Resumption:
         component = self._state.quarantines.component_of(object_id)
         try:
             with MARKER.blaming(object_id):
-                if (failure := self._replay_incident(object_id, component, upgrade, findings)) is not None:
+                failure = self._replay_incident(object_id, upgrade, findings, checks_replies=checks_replies)
+                if failure is not None:
                     return failure
         except Exception as error:  # Whatever unpickling raises.
             count = sum(case.calls for case in component.values())
@@ -169,12 +174,13 @@ class Resumption:
         return None
 
     def _replay_incident(
-        self, object_id: int, component: _Component, upgrade: Upgrade | None, findings: Findings
+        self, object_id: int, upgrade: Upgrade | None, findings: Findings, *, checks_replies: bool
     ) -> Answer | None:
         """Replay a component's incident in a temporary state machine, and copy the component's objects from there.
 
         Returns the error if ``upgrade`` raises. After any error this state machine is as it was.
         """
+        component = self._state.quarantines.component_of(object_id)
         key = component[object_id].incident
         incident = self._state.quarantines.incidents[key]
         cases = self._state.quarantines.cases
@@ -186,7 +192,7 @@ class Resumption:
         key_names = {info.name for info in infos if info.key_text}
         replay = _IncidentReplay(temporary, incident.batches, in_force, component, key_names)
         if upgrade is None:
-            replay.run()
+            replay.run(checks_replies=checks_replies)
         else:
             own_faults = (fault for fault in incident.fault_records if object_id in fault.objects)
             first_lifted = next((fault for fault in own_faults if fault not in in_force), component[object_id].fault)
@@ -274,17 +280,19 @@ class _IncidentReplay:
         self._fault_records = fault_records
         self._component = component
         self._key_names = key_names
-        self._checks_replies = True
         self._logged_digests = {digests.slot: digests for batch in self._remaining for digests in batch.digests}
         state.keyed_objects.pin(component)
         for object_id in state.unreadable.keys() - component.keys():  # No entry executes while these are not frozen.
             temporary.quarantine_modes.freeze(object_id, refuse(CALL_IS_KEPT))
 
-    def run(self) -> None:
+    def run(self, *, checks_replies: bool) -> None:
         """Replay the remaining slots. Raises CannotExecute if the result contradicts what callers were told."""
         while self._remaining:
             self._replay_slot()
-        if not self._checks_replies:
+        # A shorter incident may lie within this one. Its fault record has stayed in force, and has kept calls again.
+        for object_id in list(filter(self._is_replayed, self._state.quarantines.cases)):
+            self._temporary.resumption.replay_kept_calls(object_id, None, Findings(), checks_replies=checks_replies)
+        if not checks_replies:
             return
         for fault in self._state.checks.list_differences():
             if fault.kind is FaultKind.REPLY and self._is_replayed(fault.objects[0]):
@@ -298,7 +306,6 @@ class _IncidentReplay:
         ``Create``, it constructs the new class instead of the faulty one.
         """
         objects = self._state.objects
-        self._checks_replies = not upgrade.force
         while self._remaining and self._state.next_slot < fault.slot:
             self._replay_slot()
         faulty = self._find_command_at_fault(fault)
@@ -312,7 +319,7 @@ class _IncidentReplay:
             return error
         if isinstance(faulty, (Create, Upgrade)):  # So that a replayed upgrade to the faulty class does nothing.
             record.count_as_past([faulty.about.class_id])
-        self.run()
+        self.run(checks_replies=not upgrade.force)
         if record.info.about.class_id != upgrade.about.class_id:
             raise ValueError("another upgrade is among them, so resume the object before you upgrade it")
         return None

@@ -385,6 +385,22 @@ def test_a_call_that_another_fault_record_has_skipped_is_replayed_only_if_that_k
     assert client.call(bad, "add", 0) == total
 
 
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_an_earlier_fault_does_not_lose_the_calls_that_a_shorter_incident_has_kept(
+    log: JudgedLog, client: Client, is_upgraded: bool
+) -> None:
+    """One replay fails at the second call. After a refused call, another replay fails at the first."""
+    bad, slot = client.create(Worker), len(log.batches)
+    for amount in (1, 2, 4):
+        client.call(bad, "add", amount)
+    shorter = FaultRecord((bad,), "it", "crashed", slot + 1, 0, answered_below=len(log.batches), keeps_calls=True)
+    log.replay_with_fault(bad, slot + 1)
+    assert refused(client.ask(calling(bad, "add", 8))) == "Quarantined"
+    log.replay_with_fault(bad, slot, FaultKind.OTHER, None, shorter)
+    client.ask(upgrading(bad, Fixed, force=True) if is_upgraded else Resume(bad))
+    assert client.call(bad, "add", 0) == (700 if is_upgraded else 7)
+
+
 def test_the_fixed_class_gets_the_calls_from_its_own_fault_on(log: JudgedLog, client: Client) -> None:
     first, bad, slot = client.create(Worker), client.create(Worker), len(log.batches)
     for each, amount in ((first, 1), (bad, 1), (bad, 2)):
