@@ -20,7 +20,7 @@ from tests.sim.scenario import Kind
 
 
 @mutant(vote_log, "crc32", Kind.STORAGE, "ServedAsWritten ChosenByMajority OneValuePerSlot", seeds=300)
-def _unchecked(_: Any) -> int:
+def _unchecked(*_: Any) -> int:
     """Frames have no checksums."""
     return 0
 
