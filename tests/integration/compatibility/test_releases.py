@@ -85,7 +85,8 @@ def test_callers_of_both_releases_use_the_ensembles_of_both(releases: Releases) 
     for release, name in ((old, "new"), (new, "old")):
         assert "account of" in releases.command(release, "ls", "--name", name)
         assert "Objects in use: 0 of" in releases.command(release, "ps", "--name", name)
-    assert f"Release {LAST_RELEASE}." in releases.command(new, "status", "--wait-ready", "--name", "old")
+    # A process of the ended jobs may count as a caller, until its session expires.
+    until(lambda: f"Release {LAST_RELEASE}." in releases.command(new, "status", "--wait-ready", "--name", "old"))
     with contextlib.closing(releases.start(old, "-c", STAYING, address)) as staying:
         assert staying.line(PATIENCE_S) == "new"
         shown = re.compile(f"Release {RELEASE}; callers: [0-9]+ of {LAST_RELEASE}")
