@@ -136,7 +136,7 @@ def test_without_ray_get_connects_and_other_questions_raise_a_clear_error(cluste
             try:
                 look()
             except concoord.ConfigurationError as error:
-                print("ray.init()" in str(error))
+                print("ray.init('auto')" in str(error))
         concoord.shutdown()
         os.environ["RAY_ADDRESS"] = address
         try:
@@ -161,7 +161,7 @@ def test_handles_work_again_after_ray_shutdown_and_init(drivers: Drivers, ensemb
         try:
             counter.increment()
         except concoord.ConfigurationError as error:
-            print("ray.init()" in str(error))
+            print("ray.init('auto')" in str(error))
         ray.init(address=address, log_to_driver=False)
         print(counter.increment(), ray.get(counter.increment.remote()))
         print(pickle.loads(pickle.dumps(counter)).increment())
