@@ -47,6 +47,7 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
+from concoord_ray.runtime.class_members import nested_code
 from concoord_ray.runtime.pickling.class_versions.code_versions import sent_functions
 from concoord_ray.testing import clock
 from concoord_ray.testing import replica as replica_module
@@ -90,6 +91,11 @@ class Waits(BaseException):
 
 class OtherBytecode(BaseException):
     """Another patch of Python has compiled the stored class, so the rest of the section does not apply."""
+
+
+def _bytecode_of(cls: type) -> set[bytes]:
+    """Return the bytecode of a class's functions, and of their generator expressions, which differs between patches."""
+    return {code.co_code for function in sent_functions(cls) for code in nested_code(function.__code__)}
 
 
 class _Names(dict[str, Any]):
@@ -305,8 +311,7 @@ class Player:
     def needs_bytecode(self, handle: Any, cls: type) -> None:
         """End the section unless an object's stored class has the bytecode of ``cls``."""
         stored = self._replica.machine.objects[handle.concoord_info().object_id].code.cls
-        theirs, ours = ({each.__code__.co_code for each in sent_functions(kind)} for kind in (stored, cls))
-        if theirs != ours:
+        if _bytecode_of(stored) != _bytecode_of(cls):
             raise OtherBytecode
 
     # In place of the client.

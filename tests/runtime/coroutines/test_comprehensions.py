@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -56,6 +57,10 @@ def table(load: Load, tmp_path: Path, expression: str) -> Any:
     return load(source, "tables", str(tmp_path)).Table
 
 
+@pytest.mark.skipif(
+    (3, 13) <= sys.version_info < (3, 13, 3),
+    reason="Python itself crashes on f_locals if a comprehension's variable shadows a closure variable",
+)
 @pytest.mark.parametrize(
     "expression",
     [
