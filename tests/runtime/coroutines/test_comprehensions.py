@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.executor.state_machine.log import Log, calling, error
+from tests.runtime.coroutines.programs import CRASHES_ON_LOOKUPS
 from tests.runtime.coroutines.test_identities import check
 from tests.runtime.pickling.releases import Load
 
@@ -57,10 +57,7 @@ def table(load: Load, tmp_path: Path, expression: str) -> Any:
     return load(source, "tables", str(tmp_path)).Table
 
 
-@pytest.mark.skipif(
-    (3, 13) <= sys.version_info < (3, 13, 3),
-    reason="Python itself crashes on f_locals if a comprehension's variable shadows a closure variable",
-)
+@pytest.mark.skipif(CRASHES_ON_LOOKUPS, reason="this patch of Python crashes on the uncompiled method")
 @pytest.mark.parametrize(
     "expression",
     [
