@@ -15,7 +15,7 @@ N_METHODS = 4
 HAS_TIMEOUT = sys.version_info >= (3, 11)
 #: Whether Python itself crashes on a lookup by name in a comprehension whose variable shadows a closure variable.
 CRASHES_ON_LOOKUPS = (3, 13) <= sys.version_info < (3, 13, 3)
-_LOOKUPS = ["{}"] if CRASHES_ON_LOOKUPS else ["eval({!r})", "locals()[{!r}]", "of_caller({!r})"]
+_READS_OF_A_NAME = ["{}"] if CRASHES_ON_LOOKUPS else ["eval({!r})", "locals()[{!r}]", "of_caller({!r})"]
 
 _HEAD = '''
 import asyncio
@@ -284,7 +284,7 @@ class _Writer:
             "v": lambda: self._value(self._random.randrange(3) if "\n" in form or depth > 0 else 0, depth),
             "x": lambda: choose("abc"),
             "m": lambda: name,
-            "e": lambda: choose(_LOOKUPS).format(name),
+            "e": lambda: choose(_READS_OF_A_NAME).format(name),
             "c": lambda: self.fill(choose(_COROUTINES), 0),
             "k": lambda: choose("0123"),
             "q": lambda: f"self.queues[{choose('012')}]",
