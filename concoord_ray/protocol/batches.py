@@ -16,7 +16,7 @@ from concoord_ray.protocol.user_code_faults import FaultRecord, may_follow_from_
 
 #: The version of the rules by which commands are executed. Each release has the next one, and executes no slot of
 #: another (``protocol.older_saved_state``). It is also the number of the format of all that a release stores.
-RULES_VERSION = 12
+RULES_VERSION = 13
 #: The size of ``Batch.entropy``.
 ENTROPY_BYTES = 32
 

@@ -18,6 +18,7 @@ COMMITS = {
     "0.9.0": "a646a63a40f1d83b53f10df2586e81faddfe6219",
     "1.0.0rc1": "eec229d6bd58f1cc2f96fde80bdb77e099786f6e",
     "1.0.0rc2": "d621a8e215a768f2f78bded930d280f9838a3148",
+    "1.0.0rc3": "49e846b152b956a167395fcea7e9adbd52213977",
 }
 ROOT = Path(__file__).resolve().parents[2]
 

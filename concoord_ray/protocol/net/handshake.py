@@ -41,7 +41,7 @@ from concoord_ray.paxos.messages import Member, Role
 #: (``protocol.version_compatibility``).
 PROTOCOL_VERSION = 4
 #: The protocol that members speak among themselves. Each release has a new one, so members of two releases never mix.
-MEMBER_PROTOCOL = 12
+MEMBER_PROTOCOL = 13
 #: Part of every proof, so that no other use of the secret can yield one.
 _PROOF_DOMAIN = "concoord_ray release"
 
