@@ -44,8 +44,7 @@ class Addition(NamedTuple):
 #: A key is a command (``"Flush"``), a field of a command or of a record in it (``"Delete.is_trial"``), a method of a
 #: shipped class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``). A field counts only if it has
 #: another value than its default, and a keyword only if it is neither None nor False.
-#: The key "proxy" stands for the calls that only ``concoord.proxy`` makes.
-ADDITIONS: dict[str, Addition] = {"proxy": Addition("1.0.0rc3", "concoord.proxy")}
+ADDITIONS: dict[str, Addition] = {}
 
 
 @functools.cache

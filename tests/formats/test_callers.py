@@ -58,7 +58,7 @@ def test_nothing_that_the_last_release_knows_has_changed() -> None:
 
 @after_a_release
 def test_every_addition_is_listed_for_callers_to_hold_back() -> None:
-    assert sorted(additions(LAST, NOW)) == sorted(ADDITIONS.keys() - {"proxy"})  # Its calls have no new field.
+    assert sorted(additions(LAST, NOW)) == sorted(ADDITIONS)
 
 
 @pytest.mark.parametrize(

@@ -49,7 +49,6 @@ def proxy(handle: object, cls: Any) -> Any:
 
     Raises:
         TypeError: If the object is not an instance of ``cls``, or is a built-in object such as a ``Lock``.
-        OtherVersion: If the ensemble runs a release before 1.0.0rc3.
 
     Examples:
         ```python

@@ -496,16 +496,6 @@ class Method(Generic[P, R]):
         )
 
 
-class _MethodForProxy(Method[..., Any]):
-    """One of the calls that only proxies make. An ensemble of an earlier release is not sent them."""
-
-    __slots__ = ()
-
-    @override
-    def _command(self, *args: Any, **kwargs: Any) -> Call:
-        return replace(super()._command(*args, **kwargs), addition="proxy")
-
-
 class _GivingBack(Method[P, R]):
     """A method that gives something back, such as ``release``. The call is sent even if its caller is interrupted."""
 
@@ -840,7 +830,7 @@ class Handle(HandleBase, Reference, Generic[T]):
 
     def concoord_proxy_method(self, name: str, flags: int) -> Method[..., Any]:
         """Return the method for one of the calls that only proxies make."""
-        return _MethodForProxy(self, name, flags)
+        return Method(self, name, flags)
 
     def concoord_help(self, method: str) -> Help:
         """Return the docstring and signature of a method."""

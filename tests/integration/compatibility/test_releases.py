@@ -30,9 +30,8 @@ ray.init(sys.argv[1], log_to_driver=False)
 for refused in (concoord.shutdown, concoord.recover):
     with pytest.raises(concoord.OtherVersion, match="'old' has {LAST_RELEASE}"):
         refused("old")
-handle = concoord.replicated(type("Box", (), {{}})).options(ensemble="old").remote()
-with pytest.raises(concoord.OtherVersion, match="concoord.proxy needs an ensemble of concoord_ray 1.0.0rc3"):
-    concoord.proxy(handle, object)
+handle = concoord.replicated(type("Box", (), {{"size": 3}})).options(ensemble="old").remote()
+assert concoord.proxy(handle, object).size == 3
 """
 STAYING = """
 import sys, time, ray, concoord_ray as concoord
