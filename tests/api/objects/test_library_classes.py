@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import collections
 import copy
+import functools
 import importlib
 import itertools
 import pickle
@@ -280,6 +281,34 @@ def test_an_inherited_generator_is_read_to_its_end(library: Any) -> None:
     assert list(store.each_async()) == [1, 2, 3]
     with pytest.raises(TypeError, match=r"Own\.waiting awaits something that is not ready"):
         store.waiting()
+
+
+def test_a_users_generator_raises_and_keeps_its_items(library: Any) -> None:
+    class Inbox(library.Store):  # type: ignore[misc]
+        def _drain(self) -> Iterator[int]:
+            while self.items:
+                yield self.items.pop()
+
+        def drain(self) -> Iterator[int]:
+            return self._drain()
+
+        @functools.singledispatchmethod  # The wrapper is a library's function, and the method is still the user's.
+        def wrapped(self, _: object) -> Iterator[int]:
+            return self._drain()
+
+        @property
+        def drained(self) -> Iterator[int]:
+            return self._drain()
+
+        def __getattr__(self, name: str) -> Any:
+            return self._drain if name == "forwarded" else object.__getattribute__(self, name)
+
+    inbox = concoord.replicated(Inbox).remote([1, 2, 3])
+    proxy = concoord.proxy(inbox, library.Store)
+    for call in (inbox.drain, proxy.drain, lambda: proxy.wrapped(0), lambda: proxy.drained, proxy.forwarded):
+        with pytest.raises(TypeError, match=r"cannot be pickled.*such as a list"):
+            call()
+    assert list(proxy.each()) == [1, 2, 3]
 
 
 @pytest.mark.parametrize(

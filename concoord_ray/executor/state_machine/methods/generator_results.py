@@ -1,4 +1,4 @@
-"""Read a generator that a method has returned to its end, since a call has one result and a generator has no pickle.
+"""Read a library's generator to its end, since a call has one result and a generator cannot be pickled.
 
 An endless generator must end in an error before the watchdog quarantines its object. Every replica has to stop at the
 same item, so the limits are on the items, and not on time or memory.
