@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
 from typing import Any, Protocol, TypeVar, get_origin, overload
 
@@ -33,8 +34,9 @@ def proxy(handle: object, cls: Any) -> Any:
     nothing. That suits a storage backend, and not a container that hands out live parts.
 
     Each use of a public method, attribute, property or operator is one linearizable call. Plain methods block, and
-    async methods are awaited. Private names raise AttributeError. A generator that is passed as an argument is first
-    read to its end.
+    async methods are awaited. A method that is plain in ``cls`` blocks even if the object's class overrides it with an
+    async method. Private names raise AttributeError. A generator that is passed as an argument is first read to its
+    end.
 
     Like a handle, a proxy can be passed to tasks and actors, and keeps an unnamed object alive. In an argument, the
     object's own proxy arrives as ``self``. Other objects can store the proxy and pass it on, but need the handle for
@@ -75,4 +77,15 @@ def proxy(handle: object, cls: Any) -> Any:
             f"class, or one of its base classes."
         )
     handle.concoord_refresh()  # An upgrade may have turned a method into a property.
-    return handle.concoord_proxy(cls, kinds)
+    # Code that was written for ``cls`` would never await an async override, so the call would never be made.
+    blocking = {name: "plain" for name, kind in kinds.items() if kind == "async" and _is_plain_method(cls, name)}
+    return handle.concoord_proxy(cls, kinds | blocking)
+
+
+def _is_plain_method(cls: type, name: str) -> bool:
+    """Return whether ``cls`` has a method of this name that its callers do not await."""
+    method = getattr(cls, name, None)
+    if name in ("__aenter__", "__aexit__", "__anext__") or not inspect.isroutine(method):
+        return False
+    # A decorator's plain wrapper passes on the coroutine of the async function that it wraps.
+    return not inspect.iscoroutinefunction(inspect.unwrap(method, stop=inspect.iscoroutinefunction))

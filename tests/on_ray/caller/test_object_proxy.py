@@ -309,3 +309,52 @@ def test_a_call_does_not_keep_its_proxy_alive() -> None:
     reference = weakref.ref(tally)
     del tally
     assert reference() is None
+
+
+def _passing_through(function: Any) -> Any:
+    return functools.wraps(function)(lambda self: function(self))  # noqa: PLW0108
+
+
+class Limiter:
+    def acquire(self) -> Any:
+        raise NotImplementedError
+
+    def __call__(self) -> Any:
+        raise NotImplementedError
+
+    async def acquire_async(self) -> Any:
+        raise NotImplementedError
+
+    def __anext__(self) -> Any:
+        raise NotImplementedError
+
+    decorated = _passing_through(acquire_async)
+
+
+class AsyncLimiter(Limiter):
+    count = 0
+
+    async def acquire(self) -> int:
+        await asyncio.sleep(0)
+        self.count += 1
+        return self.count
+
+    __call__ = acquire_async = decorated = __anext__ = acquire
+
+
+def test_an_async_override_blocks_if_the_method_is_plain_in_the_given_class() -> None:
+    cls: Any = concoord.replicated(type("Shared", (AsyncLimiter,), {"__module__": __name__}))
+    handle = cls.remote()
+    limiter = concoord.proxy(handle, Limiter)
+    assert [limiter.acquire(), limiter(), pickle.loads(pickle.dumps(limiter)).acquire()] == [1, 2, 3]
+
+    async def main() -> list[int]:
+        subclass = concoord.proxy(handle, cls)
+        return [
+            await limiter.acquire_async(),
+            await limiter.decorated(),
+            await anext(limiter),
+            await subclass.acquire(),
+        ]
+
+    assert asyncio.run(main()) == [4, 5, 6, 7]
