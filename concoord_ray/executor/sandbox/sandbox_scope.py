@@ -19,6 +19,8 @@ _OUTSIDERS = frozenset(
     {"asyncio", "cloudpickle", "concurrent", "logging", "multiprocessing", "queue", "selectors", "subprocess"}
     | {"ray", "tempfile", "threading", "_pytest"}
 )
+#: These packages of Ray are ordinary libraries: their replay buffers, schedulers and searchers can be replicated.
+_RAY_LIBRARIES = ("ray.rllib", "ray.tune")
 #: In a local ensemble, a finalizer may run the client in the middle of a method.
 _CLIENT = (f"{PACKAGE}.client.", f"{PACKAGE}.testing.")
 
@@ -36,7 +38,7 @@ def calling_code() -> tuple[CallContext | None, str]:
     while (module := str(frame.f_globals.get("__name__"))) in _GO_BETWEENS and frame.f_back is not None:
         frame = frame.f_back
     package = module.partition(".")[0]
-    if package in _OUTSIDERS or module.startswith(_CLIENT):
+    if (package in _OUTSIDERS and not module.startswith(_RAY_LIBRARIES)) or module.startswith(_CLIENT):
         return None, ""
     is_imported = frame.f_globals.get("__spec__")  # The globals of a function that was sent by value have none.
     return call, package if is_imported else ""

@@ -493,6 +493,18 @@ def test_the_constructors_and_the_method_of_one_command_draw_different_values() 
         assert are_distinct(*diaries["a"].all(), *diaries["b"].all())
 
 
+@pytest.mark.parametrize(
+    ("module", "is_replicated"),
+    [("ray.rllib.env.single_agent_episode", True), ("ray.tune.schedulers.pbt", True), ("ray.util.metrics", False)],
+)
+def test_rllib_and_tune_get_the_logs_clock_unlike_the_rest_of_ray(module: str, is_replicated: bool) -> None:
+    with local() as here:
+        run = concoord.replicated(Runner).remote().run
+        here.advance(1e6)
+        seen = run(lambda: eval("time.time()", {"__name__": module, "time": time}))
+        assert (seen > time.time() + 1e5) == is_replicated
+
+
 def test_a_local_ensemble_moves_the_clocks_of_methods_and_leaves_the_test_alone(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
