@@ -121,7 +121,8 @@ LOCAL_TIME = Rule("uses the local time zone, which is UTC on replicas, but not i
              'datetime.now(ZoneInfo("Europe/Paris")).date()', is_sure=False)
 #: The builtins that use the local time zone, by ``__qualname__``, each with the most arguments with which it does so.
 LOCAL_CLOCKS = {"datetime.now": 0, "datetime.today": 0, "date.today": 0, "datetime.fromtimestamp": 1,
-                "date.fromtimestamp": 1, "localtime": 1, "ctime": 1, "asctime": 0, "strftime": 1}
+                "date.fromtimestamp": 1, "localtime": 1, "ctime": 1, "asctime": 0, "strftime": 1, "mktime": 1,
+                "astimezone": 0}
 # fmt: on
 
 

@@ -358,6 +358,11 @@ class _FunctionScan:
             call_offset = _find_call(self._instructions, step, following)
             if call_offset is not None:
                 self._check_call(value, call_offset, step, following)
+        elif step.op in _LOAD_ATTRIBUTE and step.argument == "astimezone":
+            # The type of a value is unknown here, but only dates and times have a method of this name.
+            call_offset = _find_call(self._instructions, step, following)
+            if call_offset is not None:
+                self._check_local_time(step.argument, call_offset, step)
 
     def _check_call(self, called: Any, call_offset: int, step: _Instruction, following: _Instruction) -> None:
         """Check a function or class that ``step`` has loaded, and that the instruction at ``call_offset`` calls."""
