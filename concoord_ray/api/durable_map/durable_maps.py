@@ -397,6 +397,7 @@ class _MapCaller:
                 self._name,
                 ", ".join(sorted(uncompared_arguments)),
             )
+        has_logged_failure = False
         with ProgressDisplay(self._name, len(self._labels), len(self._results)) as display:
             while True:
                 display.show(len(self._results), len(self._tracebacks), self._status.n_older_chunks)
@@ -405,6 +406,11 @@ class _MapCaller:
                     break
                 if self._status.pool_failure is not None:
                     _raise_pool_failure(self._name, *self._status.pool_failure)
+                # A typo fails every item, and the user should not have to wait for the last item to see the error.
+                if self._tracebacks and not (has_logged_failure or have_all_ended):
+                    has_logged_failure = True
+                    display.end_line()
+                    self._log_first_failure()
                 if self._add_unclaimed():
                     self._handle.wait(_POLL_S)
                 self._read()
@@ -422,6 +428,16 @@ class _MapCaller:
             failures = self._items.labelled(self._tracebacks)
             raise ItemsFailed(_failure_text(self._name, failures, len(self._labels)), failures, results)
         return results
+
+    def _log_first_failure(self) -> None:
+        key, traceback = next(iter(self._tracebacks.items()))
+        logger.warning(
+            "The item %s of %r has failed. The other items continue, and further failures are only counted until "
+            "ItemsFailed is raised at the end. The traceback:\n\n%s",
+            reprlib.repr(self._labels[key]),
+            self._name,
+            traceback,
+        )
 
     def _read(self) -> None:
         """Read all that is new."""

@@ -34,6 +34,11 @@ class ProgressDisplay:
         if self._is_terminal or self._unwritten:
             print(self._unwritten, file=sys.stderr, flush=True)  # noqa: T201
 
+    def end_line(self) -> None:
+        """End the bar's line on a terminal, so that other text starts on a new line."""
+        if self._is_terminal:
+            print(file=sys.stderr)  # noqa: T201
+
     def show(self, n_done: int, n_failed: int, n_older_chunks: int) -> None:
         """Show the counts, unless a log has just got a line."""
         text = self._text(n_done, n_failed, n_older_chunks)

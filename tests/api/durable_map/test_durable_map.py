@@ -292,6 +292,26 @@ def test_delete_stops_it() -> None:
     assert runs == [0]
 
 
+def test_the_first_failure_is_logged_while_other_items_run(caplog: pytest.LogCaptureFixture) -> None:
+    gate = threading.Event()
+
+    def work(item: str) -> None:
+        if item != "first":
+            gate.wait(60)
+        raise NameError(f"a typo in the {item}")
+
+    outcome = in_background(work, ["first", "second", "third"], max_in_flight=1)
+    try:
+        until(lambda: caplog.messages)
+    finally:
+        gate.set()
+    assert isinstance(outcome.exception(60), concoord.ItemsFailed)
+    (message,) = caplog.messages
+    assert message.startswith("The item 'first' of 'map' has failed.")
+    assert "Traceback" in message
+    assert "NameError: a typo in the first" in message
+
+
 def test_it_shows_a_bar_on_a_terminal_and_lines_elsewhere(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stderr", log := io.StringIO())
     concoord.durable_map(abs, range(5), name="map")
