@@ -23,6 +23,7 @@ from concoord_ray.objects.equality import check_keys, comparable
 from concoord_ray.objects.watch_history import Watchable
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import Shape
+from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import KeepsTimes, Primitive, current
 from concoord_ray.runtime.methods import audited, readonly, stores
@@ -43,6 +44,12 @@ _SWEPT = 8
 _SWEEP_INTERVAL_S = 0.05
 _SWEEP_S_PER_ENTRY = 2e-5
 _MISSING: Any = object()
+_TAKEN_OVER = (
+    "Warning: Set.add(..., ephemeral=True) returned False, but has taken the element over from another process. The "
+    "element will now be removed when this caller ends, even if its previous owner still runs. That is right for a "
+    "server that registers again after a restart. To claim something exclusively, use Map.put_if_absent: if "
+    "claims.put_if_absent(key, True, ephemeral=True) is None, the key is yours. Each set warns only once.\n"
+)
 
 
 @stored("Counter")
@@ -792,6 +799,9 @@ class Set(ShippedContainer, Generic[K]):
         ```
     """
 
+    #: Whether a caller has been warned that its ``add`` took over another caller's ephemeral element.
+    _has_warned = False
+
     def __init__(self, members: Iterable[K] = (), ttl: float | None = None, *, ephemeral: bool = False) -> None:
         self._members = Map(self._as_items(members), ttl, ephemeral=ephemeral)
 
@@ -802,7 +812,9 @@ class Set(ShippedContainer, Generic[K]):
     def add(self, member: K, ttl: float | None = None, *, ephemeral: bool = False) -> bool:
         """Add an element.
 
-        If the element is already present, its ``ttl`` and ``ephemeral`` settings are replaced.
+        If the element is already present, its ``ttl`` and ``ephemeral`` settings are replaced. So an ephemeral ``add``
+        takes the element over from its previous owner, although it returns False, and the first such call prints a
+        warning. To claim something exclusively, use ``Map.put_if_absent``.
 
         Args:
             member: The element.
@@ -815,7 +827,11 @@ class Set(ShippedContainer, Generic[K]):
         is_new = not self._members.contains(member)
         if is_new:
             check_keys(self, [member])
-        self._members._write(member, None, _checked_ttl(ttl), self._members._writer(ephemeral=ephemeral))
+        ttl = _checked_ttl(ttl)
+        writer = self._members._writer(ephemeral=ephemeral)
+        if writer is not None and not is_new:
+            self._warn_of_takeover(member, writer)
+        self._members._write(member, None, ttl, writer)
         return is_new
 
     @method
@@ -869,6 +885,16 @@ class Set(ShippedContainer, Generic[K]):
     @readonly
     def __iter__(self) -> Iterator[K]:
         return iter(self._members.keys())
+
+    def _warn_of_takeover(self, member: K, writer: Scope) -> None:
+        """Warn, once for each set, if ``member`` is an ephemeral element of another process than ``writer``'s."""
+        assert self._members._ephemeral is not None
+        previous = self._members._ephemeral.writers.get(member, writer)
+        # An earlier Ray task of the same worker has ended, although the worker may not have reported that yet.
+        if previous.session != writer.session and not self._has_warned:
+            self._has_warned = True
+            call = current()
+            call.effects.take_output(call, _TAKEN_OVER.encode(), is_stderr=True, kind=TextKind.WARNING)
 
     def _as_items(self, members: Iterable[K]) -> dict[K, None]:
         _refuse_handle(members, "list(other)")
