@@ -23,7 +23,8 @@ loop in a nested function, whose variables have cells such as ``x$3`` in the fra
 A generator is compiled in the same way. Each ``yield`` counts as an await, here and in ``syntax``.
 
 Snapshots have the numbers of awaits and of saved values, and the names of the variables. Every 1.x goes on with the
-tasks of earlier releases, so none of these may change. ``tests/formats/scenes`` has a task suspended in each construct.
+tasks of earlier releases, so none of these may change. ``tests/formats/scenes`` has a task suspended in each construct,
+and ``tests/formats/frames`` pins the numbers for generated functions.
 """
 
 from __future__ import annotations
