@@ -9,8 +9,8 @@ from tests.integration.drivers import ROOT, Driver
 
 
 def run_example(name: str, *arguments: str, cwd: Path, **environment: str) -> str:
-    """Run an example on a Ray of its own, and return its output. The README must link it, and it must not warn."""
-    assert f"(examples/{name})" in (ROOT / "README.md").read_text(encoding="utf-8")
+    """Run an example on a Ray of its own, and return its output. The manual must link it, and it must not warn."""
+    assert f"(../examples/{name})" in (ROOT / "docs" / "examples.md").read_text(encoding="utf-8")
     path = str(ROOT / "examples" / name)
     with contextlib.closing(Driver(path, *arguments, cwd=cwd, RAY_ADDRESS="local", **environment)) as driver:
         printed = "\n".join(driver.finish(280))
