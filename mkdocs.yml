@@ -38,6 +38,7 @@ nav:
   - docs/README.md
   - docs/tutorial.md
   - docs/service.md
+  - docs/examples.md
   - Build an application:
       - docs/objects.md
       - docs/ready-made.md
@@ -91,7 +92,9 @@ nav:
       - docs/details.md
       - docs/glossary.md
       - CHANGELOG.md
+      - docs/history.md
   - Contributing:
       - CONTRIBUTING.md
       - ARCHITECTURE.md
       - docs/testing.md
+      - docs/releasing.md

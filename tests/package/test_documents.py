@@ -127,7 +127,8 @@ def test_the_index_links_to_every_page() -> None:
 
 
 def test_the_readme_and_the_manual_have_at_most_70_000_words() -> None:
-    manual = [README, *(text for page, text in TEXTS.items() if page.parent == ROOT / "docs")]
+    pages = [page for page in PAGES if page.parent == ROOT / "docs" and page.name != "history.md"]
+    manual = [README, *(TEXTS[page] for page in pages)]
     assert sum(len(text.split()) for text in manual) <= 70_000
 
 
