@@ -2,11 +2,14 @@
 
 One ensemble, with storage and an archive, serves a steady mix of calls, and meanwhile the short jobs of ``ageing_job``,
 which also upgrade a class. The user's state stays bounded, and no member restarts, so any lasting growth is a leak.
+Resident memory cannot tell a leak from fragmentation, so each replica also reports the memory that is still in use.
 """
 
 from __future__ import annotations
 
 import asyncio
+import ctypes
+import gc
 import statistics
 import sys
 import tempfile
@@ -21,12 +24,17 @@ from typing import Any
 import ray
 
 import concoord_ray as concoord
+from concoord_ray.on_ray.caller.ensemble_connection import connection_to
+from concoord_ray.on_ray.cluster.named_actors import find_actor
+from concoord_ray.paxos.messages import Role
 from tests.bench.ageing import TIMEOUT_S, measure_processes, run_job
 
 _N_PERIODS = 9
 #: Memory rises and falls with each snapshot, so a period's figure is the median of many samples.
 #: The number is a prime, or the samples would keep in phase with the members' trimming of their heaps.
 _SAMPLES_PER_PERIOD = 97
+#: A collection pauses a replica, so live memory is measured only at every so many samples.
+_SAMPLES_PER_COLLECTION = 8
 _N_KEYS = 500
 #: Key ``n`` always has a value of ``n`` times this size, so the map holds a constant 5 MB.
 _SIZE_STEP_BYTES = 40
@@ -72,6 +80,27 @@ def _mixed_calls() -> Callable[[int], None]:
     return one_round
 
 
+def _live_memory(_actor: object) -> tuple[int, int]:
+    """In a replica's process: collect garbage, and return Python's allocated blocks and malloc's bytes in use."""
+    names = "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost".split()  # noqa: SIM905
+    mallinfo2 = ctypes.CDLL(None).mallinfo2  # It needs glibc 2.33.
+    mallinfo2.restype = type("Info", (ctypes.Structure,), {"_fields_": [(name, ctypes.c_size_t) for name in names]})
+    gc.collect()
+    info = mallinfo2()
+    return sys.getallocatedblocks(), info.uordblks + info.hblkhd  # In the heap, and in separate mappings.
+
+
+def _measure_replicas() -> dict[str, int]:
+    plan = connection_to(concoord.status().name).plan
+    figures = {}
+    for index in range(plan.config.replicas):
+        replica: Any = find_actor(plan.actor_name(Role.REPLICA, index))
+        n_blocks, n_bytes = ray.get(replica.__ray_call__.remote(_live_memory), timeout=TIMEOUT_S)
+        figures[f"blocks: replica {index}"] = n_blocks
+        figures[f"kB in use: replica {index}"] = n_bytes // 1000
+    return figures
+
+
 def _repeat(step: Callable[[int], None], stop: threading.Event) -> int:
     """Run ``step`` with rising numbers until ``stop`` is set, and return how often it ran."""
     number = 0
@@ -85,7 +114,7 @@ def _repeat(step: Callable[[int], None], stop: threading.Event) -> int:
 
 
 def main(minutes: float = 90) -> None:
-    """Run the load, and print each process's private memory in MB over time."""
+    """Run the load, and print each process's private memory and each replica's live memory over time."""
     n_samples = _N_PERIODS * _SAMPLES_PER_PERIOD
     samples: list[Counter[str]] = []
     stop = threading.Event()
@@ -101,16 +130,22 @@ def main(minutes: float = 90) -> None:
         try:
             while len(samples) < n_samples and not stop.wait(minutes * 60 / n_samples):
                 samples.append(measure_processes(dict(names)))
+                if len(samples) % _SAMPLES_PER_COLLECTION == 0:
+                    samples[-1].update(_measure_replicas())
         finally:
             stop.set()
         print("{:,} rounds of calls, and {:,} jobs".format(*(load.result() for load in loads)))
         assert _names_by_pid() == names, "a member has restarted"
 
     periods = [samples[start : start + _SAMPLES_PER_PERIOD] for start in range(0, n_samples, _SAMPLES_PER_PERIOD)]
-    print(f"{'MB until minute':40}", *(f"{minutes * (index + 1) / _N_PERIODS:6.0f}" for index in range(_N_PERIODS)))
-    for name in sorted(name for name in samples[-1] if name.startswith("kB of memory")):
-        medians_kb = (statistics.median(sample[name] for sample in period) for period in periods)
-        print(f"{name.partition(': ')[2]:40}", *(f"{median_kb / 1000:6.1f}" for median_kb in medians_kb))
+    ends = [f"{minutes * (index + 1) / _N_PERIODS:6.0f}" for index in range(_N_PERIODS)]
+    titles = {"kB of memory": "private MB", "blocks": "thousands of blocks", "kB in use": "malloc's MB in use"}
+    for kind, title in titles.items():
+        print(f"\n{f'{title}, until minute':40}", *ends)
+        for name in sorted(set.intersection(*(set().union(*period) for period in periods))):
+            if name.startswith(kind):
+                medians = (statistics.median(each[name] for each in period if name in each) for period in periods)
+                print(f"{name.partition(': ')[2]:40}", *(f"{median / 1000:6.1f}" for median in medians))
 
 
 def _names_by_pid() -> dict[int | None, str]:
