@@ -283,7 +283,7 @@ class About(msgspec.Struct, frozen=True, array_like=True):
 
     #: ``Create.class_id``.
     class_id: bytes = b""
-    #: "file:line" of its source, empty if unknown.
+    #: "file:line" of its source, empty if unknown. For a library's class, a hash of its package follows.
     place: str = ""
     #: By method name; empty for a shipped class, and only the summary line for a method inherited from one. A name that
     #: is not among the object's methods is that of a class method which only callers may run, and its text says why.

@@ -10,6 +10,10 @@ the objects of releases that replicated the library's class itself.
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
+from functools import cache
+from hashlib import sha256
+from pathlib import Path
 from types import new_class
 
 from concoord_ray.errors import ConfigurationError
@@ -23,6 +27,9 @@ from concoord_ray.runtime.pickling.values.class_resolution import package_of
 LIBRARY = "<library>"
 #: The class attribute that marks such a subclass, also in Ray's copies of it.
 _MARK = "__concoord_library_subclass__"
+#: In the ``About.place`` of such a subclass, this text precedes the hash of its package. ``About`` cannot get a new
+#: field, and callers of 1.0.0rc3 would take another ``About.source`` for an edit.
+PACKAGE_HASH = ", package hash "
 
 
 def is_library_class(cls: type, caller: str) -> bool:
@@ -68,6 +75,25 @@ def library_modules(cls: type) -> list[str]:
     """Return the modules of the library that define the bases of an ``empty_subclass``. Python's own do not count."""
     packages = {package_of(cls.__module__)} - sys.stdlib_module_names
     return sorted({base.__module__ for base in cls.__mro__ if package_of(base.__module__) in packages})
+
+
+def with_package_hash(cls: type, location: str) -> str:
+    """Return the location of a class. That of an ``empty_subclass`` ends in a hash of its package."""
+    package = package_of(cls.__module__)
+    if _MARK not in vars(cls) or package in sys.stdlib_module_names:
+        return location
+    return (location.partition(PACKAGE_HASH)[0] or package) + PACKAGE_HASH + package_hash(package)
+
+
+@cache
+def package_hash(package: str) -> str:
+    """Return a hash of the relative paths and the contents of a package's Python files. A reinstall keeps it."""
+    hashes = set()
+    for folder in getattr(sys.modules.get(package), "__path__", ()):  # ``About.source`` covers a single module.
+        for file in Path(folder).rglob("*.py"):
+            with suppress(OSError):  # Python cannot import an unreadable file either.
+                hashes.add(sha256(bytes(file.relative_to(folder)) + file.read_bytes()).digest())
+    return sha256(b"".join(sorted(hashes))).hexdigest()[:16]
 
 
 def is_users_base(cls: type, base: type) -> bool:

@@ -8,7 +8,7 @@ import sys
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from concoord_ray.api.class_checks.library_classes import LIBRARY, authors_module, library_modules
+from concoord_ray.api.class_checks.library_classes import LIBRARY, authors_module, library_modules, with_package_hash
 from concoord_ray.api.class_checks.timed_reads import timed_reads
 from concoord_ray.api.objects.class_warnings import warn_of_settings
 from concoord_ray.errors import NotDeterministic
@@ -111,7 +111,7 @@ def _describe(cls: type, pickled: bytes) -> DescribedClass:
         warn_of_settings(cls, location)
         about = About(
             class_id=class_id,
-            place=location,
+            place=with_package_hash(cls, location),
             help=method_help(cls, methods) | {name: Help(reason, None) for name, reason in refused.items()},
             module=authors_module(cls),
             source=_source_digest(cls),

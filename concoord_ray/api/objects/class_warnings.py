@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from concoord_ray.api.class_checks.library_classes import LIBRARY
+from concoord_ray.api.class_checks.library_classes import LIBRARY, PACKAGE_HASH
 from concoord_ray.api.ensembles.ensemble import has_ray
 from concoord_ray.api.names import or_default
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
@@ -77,7 +77,9 @@ def warn_of_edit(cls: type, own: About, info: ObjectInfo, ensemble: str) -> None
 
 def warn_of_unsent_edit(cls: type, own: About, info: ObjectInfo) -> None:
     """Warn if an upgrade cannot give an object the source that ``own`` describes, since the replicas import it."""
-    has_other_source = all((own.source, info.about.source)) and own.source != info.about.source
+    sources = own.source, info.about.source
+    packages = [about.place.partition(PACKAGE_HASH)[2] for about in (own, info.about)]  # 1.0.0rc3 has recorded none.
+    has_other_source = any(ours and theirs and ours != theirs for ours, theirs in (sources, packages))
     if has_other_source and info.about.module == own.module == LIBRARY:
         text = (
             f"The installed source of {cls.__module__}.{cls.__qualname__} has changed, but an upgrade does not send "

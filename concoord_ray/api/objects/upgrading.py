@@ -9,7 +9,13 @@ from typing import Any, Literal, NamedTuple, overload
 
 from msgspec.structs import replace
 
-from concoord_ray.api.class_checks.library_classes import class_to_send, empty_subclass, is_library_class
+from concoord_ray.api.class_checks.library_classes import (
+    class_to_send,
+    empty_subclass,
+    is_library_class,
+    package_hash,
+    with_package_hash,
+)
 from concoord_ray.api.ensembles.ensemble import advising_take_over
 from concoord_ray.api.objects.class_encoding import encode_for_ensemble
 from concoord_ray.api.objects.class_warnings import EditedClassWarning, warn_caller, warn_of_unsent_edit
@@ -229,13 +235,14 @@ def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Seque
     """Return the command, as yet without an object, and whether the new class may call Ray."""
     cls = decorated.cls
     stored_classes = _encode_by_id(classes)
+    package_hash.cache_clear()  # The package may have been updated since this process created an object.
     new_class = encode_for_ensemble(cls)
     command = Upgrade(
         object_id=0,
         class_name=cls.__name__,
         cls=new_class.encoded,
         methods=with_call_order(cls, new_class.methods, decorated.options),
-        about=new_class.about,
+        about=replace(new_class.about, place=with_package_hash(cls, new_class.about.place)),
         migrate=b"" if migrate is None else encode(migrate),
         classes=stored_classes,
         class_names=tuple(f"{stored.__module__}:{stored.__qualname__}" for stored in classes),

@@ -9,6 +9,7 @@ import functools
 import importlib
 import itertools
 import pickle
+import shutil
 import sqlite3
 import sys
 from collections.abc import Callable, Iterator
@@ -20,6 +21,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
+from concoord_ray.api.objects import class_encoding
 from concoord_ray.api.objects.class_encoding import encode_for_ensemble
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.testing import local
@@ -264,6 +266,50 @@ def test_an_upgrade_warns_of_an_edit_that_it_does_not_send(install: Callable[[st
             with pytest.warns(concoord.EditedClassWarning, match="an upgrade does not send it"):
                 concoord.upgrade("till", module.Till, force=True)
             _deploy(module)  # The advice has ended the warning.
+
+
+@pytest.fixture
+def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """Install a package with the class ``models.Till``, and return its folder."""
+    folder = tmp_path / "site-packages" / f"installed_{next(_numbers)}"
+    (folder / "prices").mkdir(parents=True)
+    (folder / "__init__.py").touch()
+    (folder / "models.py").write_text(_TILL.format(decorator="", release="first"))
+    (folder / "prices" / "fees.py").write_text("FEE = 2")
+    monkeypatch.syspath_prepend(folder.parent)
+    with local():
+        yield folder
+    for name in [name for name in sys.modules if name.partition(".")[0] == folder.name]:
+        del sys.modules[name]
+
+
+def test_an_upgrade_warns_of_an_edit_anywhere_in_the_package(shop: Path) -> None:
+    models = importlib.import_module(f"{shop.name}.models")
+    _deploy(models)
+    (shop / "prices" / "fees.py").write_text("FEE = 1")
+    with pytest.warns(concoord.EditedClassWarning, match="an upgrade does not send it"):
+        _deploy(models)
+    with pytest.warns(concoord.EditedClassWarning, match="an upgrade does not send it"):
+        concoord.upgrade("till", models.Till, force=True)
+    _deploy(models)
+
+
+def test_the_same_files_in_another_environment_are_no_edit(shop: Path, tmp_path: Path) -> None:
+    models = importlib.import_module(f"{shop.name}.models")
+    _deploy(models)
+    other = shutil.copytree(shop, tmp_path / "other" / "site-packages" / shop.name, copy_function=shutil.copy)
+    (other / "notes.log").write_text("no source")
+    (other / "broken.py").symlink_to("missing.py")
+    sys.modules[shop.name].__path__ = [str(other)]
+    _deploy(models)
+
+
+def test_an_object_without_a_package_hash_gets_no_warning(shop: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    models = importlib.import_module(f"{shop.name}.models")
+    with monkeypatch.context() as as_in_rc3:
+        as_in_rc3.setattr(class_encoding, "with_package_hash", lambda _, location: location)
+        concoord.replicated(models.Till).options(name="till").remote()
+    assert _deploy(models).concoord_info().version == 1
 
 
 def test_the_arguments_of_a_property_are_for_its_value(library: Any) -> None:
