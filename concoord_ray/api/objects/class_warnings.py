@@ -75,18 +75,19 @@ def warn_of_edit(cls: type, own: About, info: ObjectInfo, ensemble: str) -> None
     warn_caller(text, EditedClassWarning)
 
 
-def warn_of_unsent_edit(cls: type, own: About, info: ObjectInfo) -> None:
+def warn_of_unsent_edit(cls: type, own: About, info: ObjectInfo, ensemble: str) -> None:
     """Warn if an upgrade cannot give an object the source that ``own`` describes, since the replicas import it."""
     sources = own.source, info.about.source
     packages = [about.place.partition(PACKAGE_HASH)[2] for about in (own, info.about)]  # 1.0.0rc3 has recorded none.
     has_other_source = any(ours and theirs and ours != theirs for ours, theirs in (sources, packages))
     if has_other_source and info.about.module == own.module == LIBRARY:
         text = (
-            f"The installed source of {cls.__module__}.{cls.__qualname__} has changed, but an upgrade does not send "
-            f"it: the class was not decorated in its own package, so the replicas import it as a library. If the class "
-            f"is your own, put @concoord.replicated on its definition, and upgrade again before the ensemble restarts. "
-            f"If you have updated a library, restart the ensemble. One upgrade with force=True and without migrate "
-            f"then ends this warning."
+            f"The installed package of {cls.__module__}.{cls.__qualname__} has changed, but an upgrade does not send "
+            f"it: the class was not decorated in its own package, so the replicas import it as a library. Install the "
+            f"package on every node, and call concoord.restart({ensemble!r}) now. Until then the old code runs, and a "
+            f"replica that fails replays earlier calls with the new code, which can change or quarantine the object. "
+            f"After the restart, one upgrade with force=True and without migrate ends this warning. If the class is "
+            f"your own, then put @concoord.replicated on its definition and upgrade, so that upgrades send its edits."
         )
         warn_caller(text, EditedClassWarning)
 

@@ -172,7 +172,7 @@ def upgrade(
     handle = _find_handle(name_or_handle, decorated, ensemble)
     decorated = _with_kept_order(_with_sent_class(decorated, handle), handle)
     command, may_call_ray = _make_command(decorated, migrate, classes)
-    warn_of_unsent_edit(decorated.cls, command.about, handle.concoord_info())
+    warn_of_unsent_edit(decorated.cls, command.about, handle.concoord_info(), handle.concoord_connection().plan.name)
     command = replace(command, force=force, skips_checks=not check, is_trial=dry_run)
     if dry_run:
         return _try_shards(handle, command)

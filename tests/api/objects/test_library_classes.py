@@ -287,7 +287,7 @@ def test_an_upgrade_warns_of_an_edit_anywhere_in_the_package(shop: Path) -> None
     models = importlib.import_module(f"{shop.name}.models")
     _deploy(models)
     (shop / "prices" / "fees.py").write_text("FEE = 1")
-    with pytest.warns(concoord.EditedClassWarning, match="an upgrade does not send it"):
+    with pytest.warns(concoord.EditedClassWarning, match=r"does not send it.*call concoord\.restart\('default'\) now"):
         _deploy(models)
     with pytest.warns(concoord.EditedClassWarning, match="an upgrade does not send it"):
         concoord.upgrade("till", models.Till, force=True)
