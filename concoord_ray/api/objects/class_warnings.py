@@ -19,6 +19,7 @@ from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import is_shipped
 from concoord_ray.runtime.pickling.class_versions.class_names import found_at
 from concoord_ray.runtime.pickling.class_versions.code_versions import required_packages
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.digests.constructor_arguments import differing_fields, is_field, texts_differ
 
 
@@ -80,7 +81,8 @@ def warn_of_unsent_edit(cls: type, own: About, info: ObjectInfo, ensemble: str) 
     sources = own.source, info.about.source
     packages = [about.place.partition(PACKAGE_HASH)[2] for about in (own, info.about)]  # 1.0.0rc3 has recorded none.
     has_other_source = any(ours and theirs and ours != theirs for ours, theirs in (sources, packages))
-    if has_other_source and info.about.module == own.module == LIBRARY:
+    # A package is sent after all if it has a decorated class of its own.
+    if has_other_source and info.about.module == own.module == LIBRARY and not goes_by_value(cls.__base__):
         text = (
             f"The installed package of {cls.__module__}.{cls.__qualname__} has changed, but an upgrade does not send "
             f"it: the class was not decorated in its own package, so the replicas import it as a library. Install the "

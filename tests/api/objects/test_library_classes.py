@@ -312,6 +312,15 @@ def test_an_object_without_a_package_hash_gets_no_warning(shop: Path, monkeypatc
     assert _deploy(models).concoord_info().version == 1
 
 
+def test_an_edit_that_an_upgrade_sends_gets_no_warning(shop: Path) -> None:
+    (shop / "other.py").write_text(_TILL.format(decorator="@concoord.replicated", release="other"))
+    importlib.import_module(f"{shop.name}.other")  # From now on, the whole package is sent by value.
+    models = importlib.import_module(f"{shop.name}.models")
+    _deploy(models)
+    models = _reinstalled(models, _TILL.format(decorator="", release="the second"))
+    assert _deploy(models).release() == "the second"
+
+
 def test_the_arguments_of_a_property_are_for_its_value(library: Any) -> None:
     store = concoord.replicated(library.Store).remote("aab")
     assert store.count("a") == 2
