@@ -15,6 +15,7 @@ from functools import cache
 from hashlib import sha256
 from pathlib import Path
 from types import new_class
+from typing import Any
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.tags import PACKAGE
@@ -30,6 +31,13 @@ _MARK = "__concoord_library_subclass__"
 #: In the ``About.place`` of such a subclass, this text precedes the hash of its package. ``About`` cannot get a new
 #: field, and callers of 1.0.0rc3 would take another ``About.source`` for an edit.
 PACKAGE_HASH = ", package hash "
+
+
+def module_name_in(namespace: dict[str, Any]) -> str:
+    """Return the module or package that has these globals. Under ``python -m shop.main``, that is not "__main__"."""
+    # Ray's copy of a function from such a module has no spec, but has the package.
+    name = getattr(namespace.get("__spec__"), "name", None) or namespace.get("__package__")
+    return str(name or namespace.get("__name__", ""))
 
 
 def is_library_class(cls: type, caller: str) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import inspect
 import sys
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -166,7 +167,18 @@ def _source_digest(cls: type) -> bytes:
     if not own_source:
         return b""
     used_sources = [_source_text(found_at(*place.split(":"))) for place, _ in uses if place]
-    return hashlib.blake2b("".join([own_source, *used_sources]).encode(errors="replace"), digest_size=16).digest()
+    return _digest_of([own_source, *used_sources])
+
+
+def imports_unchanged(about: About, cls: type) -> bool:
+    """Return whether an object imports the user's own, unedited class, as one of 1.0.0rc3 under ``python -m`` does."""
+    if about.module != LIBRARY or authors_module(cls) == LIBRARY:
+        return False
+    return about.source == _digest_of(map(_source_text, map(sys.modules.get, library_modules(cls))))
+
+
+def _digest_of(sources: Iterable[str]) -> bytes:
+    return hashlib.blake2b("".join(sources).encode(errors="replace"), digest_size=16).digest()
 
 
 def _source_text(cls: Any) -> str:

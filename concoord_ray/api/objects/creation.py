@@ -13,7 +13,7 @@ from concoord_ray.api.class_checks.library_classes import class_to_send
 from concoord_ray.api.ensembles.ensemble import advising_take_over, attach_or_init
 from concoord_ray.api.names import ensembles_in, full_name, name_prefix
 from concoord_ray.api.objects import import_time_handles
-from concoord_ray.api.objects.class_encoding import encode_for_ensemble, may_call_ray
+from concoord_ray.api.objects.class_encoding import encode_for_ensemble, imports_unchanged, may_call_ray
 from concoord_ray.api.objects.class_warnings import (
     has_compared_libraries,
     warn_caller,
@@ -244,7 +244,8 @@ class ReplicatedClass(Generic[P, H_co]):
         """Return a handle for the ensemble's answer ``info``. Warn if that is an existing object, and differs."""
         sent = class_to_send(self._cls, info.about.module)
         about = creation.about if sent is self._cls else encode_for_ensemble(sent).about
-        warn_of_edit(self._cls, about, info, connection.plan.name)
+        if not imports_unchanged(info.about, self._cls):
+            warn_of_edit(self._cls, about, info, connection.plan.name)
         warn_of_other_arguments(info, texts)
         warn_of_other_limit(creation, info)
         counted_ref = None

@@ -31,6 +31,7 @@ from concoord_ray.api.class_checks.library_classes import (
     empty_subclass,
     is_library_class,
     is_users_base,
+    module_name_in,
 )
 from concoord_ray.api.objects.class_encoding import attach_sources, keep_from_handles, needs_asyncio
 from concoord_ray.api.objects.creation import LocalClass, ReplicatedClass
@@ -228,7 +229,7 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
         print(account.deposit(10))  # 110
         ```
     """
-    caller = sys._getframe(1).f_globals.get("__name__", "")
+    caller = module_name_in(sys._getframe(1).f_globals)
 
     def decorate(decorated: Any) -> Any:
         if isinstance(decorated, ray.actor.ActorClass):

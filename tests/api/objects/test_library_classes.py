@@ -9,6 +9,7 @@ import functools
 import importlib
 import itertools
 import pickle
+import runpy
 import shutil
 import sqlite3
 import sys
@@ -319,6 +320,30 @@ def test_an_edit_that_an_upgrade_sends_gets_no_warning(shop: Path) -> None:
     _deploy(models)
     models = _reinstalled(models, _TILL.format(decorator="", release="the second"))
     assert _deploy(models).release() == "the second"
+
+
+def _run_main(shop: Path, source: str) -> dict[str, Any]:
+    """Run a module of the package as ``python -m`` does, and return its globals."""
+    (shop / "main.py").write_text(f"import concoord_ray as concoord\nfrom {shop.name} import models\n{source}")
+    return runpy.run_module(f"{shop.name}.main", run_name="__main__")
+
+
+def test_python_m_checks_a_class_of_its_own_package(shop: Path) -> None:
+    (shop / "models.py").write_text("class Till:\n    def read(self):\n        return open('prices').read()")
+    with pytest.raises(concoord.NotDeterministic, match="does input or output"):
+        _run_main(shop, "concoord.replicated(models.Till)")
+
+
+def test_rays_copy_of_a_function_under_python_m_knows_its_package(shop: Path) -> None:
+    main = _run_main(shop, "def task(): return concoord.replicated(models.Till)")
+    assert cloudpickle.loads(cloudpickle.dumps(main["task"]))() is main["models"].Till
+
+
+def test_python_m_takes_over_an_object_that_imports_its_class(shop: Path) -> None:
+    till = _deploy(importlib.import_module(f"{shop.name}.models"))  # As 1.0.0rc3 created it under ``python -m``.
+    main = _run_main(shop, "concoord.replicated(models.Till).options(name='till', get_if_exists=True).remote()")
+    assert concoord.upgrade(till, main["models"].Till).concoord_info().about.module == f"{shop.name}.models"
+    assert till.release() == "first"
 
 
 def test_the_arguments_of_a_property_are_for_its_value(library: Any) -> None:
