@@ -32,7 +32,7 @@ from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.coroutines.source import is_imported
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 from concoord_ray.runtime.pickling.class_versions.code_digests import digest
-from concoord_ray.runtime.pickling.class_versions.code_versions import fields_of, is_dispatcher
+from concoord_ray.runtime.pickling.class_versions.code_versions import fields_of, is_beartype_wrapper, is_dispatcher
 from concoord_ray.runtime.pickling.class_versions.pydantic_models import default_factories, has_schema, is_adapter
 from concoord_ray.runtime.pickling.class_versions.schema_evolution import constructor_fields
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
@@ -245,7 +245,7 @@ class Parts:
             elif not key.startswith("__") and not issubclass(type(value), _NO_VARIABLES):
                 self._note_if_changeable(self._add(f"{name}.{key}", value))
         # ``functools.wraps`` gives a wrapper the module of the user's function, but not its globals.
-        if package_of(prefix) != package_of(str(function.__module__)):
+        if package_of(prefix) != package_of(str(function.__module__)) or is_beartype_wrapper(function):
             self.of_libraries.update(islice(self.changeable, n_changeable, None))
         nested = list(nested_code(function.__code__))
         totals = Counter(bytecode.co_name for bytecode in nested)

@@ -10,7 +10,8 @@ and the name of the function in which a class was defined. Replicas treat two cl
 for example two ``namedtuple("Point", "x y")`` of the same module.
 
 A class that an annotation refers to does count as used. It is sent with the function, so the replicas keep it as a part
-of the code, and only a new version can replace it.
+of the code, and only a new version can replace it. The annotations of a function with ``@beartype`` count in full,
+since they decide which calls it accepts.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import dis
 import enum
 import functools
 import hashlib
+import re
 import sys
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
@@ -63,6 +65,7 @@ from concoord_ray.runtime.pickling.references import Reference
 from concoord_ray.runtime.pickling.tracebacks import own_constants
 from concoord_ray.runtime.pickling.value_parts import PLAIN
 from concoord_ray.runtime.safe_repr import annotations_of, identity, type_name
+from concoord_ray.runtime.stack_and_memory_limits import or_nothing
 
 #: The class of a function with ``functools.lru_cache``.
 LruCache: type = type(functools.lru_cache(len))
@@ -92,6 +95,11 @@ _OF_IMPORT = frozenset({"__builtins__", "__cached__", "__loader__", "__spec__"})
 def is_dispatcher(function: FunctionType) -> bool:
     """Return whether a function was made by ``functools.singledispatch``."""
     return function.__code__ is _dispatcher.__code__
+
+
+def is_beartype_wrapper(code: Any) -> bool:
+    """Return whether a value is a function that ``@beartype`` has generated to check another one's type hints."""
+    return type(code) is FunctionType and code.__code__.co_filename.startswith("<@beartype")
 
 
 class Version(NamedTuple):
@@ -245,6 +253,8 @@ class _Graph:
         self.installed: set[str] = set()
         #: Whether the vertex that is being hashed is a model of pydantic, or has led to a ``TypeAdapter``.
         self._uses_pydantic = False
+        #: Whether the type hints of the vertex that is being hashed count.
+        self._has_checked_hints = False
         indexes = {identity(root): 0}
         successors: list[list[int]] = []
         for vertex in self.vertices:  # The loop appends to it.
@@ -255,6 +265,9 @@ class _Graph:
             if self._uses_pydantic:
                 complete_model(vertex)  # Only then do quoted annotations have their classes.
                 content += declarations_of(vertex)
+            self._has_checked_hints = follows_annotations and is_beartype_wrapper(vertex)
+            if self._has_checked_hints:
+                content += annotations_of(vertex).items()
             parts = [digest(part, budget=_BUDGET, seed=0, instead=instead) for part in content]
             if follows_annotations and type(vertex) is FunctionType:
                 met |= self._annotated_classes(vertex)
@@ -295,6 +308,8 @@ class _Graph:
             return [sorted(_Graph(function, is_task=True).reached_by(0)), options]
         if type_name(kind) == "loguru._logger.Core":  # A logger's settings are no code, and differ in each process.
             return []
+        if self._has_checked_hints and (parts := _parts_of_hint(value)):
+            return parts
         if is_adapter(kind):
             self._uses_pydantic = True
         if self._uses_pydantic and (written := as_written(value)) is not None:
@@ -471,7 +486,7 @@ def _function_content(function: FunctionType) -> list[Any]:
     if is_dispatcher(function):
         return [dict(function.registry)]  # type: ignore[attr-defined]
     code = function.__code__
-    if code.co_filename.startswith("<@beartype"):  # This generated wrapper has addresses and hashes of its process.
+    if is_beartype_wrapper(function):  # This generated wrapper has addresses and hashes of its process.
         return [vars(function).get("__wrapped__"), sys.modules.get("beartype")]
     variables = variables_of(function)
     names = [name for inner in nested_code(code) for name in inner.co_names]
@@ -482,6 +497,16 @@ def _function_content(function: FunctionType) -> list[Any]:
         for name, value in variables.globals.items()
     }
     return [code, variables.bound, sorted(vars(function).items()), *used.items()]
+
+
+def _parts_of_hint(hint: Any) -> list[Any] | None:
+    """Return what beartype checks for an alias, a ``NewType`` or a validator such as ``IsEqual[1]``; else None."""
+    attribute = {"NewType": "__supertype__", "TypeAliasType": "__value__"}.get(type(hint).__name__)
+    if attribute:  # Otherwise only the name would count. An alias may fail to evaluate.
+        return [or_nothing(getattr, hint, attribute)]
+    if hasattr(type(hint), "_is_valid_code_locals"):  # The names of these variables end in addresses.
+        return [re.sub(r"\d{6,}", "", hint._is_valid_code), *hint._is_valid_code_locals.values()]
+    return None
 
 
 def codes_in(member: Any) -> Iterator[CodeType]:
