@@ -346,6 +346,40 @@ def test_python_m_takes_over_an_object_that_imports_its_class(shop: Path) -> Non
     assert till.release() == "first"
 
 
+_GRAPH = """
+class Graph:
+    def __init__(self, edges=()):
+        self.edges = list(edges)
+
+    def __reduce__(self):
+        return Graph, (self.edges,)
+
+    def size(self):
+        return len(self.edges)
+"""
+
+
+def test_a_subclass_whose_pickle_names_its_base_is_refused(install: Callable[[str], Any]) -> None:
+    graph = install(_GRAPH).Graph
+    roads: Any = concoord.replicated(type("Roads", (graph,), {"__module__": __name__}))
+    members = {"__module__": __name__, "__reduce__": lambda self: (type(self), (self.edges,))}
+    corrected: Any = concoord.replicated(type("Roads", (graph,), members))
+    with local(restart_every_call=True):
+        for create in roads.remote, roads.options(name="maps").keyed()["city"].size:
+            with pytest.raises(TypeError, match=r"Roads comes back from its pickle as .*\.Graph.*__reduce__"):
+                create()
+        assert corrected.remote([1]).size() == 1
+        assert concoord.replicated(graph).remote([1]).size() == 1  # The empty subclass has nothing to lose.
+
+
+def test_an_existing_object_whose_pickle_names_its_base_is_upgraded_and_loaded(install: Callable[[str], Any]) -> None:
+    graph = install(_GRAPH).Graph
+    with local(restart_every_call=True):
+        handle = concoord.replicated(graph).remote([1])
+        assert concoord.upgrade(handle, type("Roads", (graph,), {"__module__": __name__})).size() == 1
+        assert handle.size() == 1
+
+
 def test_the_arguments_of_a_property_are_for_its_value(library: Any) -> None:
     store = concoord.replicated(library.Store).remote("aab")
     assert store.count("a") == 2

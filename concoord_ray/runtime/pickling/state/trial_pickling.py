@@ -82,20 +82,22 @@ class Fault(NamedTuple):
     path: str = "self"
     #: The object is nested too deeply for Python's stack. That depends on how much stack the replica has in use.
     is_depth: bool = False
+    #: What to do about it, if a new or upgraded object is refused.
+    advice: str = (
+        "The attributes of a replicated object must be picklable, for its snapshots; a __getstate__ can leave some "
+        "out, which are then lost whenever a replica loads a snapshot."
+    )
 
 
-def check_picklable(instance: Any, *, even_if_shipped: bool = False) -> None:
+def check_picklable(instance: Any, *, even_if_shipped: bool = False, is_new: bool = False) -> None:
     """Raise TypeError if a new or upgraded object cannot be pickled or unpickled, as snapshots require.
 
-    An object that is merely nested too deeply is accepted (see ``Fault.is_depth``).
+    An object that is merely nested too deeply is accepted (see ``Fault.is_depth``). An object that ``is_new`` must also
+    come back as its own type.
     """
-    fault = fault_of(instance, by_identity([instance]) if even_if_shipped else {})
+    fault = fault_of(instance, by_identity([instance]) if even_if_shipped else {}, checks_type=is_new)
     if fault is not None and not fault.is_depth:
-        text = (
-            f"{fault.text.rstrip('.')}. The attributes of a replicated object must be picklable, for its snapshots; a "
-            f"__getstate__ can leave some out, which are then lost whenever a replica loads a snapshot."
-        )
-        raise TypeError(text)
+        raise TypeError(f"{fault.text.rstrip('.')}. {fault.advice}")
 
 
 def by_identity(instances: Iterable[Any]) -> dict[int, Any]:
@@ -104,13 +106,15 @@ def by_identity(instances: Iterable[Any]) -> dict[int, Any]:
 
 
 @without_collections()
-def fault_of(instance: Any, others: dict[int, Any], *, includes_ours: bool = False, place: str = "") -> Fault | None:
+def fault_of(
+    instance: Any, others: dict[int, Any], *, includes_ours: bool = False, place: str = "", checks_type: bool = False
+) -> Fault | None:
     """Return why an object cannot be pickled or unpickled, or None if it can.
 
     The object is pickled alone. The check skips the replicated objects in ``others``, and classes that were sent by
     value. Without ``includes_ours`` it also skips instances of this package's classes, which can be pickled unless a
     user has put something unpicklable into them. If ``place`` is given, the ``Fault`` shows that text instead of the
-    path to the unpicklable value.
+    path to the unpicklable value. With ``checks_type``, it is also a fault if the object comes back as another type.
     """
     file = ChunkedBytes()
     pickler = SingleObjectPickler(file, instance, others, includes_ours=includes_ours)
@@ -124,7 +128,7 @@ def fault_of(instance: Any, others: dict[int, Any], *, includes_ours: bool = Fal
         path = place or path_to(instance, pickler.last)
         return Fault(f"{path} ({type_name(type(pickler.last))}) cannot be pickled: {summary_of(error)}", path)
     try:
-        pickler.load(file)
+        loaded_as = type_name(type(pickler.load(file)))
     except MemoryError:
         raise
     except BaseException as error:  # User code, as above.
@@ -133,6 +137,12 @@ def fault_of(instance: Any, others: dict[int, Any], *, includes_ours: bool = Fal
         if culprit is instance:
             text += "; look at __getattr__, __hash__, __init__, __reduce__ and __setstate__ of its attributes"
         return Fault(text, place or path)
+    # Names are compared, since the empty subclass of a library's class has the name of its base, and nothing to lose.
+    if checks_type and loaded_as != type_name(type(instance)):
+        return Fault(
+            f"{type(instance).__name__} comes back from its pickle as {loaded_as}, so a restart would change its class",
+            advice="Give the class a __reduce__ that returns type(self), with its arguments and all other state.",
+        )
     return None
 
 
@@ -309,9 +319,9 @@ class SingleObjectPickler(StatePickler):
         self.last = obj
         return super().reducer_override(obj)
 
-    def load(self, file: ChunkedBytes) -> None:
-        """Unpickle what was written to ``file``, to see whether that raises."""
-        self.unpickler(file.reader()).load()
+    def load(self, file: ChunkedBytes) -> Any:
+        """Unpickle what was written to ``file``."""
+        return self.unpickler(file.reader()).load()
 
     def unpickler(self, file: Any) -> Unpickler:
         """Return an unpickler for what this pickler writes."""
