@@ -1,6 +1,6 @@
 """Decide when a call has waited for too long, and give it up if the log does not answer. It can have two timeouts.
 
-The error of a timeout that the log has confirmed is worded by ``state_machine.cancellation``.
+The error of a timeout that the log has confirmed is worded by ``state_machine.core.cancellation``.
 
 **The caller's timeout**, as in ``options(timeout=1)``, is a timer in this process. If the call may have been executed
 by then, a ``Cancel`` lets the log decide between its result and CallTimeout. If that is not answered within

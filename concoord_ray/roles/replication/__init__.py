@@ -8,7 +8,7 @@
    waiting commands into a batch, and ``paxos.leader`` has a majority of acceptors accept that in one slot. The others
    are asked only if these are late. ``roles.acceptor`` stores its vote before it answers.
 2. Every replica passes the decided slots to its executor (``supervision.supervisor``), where ``state_machine``
-   executes them in order. ``methods.method_calls`` calls the method, and ``tables.sessions`` remembers the reply.
+   executes them in order. ``methods.method_calls`` calls the method, and ``core.sessions`` remembers the reply.
 3. The leader replies. A blocking method parks its call instead (``runtime.waiting``), and a later command answers it.
 
 A **read**, such as a ``@readonly`` call, needs no slot: the leader confirms with a majority that it still leads, and
@@ -26,6 +26,6 @@ then reads (``reads``). A command above 256 kB is attached to its messages inste
 - ``backlog_and_batch_sizes.Backlog``: the commands that the leader has accepted and not yet executed.
 - ``reads.Reads``: the reads that the leader has not yet answered.
 - ``messaging.peer_sender.PeerSender``: large values on their way to one member.
-- ``effects.answer_limits``: the replies that a session has not yet acknowledged.
+- ``core.answer_limits``: the replies that a session has not yet acknowledged.
 - ``messaging.reply_queues.Replies``: the replies on their way to one client.
 """

@@ -8,11 +8,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from concoord_ray.config import Config
-from concoord_ray.protocol.commands import encode_message
+from concoord_ray.protocol.client_messages import Reply
+from concoord_ray.protocol.commands import REFUSED, encode_message
 from concoord_ray.protocol.printed_text import LooseOutput, Printed, TextKind
 
-#: The most output of all calls in one job of the executor. Later jobs are bounded as results are (``answer_limits``).
+#: The most output of all calls in one job of the executor. Later jobs are bounded by ``core.answer_limits``.
 _JOB_BYTES = 16 << 20
 #: The encoded size of a ``Printed`` without its source and data.
 _PRINTED_BYTES = 16
@@ -52,7 +55,7 @@ class _CallOutput:
         self.size_bytes += grown_bytes
         return grown_bytes
 
-    def encode(self) -> bytes:
+    def __bytes__(self) -> bytes:
         """Return the output as an encoded list of ``Printed``, with a note if some was dropped."""
         output = [Printed(source, is_stderr, bytes(data), kind) for source, is_stderr, data, kind in self.parts]
         if self.dropped_bytes:
@@ -64,11 +67,12 @@ class _CallOutput:
 class OutputBuffer:
     """The output that the present job of the executor has not passed on yet."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, attachments: dict[tuple[int, int], _CallOutput]) -> None:
         #: Whether anything was printed in this job. Check it first, so that calls which print nothing pay nothing.
         self.is_used = False
         #: By the session that is to show it, and the seq of the call. The seq is 0 for output that no reply may carry.
-        self._calls: dict[tuple[int, int], _CallOutput] = {}
+        #: This is ``SlotOutbox.attachments``, from which the core takes the output of each call that it replies to.
+        self._calls = attachments
         self._job_bytes = 0
         # A reply with the largest result must still fit into a frame.
         self._call_limit_bytes = (config.max_frame_bytes - config.max_payload_bytes) // 2
@@ -85,17 +89,19 @@ class OutputBuffer:
         if kept:
             self._job_bytes += written.append(Printed(printed.source, printed.is_stderr, kept, printed.kind))
 
-    def take(self, session: int, seq: int) -> bytes:
-        """Remove and return the output of a call, for its reply. It is empty if the call has printed nothing."""
-        written = self._calls.pop((session, seq), None)
-        return b"" if written is None else written.encode()
+    def add_output_of_read(self, reply: Reply | None) -> Reply | None:
+        """Add a read's output to its reply. A read that is put off or refused runs again, so its output is dropped."""
+        if reply is not None and reply.outcome is not REFUSED:
+            reply = replace(reply, output=bytes(self._calls.pop((reply.session, reply.seq), b"")))
+        self.end_job()
+        return reply
 
     def end_job(self) -> tuple[LooseOutput, ...]:
         """Remove and return the output that no reply has taken."""
         loose = tuple(
-            LooseOutput(written.slot, session, written.encode()) for (session, _), written in self._calls.items()
+            LooseOutput(written.slot, session, bytes(written)) for (session, _), written in self._calls.items()
         )
-        self._calls = {}
+        self._calls.clear()
         self._job_bytes = 0
         self.is_used = False
         return loose

@@ -1,1 +1,1 @@
-"""Fire the timeouts, timers and alarms of ``tables.deadlines`` (``timers``), and notice ``polling`` objects."""
+"""Fire the timers and alarms of ``core.deadlines`` (``timers``), and notice ``polling`` objects."""

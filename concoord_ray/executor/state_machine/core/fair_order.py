@@ -1,9 +1,9 @@
-"""The order in which objects get turns, when more of their repeated timers are due than can run.
+"""The order in which objects get timer ticks, when more of their repeated timers are due than can run.
 
 Objects whose timers have about the same delay share a **lane**. The lanes are served round robin, and so are the
 objects in each. So a timer that rings twice a second does not wait behind thousands that would ring a hundred times,
-an object gains nothing by having many tasks, and none waits for ever. Objects that have only just begun to repeat have
-lanes of their own, like the new flows of FQ-CoDel, so that a call with a few short sleeps passes the pollers too.
+an object gains nothing by having many tasks, and none waits for ever. Objects that have just started to repeat have
+separate lanes, like the new flows of FQ-CoDel, so that a call with a few short sleeps passes the pollers too.
 
 The order is only advice to the leader. No snapshot has it, and replicas may differ in it.
 """
@@ -14,7 +14,7 @@ from collections import OrderedDict
 from collections.abc import Collection
 from itertools import chain, islice, zip_longest
 
-#: An object is new for this many turns.
+#: An object is new for this many timer ticks.
 _NEW_TURNS = 8
 _MILLISECOND_NS = 1_000_000
 
@@ -29,7 +29,7 @@ class FairOrder:
         #: The lanes that have objects, and the objects in each, in the order in which they are served.
         self._lanes: OrderedDict[_Lane, OrderedDict[int, None]] = OrderedDict()
         self._lane_of: dict[int, _Lane] = {}
-        #: The number of each object's turns since ``count_as_new``.
+        #: The number of each object's timer ticks since ``count_as_new``.
         self._n_turns: dict[int, int] = {}
 
     def add(self, object_id: int, delay_ns: int) -> None:
@@ -57,9 +57,9 @@ class FairOrder:
         return list(islice((object_id for object_id in chain.from_iterable(rounds) if object_id is not None), count))
 
     def count_as_new(self, object_id: int) -> None:
-        """Forget an object's turns, because a timer that a call has set may begin another series."""
+        """Reset an object's count of timer ticks, because a timer that a call has set may begin another series."""
         self._n_turns.pop(object_id, None)
 
     def keep_only(self, object_ids: Collection[int]) -> None:
-        """Forget the turns of all other objects, which may be deleted."""
+        """Discard the counts of timer ticks of all other objects, which may be deleted."""
         self._n_turns = {object_id: count for object_id, count in self._n_turns.items() if object_id in object_ids}

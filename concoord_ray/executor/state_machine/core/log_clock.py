@@ -18,7 +18,7 @@ class LogClock(msgspec.Struct, kw_only=True):
     #: (``protocol.clocks``). Snapshots store this field and the next by their names.
     lead_ns: int
     #: How much further ahead some objects' clocks are. Timers and tasks have no entry, and move only the clocks of
-    #: their own object, so that no call's time depends on whether other objects are quarantined.
+    #: their object, so that no call's time depends on whether other objects are quarantined.
     own_leads_ns: dict[int, int]
     #: The ``Batch.horizon_ns`` that came with the last stamp.
     horizon_ns: int | None

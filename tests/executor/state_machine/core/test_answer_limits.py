@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from concoord_ray.config import Config
-from concoord_ray.executor.state_machine.effects.answer_limits import AnswerLimits
+from concoord_ray.executor.state_machine.core.answer_limits import AnswerLimits
+from concoord_ray.executor.state_machine.core.sessions import Session
 from concoord_ray.executor.state_machine.state_machine import StateMachine
-from concoord_ray.executor.state_machine.tables.sessions import Session
 
 CONFIG = Config()
 

@@ -1,0 +1,56 @@
+"""Time out the parked calls whose ``deadlines`` have passed.
+
+Such a timeout belongs to the method, as in ``acquire(timeout=5)``, and the primitive chooses the result. It follows
+from a batch's stamp, so it has the same outcome on every replica. A client's timeout is a ``cancellation`` instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from concoord_ray.executor.state_machine.core.host import Host
+from concoord_ray.executor.state_machine.core.replies import Answer, plain_result
+from concoord_ray.executor.state_machine.core.sessions import Session
+from concoord_ray.executor.state_machine.core.state import CoreState
+from concoord_ray.runtime.context import Alarm, Waiter, entered
+
+
+class Timeouts:
+    """Fires the deadlines that are due."""
+
+    def __init__(self, state: CoreState, host: Host) -> None:
+        self._state = state
+        self._host = host
+
+    def fire_due(self, turn: Iterable[int] | None, ring: Callable[[Alarm], bool]) -> bool:
+        """Time out the due waiters and pass the due alarms to ``ring``, in order. Return whether any has fired.
+
+        ``turn`` is as in ``Deadlines.pop_due``. ``ring`` clears the alarm's deadline, and returns whether it has rung.
+        """
+        clock = self._state.clock
+        until_ns = clock.time_ns if clock.horizon_ns is None else min(clock.time_ns, clock.horizon_ns)
+        has_fired = False
+        for due in self._state.timers.pop_due(clock.time_ns, until_ns, turn):
+            if isinstance(due, Alarm):
+                has_fired |= ring(due)
+            else:
+                due.deadline_ns = None  # Even if its object is gone.
+                has_fired |= self._time_out(due)
+        return has_fired
+
+    def time_out_early(self, session: Session, seq: int) -> Answer:
+        """Make the parked call ``seq`` time out now, before its deadline. A call without a timeout goes on waiting."""
+        waiter = session.parked.get(seq)
+        if waiter is not None and waiter.deadline_ns is not None:
+            self._time_out(waiter)
+        return plain_result(None)
+
+    def _time_out(self, waiter: Waiter) -> bool:
+        """Dequeue a waiter, and reply with its primitive's result for a timeout. Return False if its object is gone."""
+        if not self._host.begin_timeout(waiter):
+            return False
+        waiter.deadline_ns = None
+        waiter.queue.remove(waiter)
+        with entered(self._host.hook_context()):
+            self._host.finish_timeout(waiter, waiter.primitive._timed_out(waiter))
+        return True
