@@ -23,6 +23,7 @@ import ray
 
 from concoord_ray.on_ray.cluster import actors, member_requests, named_actors
 from concoord_ray.on_ray.cluster.placement import ray_nodes
+from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.ray_private.actor_handles import fields_of, handle_of, is_actor_alive
 from concoord_ray.on_ray.ray_private.cluster import ended_among
@@ -174,7 +175,9 @@ def forget_dispatcher(job: str, ensemble: str) -> None:
 def dismiss_dispatchers(plan: Plan) -> None:
     """Before a shutdown, let the dispatchers log their last results, and end their terms in order."""
     jobs = jobs_with_dispatchers(plan)
-    if plan.config.storage:
+    # With an archive, only its owner serves. After the release, nobody would answer the dispatchers' last exchange.
+    is_serving = not plan.config.archive or ((run := gcs.find_run(plan)) is not None and run.is_owner)
+    if plan.config.storage and is_serving:
         found = filter(None, (named_actors.find_actor(plan.dispatcher_name(job)) for job in jobs))
         member_requests.wait_for_all([actor.leave.remote() for actor in found], _LEAVE_TIMEOUT_S)
     for job in jobs:
