@@ -7,12 +7,23 @@ in a snapshot. Only a crash leaves a log that is needed.
 After the last snapshot of a shutdown, the leader still logs a few slots before it is killed: they have digests, move
 the clock for timers, end a session, or carry calls between objects. No process is answered from them any more. These
 slots are left out. The next run fires their timers and makes their calls, since both follow from the snapshot.
+
+A driver that leaves a running cluster acknowledges replies, flushes and closes its session after its snapshot. These
+slots are left out too, unless they follow a slot that may have answered a process, such as that of a timer.
 """
 
 from __future__ import annotations
 
 from concoord_ray.errors import OtherVersion
-from concoord_ray.protocol.commands import Deliver, ExpireSession, ReportError, WithdrawWaits
+from concoord_ray.protocol.commands import (
+    Acknowledge,
+    CloseSession,
+    Deliver,
+    ExpireSession,
+    Flush,
+    ReportError,
+    WithdrawWaits,
+)
 from concoord_ray.protocol.decoding import command_of, decode_batch
 from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.protocol.version_compatibility import RELEASE
@@ -21,32 +32,43 @@ from concoord_ray.protocol.version_compatibility import RELEASE
 _LONGEST_STOP_NS = 60 * 10**9
 #: The commands that the leader logs without being asked, besides those in the sessions of objects.
 _LEADERS_OWN = (ExpireSession, Deliver, ReportError, WithdrawWaits)
+#: The commands of processes that neither change an object nor answer a call, and all that a process logs as it exits.
+_INERT = {Acknowledge, Flush}
+_OF_EXIT = {*_INERT, CloseSession}
 
 
 class OlderLog:
     """Finds out which slots of an earlier release's log a snapshot must have, so that the rest can be left out."""
 
     def __init__(self) -> None:
-        #: All slots with fault records, or with the commands of processes, are below this one.
+        #: All slots with fault records, or with commands of processes that are not ``_OF_EXIT``, are below this one.
         self._commands_below = 0
-        #: Each slot that has an ensemble time, with that time.
+        #: The last slot with a command ``_OF_EXIT``. Its process may have been answered from any earlier slot.
+        self._exit_slot = 0
+        #: Each slot that has an ensemble time and is not inert, with that time.
         self._stamps: list[tuple[int, int]] = []
 
     def add(self, slot: int, value: bytes) -> None:
         """Take note of the value of a slot. Slots may come in any order, and more than once."""
         batch = decode_batch(value)
-        commands = (command_of(entry) for entry in batch.entries if not object_of(entry.session))
-        has_commands = any(type(command) not in _LEADERS_OWN for command in commands)
-        if has_commands or batch.fault_records:
+        kinds = [type(command_of(entry)) for entry in batch.entries if not object_of(entry.session)]
+        if set(kinds).difference(_LEADERS_OWN, _OF_EXIT) or batch.fault_records:
             self._commands_below = max(self._commands_below, slot + 1)
-        if batch.wall_ns:  # A batch that only fills a gap, or carries digests, has no time.
+        if _OF_EXIT.intersection(kinds):
+            self._exit_slot = max(self._exit_slot, slot)
+        is_inert = 0 < len(batch.entries) == sum(kind in _INERT for kind in kinds)
+        if batch.wall_ns and not is_inert:  # A batch that only fills a gap, or carries digests, has no time.
             self._stamps.append((slot, batch.stamp_ns))
 
     @property
     def needed_below(self) -> int:
         """The slot that a snapshot must have reached."""
         end_ns = max((stamp_ns for _, stamp_ns in self._stamps), default=0)
-        before_the_stop = (slot + 1 for slot, stamp_ns in self._stamps if stamp_ns < end_ns - _LONGEST_STOP_NS)
+        before_the_stop = (
+            slot + 1
+            for slot, stamp_ns in self._stamps
+            if slot < self._exit_slot or stamp_ns < end_ns - _LONGEST_STOP_NS
+        )
         return max(self._commands_below, max(before_the_stop, default=0))
 
 

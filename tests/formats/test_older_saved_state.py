@@ -28,10 +28,12 @@ from concoord_ray.paxos.messages import stop_sign
 from concoord_ray.protocol.batches import RULES_VERSION, Batch
 from concoord_ray.protocol.commands import (
     Acknowledge,
+    CloseSession,
     Command,
     Deliver,
     Entry,
     ExpireSession,
+    Flush,
     OpenSession,
     Outcome,
     Resume,
@@ -66,7 +68,7 @@ def slot_at(second: float, *commands: Command, session: int = 1, **fields: Any) 
     return encode_message(Batch(time_ns, time_ns, entries, rules_version=OLDEST_FORMAT, **fields))
 
 
-#: Logs after the last snapshot. A shutdown can leave the first kind, and only a crash the second.
+#: Logs after the last snapshot. A shutdown or a driver's exit can leave the first kind, and only a crash the second.
 OF_A_SHUTDOWN = {
     "nothing": [],
     "digests": [slot_at(0)],
@@ -77,11 +79,17 @@ OF_A_SHUTDOWN = {
         slot_at(1001, Deliver(2, 1, 1, Outcome.PLAIN, b""), session=0),
     ],
     "a change of members": [slot_at(0), stop_sign(FIRST)],
+    "a driver's exit": [slot_at(1000, Acknowledge()), slot_at(1001, Flush()), slot_at(1002, CloseSession())],
+    "timers after a driver's exit": [slot_at(1000, Flush()), slot_at(1001, CloseSession()), slot_at(1002)],
 }
 OF_A_CRASH = {
     "a call": [slot_at(1000, calling(1, "add")), slot_at(1001)],
     "a new session": [slot_at(1000), slot_at(1001, OpenSession(SECOND_NS, "a reader"))],
     "an answer from a timer": [slot_at(1000), slot_at(1001, Acknowledge())],
+    "a driver's exit after a timer": [slot_at(1000), slot_at(1001, CloseSession())],
+    "a grant from a closed session": [slot_at(1000, CloseSession()), slot_at(1001, Acknowledge(), session=2)],
+    "a grant from an expired session": [slot_at(1000, Flush(), ExpireSession(2, 0)), slot_at(1001, Acknowledge())],
+    "a call beside a flush": [slot_at(1000, Flush(), calling(1, "add"))],
     "timers for long": [slot_at(1000), slot_at(1061)],
     "a fault": [slot_at(0, fault_records=(FaultRecord((1,), "add", "crashed"),))],
 }
