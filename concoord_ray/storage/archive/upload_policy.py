@@ -30,6 +30,9 @@ from concoord_ray.storage.archive.timeline import ClockReading, readings_in
 
 #: The time between manifests while the log grows, and before a request that has failed is repeated.
 _INTERVAL_S = 1.0
+#: After a snapshot that was asked for, this many manifests do not wait for that interval. A driver that exits still
+#: logs an acknowledgement, a flush and the end of its session, and waits until the archive has them.
+_PROMPT_MANIFESTS = 3
 _UPLOAD_RETRY_S = 3.0
 #: The waits after consecutive failed uploads, as multiples of ``_UPLOAD_RETRY_S``. They grow because the leader takes a
 #: new snapshot for each attempt.
@@ -189,6 +192,8 @@ class ChainWriter:
         self._has_failed = False
         #: Whether the last manifest was too small for all that was waiting.
         self._has_more = False
+        #: While this is positive, it is the number of ``_PROMPT_MANIFESTS`` that are left.
+        self._n_prompt = 0
         self._written_at_s = -math.inf
         self._unarchived_log = _LogSize()
         #: The moment of this process's monotonic clock at which the chain had the age 0. None until it is needed.
@@ -276,7 +281,7 @@ class ChainWriter:
         if has_snapshot and (replica.is_ending or self.wanted_slot):  # Somebody waits for it.
             return True
         has_slots = self._continues(replica.learner) and applied_slot > self.last.next_slot
-        return (has_slots or has_snapshot) and (since_s >= _INTERVAL_S or self._has_more)
+        return (has_slots or has_snapshot) and (since_s >= _INTERVAL_S or self._has_more or self._n_prompt > 0)
 
     def _is_due_for_end(self, replica: Replica, now_s: float) -> bool:
         """Return whether a manifest is due because the run is about to stop serving, has stopped, or can be released.
@@ -329,6 +334,8 @@ class ChainWriter:
         if _has_all(replica, manifest) and (self.is_whole or manifest.snapshot is snapshot):
             manifest = replace(manifest, kind=ManifestKind.RELEASE, successor=self.hands_over_to)
         self._written_at_s = now_s
+        is_wanted = self.wanted_slot and manifest.snapshot != last.snapshot
+        self._n_prompt = _PROMPT_MANIFESTS if is_wanted else self._n_prompt - 1
         self._has_more = bool(values) and manifest.next_slot < applied_slot
         return manifest, segment if values else None
 

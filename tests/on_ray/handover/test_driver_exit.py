@@ -302,7 +302,12 @@ def test_the_archive_is_saved_before_a_hook_kills_the_cluster(drivers: Drivers, 
     machine = StateMachine(saved.ensemble)
     machine.restore(saved.snapshot)
     assert [counter.getvalue() for _, counter in machine.objects.instances(0, 1)] == [200]
-    assert ("this driver" in driver.stderr()) is (caller == "hook"), driver.stderr()
+    for slot, value in enumerate(saved.values, saved.first_slot):
+        machine.apply(slot, value)
+    (count,) = (counter.getvalue() for _, counter in machine.objects.instances(0, 1))
+    has_warned = "this driver" in driver.stderr()
+    # The members outlive the head for a moment, which may be enough to archive the hook's call.
+    assert (has_warned or count == 201) if caller == "hook" else not has_warned, driver.stderr()
 
 
 def test_the_interpreter_exits_by_its_threads_then_the_first_save_then_the_newest_hook(drivers: Drivers) -> None:

@@ -119,6 +119,20 @@ def test_a_manifest_waits_for_its_turn_unless_somebody_waits_for_its_snapshot(is
     assert due == [is_wanted, True]
 
 
+@pytest.mark.parametrize("is_wanted", [False, True])
+def test_a_few_manifests_do_not_wait_for_their_turn_after_a_snapshot_that_was_asked_for(is_wanted: bool) -> None:
+    writing = Writing()
+    writing.writer.wanted_slot = int(is_wanted)
+    assert writing.upload()
+    due = []
+    for _ in range(5):
+        writing.manifest()
+        assert not writing.writer.is_manifest_due(writing.replica, writing.cluster.now_s)  # There is nothing to write.
+        writing.client.call(writing.counter, "increment")
+        due.append(writing.writer.is_manifest_due(writing.replica, writing.cluster.now_s))
+    assert due == [is_wanted] * 3 + [False] * 2
+
+
 @pytest.mark.parametrize("by_check", [False, True])
 def test_a_flush_ends_with_a_check_and_a_missing_manifest_is_made_good_by_a_snapshot(by_check: bool) -> None:
     writing = Writing()
