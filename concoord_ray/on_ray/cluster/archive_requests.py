@@ -5,16 +5,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 from collections.abc import Iterable
 from typing import Any
 
-from concoord_ray.errors import ArchiveUnavailable, QuorumLost
+from concoord_ray.errors import ArchiveUnavailable, ConcoordError, QuorumLost
 from concoord_ray.on_ray.cluster import member_requests, named_actors
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.older_saved_state import OlderLog
 from concoord_ray.roles.messaging.member_directory import ArchiveReport, MemberReport
 from concoord_ray.storage.archive.chain import Chain
 from concoord_ray.storage.archive.manifest import Successor
@@ -24,6 +26,8 @@ logger = logging.getLogger(__name__)
 _LOOK_AGAIN_S = 0.05
 #: How long to wait for a leader that can write to the archive, before the reason is reported.
 _PATIENCE_S = 15.0
+#: A snapshot that this many manifests follow counts as out of date, so that a long log is never downloaded.
+_MOST_MANIFESTS = 16
 
 
 def chain_of(plan: Plan) -> Chain:
@@ -102,6 +106,21 @@ def checkpoint(plan: Plan, until_s: float, most_bytes: int) -> None:
         if time.monotonic() > until_s:
             raise lag_error(plan, report, "If the cluster is deleted before that is repaired, those calls are lost.")
         time.sleep(_LOOK_AGAIN_S)
+
+
+def has_current_snapshot(plan: Plan) -> bool:
+    """Return whether the archive's snapshot is known to have all archived calls, as a later release requires."""
+    chain = chain_of(plan)
+    with contextlib.suppress(ConcoordError):
+        last = chain.last()
+        if last and last.snapshot and last.number < last.first_manifest + _MOST_MANIFESTS:
+            log = OlderLog()
+            for number in range(last.first_manifest, last.number + 1):
+                for segment in chain.read(number).segments(str(chain)):
+                    for slot, value in enumerate(segment.values, segment.first_slot):
+                        log.add(slot, value)
+            return log.needed_below <= last.snapshot.slot
+    return False
 
 
 def end_run(plan: Plan, successor: Successor | None = None) -> bool:

@@ -197,13 +197,21 @@ def _leave_run(plan: Plan, *, is_last: bool) -> None:
             stop(plan, time.monotonic() + _RELEASE_TIMEOUT_S)
         if (run := gcs.find_current(plan)) is not None:
             archive_requests.release(run.plan, time.monotonic() + _FLUSH_TIMEOUT_S)
-    else:
+    elif not _is_still_saved(plan):
         _checkpoint(plan)
 
 
-def _checkpoint(plan: Plan) -> None:
+def _is_still_saved(plan: Plan) -> bool:
+    """Return whether the snapshot of ``save_archives`` still has all calls, even those of hooks' tasks and actors."""
+    if _saved_id != connection_id() or not archive_requests.has_current_snapshot(plan):
+        return False
+    _checkpoint(plan, most_bytes=-1)  # Wait for the rest of the log, and take no snapshot.
+    return archive_requests.has_current_snapshot(plan)
+
+
+def _checkpoint(plan: Plan, most_bytes: int = _SNAPSHOT_BYTES) -> None:
     if gcs.find_view(plan) is not None:
-        archive_requests.checkpoint(plan, time.monotonic() + _FLUSH_TIMEOUT_S, _SNAPSHOT_BYTES)
+        archive_requests.checkpoint(plan, time.monotonic() + _FLUSH_TIMEOUT_S, most_bytes)
 
 
 @contextlib.contextmanager
