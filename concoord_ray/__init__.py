@@ -111,10 +111,10 @@ _MODULES = {
     "random": "runtime.context",
     "FencedGrant": "runtime.methods",
     "Grant": "runtime.methods",
+    "acquires": "runtime.methods",
     "blocking": "runtime.methods",
-    "gives_back": "runtime.methods",
     "readonly": "runtime.methods",
-    "takes": "runtime.methods",
+    "releases": "runtime.methods",
     "Timer": "runtime.timer",
     "call_later": "runtime.timer",
     "Family": "runtime.typed",
@@ -123,6 +123,8 @@ _MODULES = {
 }
 
 __all__ = sorted(_MODULES)  # noqa: PLE0605
+# Saved classes may refer to these old names of ``acquires`` and ``releases``. A program that uses one gets an error.
+_MODULES |= {"takes": "runtime.methods", "gives_back": "runtime.methods"}
 
 
 def __getattr__(name: str) -> Any:

@@ -95,10 +95,10 @@ from concoord_ray.runtime.context import now as now
 from concoord_ray.runtime.context import random as random
 from concoord_ray.runtime.methods import FencedGrant as FencedGrant
 from concoord_ray.runtime.methods import Grant as Grant
+from concoord_ray.runtime.methods import acquires as acquires
 from concoord_ray.runtime.methods import blocking as blocking
-from concoord_ray.runtime.methods import gives_back as gives_back
 from concoord_ray.runtime.methods import readonly as readonly
-from concoord_ray.runtime.methods import takes as takes
+from concoord_ray.runtime.methods import releases as releases
 from concoord_ray.runtime.timer import Timer as Timer
 from concoord_ray.runtime.timer import call_later as call_later
 from concoord_ray.runtime.typed import Family as Family

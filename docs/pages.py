@@ -42,7 +42,7 @@ REFERENCE = {
         "Your own classes",
         """[Replicated objects](../docs/objects.md) and [Async methods](../docs/async-methods.md) show how to write a
         class, and [Upgrading a class](../docs/changing-code.md) shows how to upgrade its objects.""",
-        """replicated readonly blocking takes gives_back Typed method now key random call_later Timer upgrade
+        """replicated readonly blocking acquires releases Typed method now key random call_later Timer upgrade
         resume""",
     ),
     "locks": (

@@ -43,6 +43,7 @@ from concoord_ray.protocol.executor_messages import (
 )
 from concoord_ray.protocol.executor_results import Usage
 from concoord_ray.protocol.net.frames import FrameParser, Payload, frames
+from concoord_ray.runtime.context import Inside
 
 #: Snapshots have a lower priority than calls, unless the calls wait for them.
 _NICENESS = 5
@@ -156,6 +157,7 @@ def main(socket_descriptor: int, marker_descriptor: int) -> None:
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
     sys.breakpointhook = lambda *_, **__: None  # A debugger has no terminal here, and would hold up all calls.
+    Inside.is_executor = True
     capture_output()
     keep_until_trimmed()
     with SANDBOX, contextlib.suppress(EOFError, OSError):

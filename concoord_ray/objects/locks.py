@@ -51,12 +51,12 @@ from concoord_ray.runtime.methods import (
     Block,
     FencedGrant,
     OnlyByHandle,
+    acquires,
     audited,
     awaits_loss,
-    gives_back,
     in_caller,
     readonly,
-    takes,
+    releases,
     with_block,
 )
 from concoord_ray.runtime.pickling.references import Reference
@@ -149,7 +149,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return f"<{self._shown_name()} {'unlocked' if self._holder is None else 'locked'}>"
 
     @method
-    @takes
+    @acquires
     def acquire(
         self,
         blocking: bool = True,
@@ -186,7 +186,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return cast("bool", self._ask(lock_timeout_s(timeout, blocking=blocking), request, name))
 
     @method
-    @takes
+    @acquires
     def acquire_fenced(
         self,
         blocking: bool = True,
@@ -248,7 +248,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         raise OnlyByHandle
 
     @method
-    @gives_back
+    @releases
     def release(self, token: int | None = None, *, name: str | None = None) -> None:
         """Release the lock.
 
@@ -340,7 +340,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
     # ``MultiLock`` calls the following methods on the first of its locks.
 
     @method
-    @takes
+    @acquires
     def acquire_all(
         self,
         others: Iterable[Any],
@@ -362,7 +362,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return acquire(blocking=blocking, timeout=timeout, ttl=ttl)
 
     @method
-    @gives_back
+    @releases
     def release_all(self, others: Iterable[Any], token: int | None = None, *, name: str | None = None) -> None:
         """Release this lock and the locks in ``others``. Internal: use ``MultiLock``.
 
@@ -915,7 +915,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
         return f"<{self._shown_name()} {self._lock!r} waiters={len(self._queue)}>"
 
     @method
-    @takes
+    @acquires
     def acquire(self, blocking: bool = True, timeout: float | None = -1, *, name: str | None = None) -> bool:
         """Acquire the condition's lock.
 
@@ -931,7 +931,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
         return self._lock.acquire(blocking=blocking, timeout=timeout)
 
     @method
-    @gives_back
+    @releases
     def release(self) -> None:
         """Release the condition's lock.
 
@@ -951,7 +951,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
         return self._lock.locked()
 
     @method
-    @takes
+    @acquires
     def wait(self, timeout: float | None = None) -> bool:
         """Release the lock, wait for a notification, and reacquire the lock.
 
@@ -1112,7 +1112,7 @@ class Election(Shipped):
         self._lock = Lock()
 
     @method
-    @takes
+    @acquires
     def campaign(self, timeout: float | None = -1, *, name: str | None = None, linger: float = 0.0) -> int:
         """Join the election, and wait to become the leader.
 
@@ -1150,7 +1150,7 @@ class Election(Shipped):
         raise OnlyByHandle
 
     @method
-    @gives_back
+    @releases
     def resign(self, token: int) -> None:
         """Give up the leadership, so that the next candidate is elected.
 

@@ -27,7 +27,7 @@ from concoord_ray.objects.sorted_blocks import SortedBlocks
 from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Waiter, current
-from concoord_ray.runtime.methods import blocking, gives_back, readonly, stores, takes, undoable
+from concoord_ray.runtime.methods import acquires, blocking, readonly, releases, stores, undoable
 from concoord_ray.runtime.pickling.values.opaque_values import OpaqueValue, for_reader, opened
 from concoord_ray.runtime.pickling.values.values import MissingCode
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
@@ -169,7 +169,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return self._offer(values, queue_timeout_s(timeout, block=block))
 
     @method
-    @takes
+    @acquires
     def get(self, block: bool = True, timeout: float | None = None) -> T:
         """Remove and return the next item, waiting if the queue is empty.
 
@@ -189,7 +189,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return cast("T", self._get(None, queue_timeout_s(timeout, block=block)))
 
     @method
-    @takes
+    @acquires
     def get_many(self, n: int, block: bool = True, timeout: float | None = None) -> list[T]:
         """Remove and return up to ``n`` items, waiting only until there is at least one.
 
@@ -215,13 +215,13 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         self._offer((item,), 0.0)
 
     @method
-    @takes
+    @acquires
     def get_nowait(self) -> T:
         """Remove and return the next item without waiting, or raise ``queue.Empty``."""
         return cast("T", self._get(None, 0.0))
 
     @method
-    @gives_back
+    @releases
     def task_done(self, n: int = 1) -> None:
         """Mark items that were taken from the queue as processed, for ``join``.
 

@@ -22,7 +22,7 @@ from concoord_ray.objects.bases import Enterable, ShippedPrimitive
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, KeepsTimes, Waiter, current
 from concoord_ray.runtime.last_act import check_may_acquire
-from concoord_ray.runtime.methods import OnlyByHandle, readonly, takes, with_block
+from concoord_ray.runtime.methods import OnlyByHandle, acquires, readonly, with_block
 from concoord_ray.runtime.timer import LONGEST_DELAY_S
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue
@@ -68,7 +68,7 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         return f"<{self._shown_name()} rate={self._rate:g} burst={self._burst}>"
 
     @method
-    @takes
+    @acquires
     def acquire(self, n: int = 1, blocking: bool = True, timeout: float | None = None) -> bool:
         """Wait until ``n`` permits are available, and consume them.
 

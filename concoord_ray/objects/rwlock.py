@@ -25,7 +25,7 @@ from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current
 from concoord_ray.runtime.last_act import check_may_acquire
-from concoord_ray.runtime.methods import Grant, OnlyByHandle, awaits_loss, gives_back, takes, with_block
+from concoord_ray.runtime.methods import Grant, OnlyByHandle, acquires, awaits_loss, releases, with_block
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import WaitQueue
 
@@ -97,7 +97,7 @@ class RWLock(ShippedPrimitive):
         return f"<{self._shown_name()} {state}>"
 
     @method
-    @takes
+    @acquires
     def acquire_read(
         self, blocking: bool = True, timeout: float | None = -1, *, name: str | None = None, ttl: float | None = None
     ) -> bool:
@@ -119,7 +119,7 @@ class RWLock(ShippedPrimitive):
         return self._acquire(_RWMode.READ, lock_timeout_s(timeout, blocking=blocking), time_limit_s(ttl, "ttl"))
 
     @method
-    @gives_back
+    @releases
     def release_read(self) -> None:
         """Release the caller's read lock.
 
@@ -130,7 +130,7 @@ class RWLock(ShippedPrimitive):
         self._release(_RWMode.READ)
 
     @method
-    @takes
+    @acquires
     def acquire_write(
         self, blocking: bool = True, timeout: float | None = -1, *, name: str | None = None, ttl: float | None = None
     ) -> bool:
@@ -152,7 +152,7 @@ class RWLock(ShippedPrimitive):
         return self._acquire(_RWMode.WRITE, lock_timeout_s(timeout, blocking=blocking), time_limit_s(ttl, "ttl"))
 
     @method
-    @gives_back
+    @releases
     def release_write(self) -> None:
         """Release the caller's write lock.
 

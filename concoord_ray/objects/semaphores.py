@@ -24,7 +24,7 @@ from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current
 from concoord_ray.runtime.last_act import check_may_acquire
-from concoord_ray.runtime.methods import Grant, OnlyByHandle, awaits_loss, gives_back, readonly, takes, with_block
+from concoord_ray.runtime.methods import Grant, OnlyByHandle, acquires, awaits_loss, readonly, releases, with_block
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue
 
@@ -94,7 +94,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         return f"<{self._shown_name()} count={self._value}>"
 
     @method
-    @takes
+    @acquires
     def acquire(
         self,
         blocking: bool = True,
@@ -180,7 +180,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         raise OnlyByHandle
 
     @method
-    @gives_back
+    @releases
     def release(self, n: int = 1, *, name: str | None = None) -> None:
         """Release permits, starting with the caller's own.
 

@@ -41,13 +41,13 @@ from concoord_ray.runtime.context import Alarm, CallContext, Held, Waiter, curre
 from concoord_ray.runtime.methods import (
     Block,
     OnlyByHandle,
+    acquires,
     audited,
     blocking,
     by_receipt,
-    gives_back,
     readonly,
+    releases,
     stores,
-    takes,
     undoable,
     with_block,
 )
@@ -468,7 +468,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     # For consumers.
 
     @method
-    @takes
+    @acquires
     def receive(self, timeout: float | None = None, *, detach: bool = False) -> Delivery[T]:
         """Wait for the next item, and return its delivery.
 
@@ -491,7 +491,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return cast("Delivery[T]", self._receive(None, queue_timeout_s(timeout, block=True), detach=detach))
 
     @method
-    @takes
+    @acquires
     def receive_many(self, n: int, timeout: float | None = None, *, detach: bool = False) -> list[Delivery[T]]:
         """Receive up to ``n`` items, waiting only until there is at least one.
 
@@ -537,7 +537,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         raise OnlyByHandle
 
     @method
-    @gives_back
+    @releases
     def end_processing(self, receipt: str, error: str | None = None, is_interrupted: bool = False) -> None:
         """Finish the delivery of a ``processing`` block, which calls this at its end with the text of its exception.
 
@@ -557,7 +557,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             self.nack(receipt, reason=error)
 
     @method
-    @gives_back
+    @releases
     @by_receipt
     def ack(self, delivery: Delivery[T] | str) -> bool:
         """Acknowledge a delivery, which removes its item from the queue.
@@ -579,7 +579,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return item is not None
 
     @method
-    @gives_back
+    @releases
     @by_receipt
     def nack(
         self, delivery: Delivery[T] | str, delay: float | None = None, *, reason: str = "nack() was called"
@@ -605,7 +605,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return item is not None
 
     @method
-    @gives_back
+    @releases
     @by_receipt
     def reject(self, delivery: Delivery[T] | str, reason: str = "") -> bool:
         """Make a delivery's item a dead letter at once, without further attempts.
@@ -628,7 +628,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return item is not None
 
     @method
-    @gives_back
+    @releases
     @by_receipt
     def release(self, delivery: Delivery[T] | str, delay: float = 0) -> bool:
         """Return an unprocessed item to the queue without counting an attempt.

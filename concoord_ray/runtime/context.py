@@ -247,6 +247,8 @@ class Inside:
 
     #: The thread's ident. It is 0 while that thread imports a module, and if there is no such thread.
     thread = 0
+    #: Whether this process is a replica's executor.
+    is_executor = False
 
 
 def sandboxed_call() -> CallContext | None:

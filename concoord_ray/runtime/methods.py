@@ -15,7 +15,7 @@ from concoord_ray.protocol.commands import BlockCalls, InCaller, MethodFlag, Sha
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.accepted_calls import OPERATORS
 from concoord_ray.runtime.class_members import functions_in, getter_of, own_attribute
-from concoord_ray.runtime.context import executing
+from concoord_ray.runtime.context import Inside, executing
 from concoord_ray.runtime.last_act import WHAT_TO_WRITE
 from concoord_ray.runtime.safe_repr import read_signature
 from concoord_ray.runtime.typed import DirectMethod
@@ -124,7 +124,7 @@ def blocking(method: _F) -> _F:
     return method
 
 
-def takes(method: _F) -> _F:
+def acquires(method: _F) -> _F:
     """Mark a blocking method that acquires something for its caller, such as a lock, a permit or a queue item.
 
     If the caller never saw the result, what the call acquired would be leaked. So for a marked method, dropping the
@@ -151,7 +151,7 @@ def takes(method: _F) -> _F:
             def put(self, letter):
                 self.letters.put_nowait(letter)
 
-            @concoord.takes
+            @concoord.acquires
             async def take(self):
                 return await self.letters.get()
 
@@ -176,14 +176,14 @@ def undoable(method: _F) -> _F:
     return blocking(method)
 
 
-def gives_back(method: _F) -> _F:
+def releases(method: _F) -> _F:
     """Mark a method that releases something, such as a lock or a permit, so that its calls are never abandoned.
 
     The client retries such a call until it is executed or the session ends. No timeout, cancellation, Ctrl-C or missing
     leader stops it. The call is executed once, so do not retry it yourself after OutcomeUnknown. The ensemble never
     calls the method on its own, not even for a holder that has died.
 
-    The call is executed even while its object is quarantined, unless a ``@gives_back`` method caused the quarantine. If
+    The call is executed even while its object is quarantined, unless a ``@releases`` method caused the quarantine. If
     the quarantined object's state is unavailable, the call returns None, and the method runs when the quarantine ends.
     Any exception that it raises then is lost.
 
@@ -202,11 +202,11 @@ def gives_back(method: _F) -> _F:
             def __init__(self, places):
                 self.places = DSemaphore(places)
 
-            @concoord.takes
+            @concoord.acquires
             def enter(self):
                 return self.places.acquire()
 
-            @concoord.gives_back
+            @concoord.releases
             def leave(self):
                 self.places.release()
 
@@ -217,6 +217,27 @@ def gives_back(method: _F) -> _F:
     """
     setattr(method, _GIVES_BACK, True)
     return method
+
+
+def takes(method: _F) -> _F:
+    """The name of ``acquires`` before 1.0.0rc4."""
+    _refuse_old_name("takes", "acquires")
+    return acquires(method)
+
+
+def gives_back(method: _F) -> _F:
+    """The name of ``releases`` before 1.0.0rc4."""
+    _refuse_old_name("gives_back", "releases")
+    return releases(method)
+
+
+def _refuse_old_name(old: str, new: str) -> None:
+    """Raise ConfigurationError, except in an executor, where a saved class may import a module with the old name."""
+    if not Inside.is_executor:
+        raise ConfigurationError(
+            f"@concoord.{old} is now called @concoord.{new}. Change the name: the decorator works as before, and "
+            f"existing objects need no upgrade."
+        )
 
 
 def stores(**shapes: Shape) -> Callable[[_C], _C]:
@@ -418,8 +439,8 @@ def can_suspend(code: CodeType) -> bool:
 def method_flags(cls: type) -> dict[str, int]:
     """Return the flags of a class's public methods, properties and ``OPERATORS``, by name.
 
-    A class with ``acquire`` and ``release`` is treated as a lock, so these two methods need no ``@takes`` or
-    ``@gives_back``. That does not hold if ``acquire`` is an async method that waits, since it works as in Ray then.
+    A class with ``acquire`` and ``release`` is treated as a lock, so these two methods need no ``@acquires`` or
+    ``@releases``. That does not hold if ``acquire`` is an async method that waits, since it works as in Ray then.
     """
     members = {name: own_attribute(cls, name) for name in dir(cls)}
     functions = (function for member in members.values() for function in _functions_of(member))
@@ -456,7 +477,7 @@ def _flags_of(method: Callable[..., Any]) -> MethodFlag:
 
 
 def _mark_as_lock(methods: dict[str, int], *, take: str, give_back: str) -> None:
-    """If a class has both methods, add the flags of ``@takes`` and ``@gives_back`` to them."""
+    """If a class has both methods, add the flags of ``@acquires`` and ``@releases`` to them."""
     if take not in methods or give_back not in methods or methods[take] & MethodFlag.SUSPENDS:
         return
     methods[take] |= int(MethodFlag.TAKES | MethodFlag.PARKS)

@@ -132,7 +132,7 @@ class Gate:
     def open(self) -> None:
         self.lock.force_release()
 
-    @concoord.takes
+    @concoord.acquires
     def enter(self) -> Any:
         return self.lock.acquire()
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.runtime.methods import blocking, takes
+from concoord_ray.runtime.methods import acquires, blocking
 from concoord_ray.threadingobject import (
     DBarrier,
     DCondition,
@@ -49,12 +49,12 @@ def test_a_signal_that_is_cleared_at_once_wakes_those_that_wait() -> None:
 
 
 class Pool:
-    """Keeps its permits in a primitive, as the documentation of ``@takes`` advises."""
+    """Keeps its permits in a primitive, as the documentation of ``@acquires`` advises."""
 
     def __init__(self) -> None:
         self.permits = DSemaphore(1)
 
-    @takes
+    @acquires
     def borrow(self) -> Any:
         return self.permits.acquire()
 

@@ -53,11 +53,18 @@ def test_an_unknown_name_raises_attribute_error_or_import_error() -> None:
         from concoord_ray import lock  # type: ignore[attr-defined]  # noqa: F401
 
 
+@pytest.mark.parametrize(("old", "new"), [("takes", "acquires"), ("gives_back", "releases")])
+def test_the_old_name_of_a_decorator_raises_an_error_with_the_new_name(old: str, new: str) -> None:
+    assert old not in concoord.__all__
+    with pytest.raises(concoord.ConfigurationError, match=f"@concoord.{old} is now called @concoord.{new}"):
+        getattr(concoord, old)(lambda self: None)
+
+
 def test_ray_is_not_imported_before_it_is_needed() -> None:
     script = """
 import sys
 import concoord_ray as concoord
-from concoord_ray import ConcoordError, now, takes
+from concoord_ray import ConcoordError, now, acquires
 import concoord_ray.cli.classic.proxy
 print("ray" in sys.modules)
 concoord.Lock

@@ -1,6 +1,6 @@
 """Clients of objects whose async methods are suspended in asyncio's primitives, and that time out, cancel or die.
 
-The methods are marked ``@takes``, and have their effect in their last step. So a call that is not answered has had
+The methods are marked ``@acquires``, and have their effect in their last step. So a call that is not answered has had
 none, and the models of a plain counter and a plain buffer apply.
 """
 
@@ -13,7 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from concoord_ray.protocol.commands import Call, Create
-from concoord_ray.runtime.methods import readonly, takes
+from concoord_ray.runtime.methods import acquires, readonly
 from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from tests.sim.threading_workload import CAPACITY
 from tests.sim.workload import Ask, Script, Scripts
@@ -26,7 +26,7 @@ class SlowCounter:
         self._value = 0
         self._lock = asyncio.Lock()
 
-    @takes
+    @acquires
     async def increment(self, by: int) -> int:
         async with self._lock:
             seen = self._value
@@ -50,7 +50,7 @@ class UnlockedCounter:
     def __init__(self) -> None:
         self._value = 0
 
-    @takes
+    @acquires
     async def increment(self, by: int) -> int:
         seen = self._value
         await asyncio.sleep(0.004 * by)
@@ -66,11 +66,11 @@ class AsyncBuffer:
     def __init__(self, capacity: int) -> None:
         self._queue: asyncio.Queue[Any] = asyncio.Queue(capacity)
 
-    @takes
+    @acquires
     async def put(self, item: Any) -> None:
         await self._queue.put(item)
 
-    @takes
+    @acquires
     async def take(self) -> Any:
         return await self._queue.get()
 

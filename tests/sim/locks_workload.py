@@ -8,7 +8,7 @@ from typing import Any
 from concoord_ray.objects import CountDownLatch, Lock, RWLock
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.family_keys import split_name
-from concoord_ray.runtime.methods import takes
+from concoord_ray.runtime.methods import acquires
 from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from tests.executor.state_machine.log import Handle
 from tests.sim.threading_workload import CAPACITY, Buffer
@@ -23,7 +23,7 @@ KEYED = ("users[0]", "users[1]", "users[2]")
 class Store(Buffer):
     """A buffer of which several items can be taken at once."""
 
-    @takes
+    @acquires
     async def take_many(self, n: int) -> tuple[Any, ...]:
         async with self._changed:
             await self._changed.wait_for(lambda: len(self._items) >= n)

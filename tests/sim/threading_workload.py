@@ -12,7 +12,7 @@ from concoord_ray.objects.work_queue import _ENDING_TOGETHER_S
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import Call, EndTask
 from concoord_ray.protocol.deliveries import Delivery
-from concoord_ray.runtime.methods import takes
+from concoord_ray.runtime.methods import acquires
 from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from tests.objects.counted import Signals
 from tests.sim.call_history import Raised
@@ -31,14 +31,14 @@ class Buffer:
         self._capacity = capacity
         self._changed = asyncio.Condition()
 
-    @takes
+    @acquires
     async def put(self, item: Any) -> None:
         async with self._changed:
             await self._changed.wait_for(lambda: len(self._items) < self._capacity)
             self._items.append(item)
             self._changed.notify_all()
 
-    @takes
+    @acquires
     async def take(self) -> Any:
         async with self._changed:
             await self._changed.wait_for(lambda: self._items)

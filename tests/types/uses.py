@@ -23,7 +23,7 @@ class Account(concoord.Typed):
         return self._balance
 
     @concoord.method
-    @concoord.takes
+    @concoord.acquires
     async def empty_into(self, other: "Account") -> str:
         return str(await other.deposit.aio(self._balance))
 

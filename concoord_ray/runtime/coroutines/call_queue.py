@@ -36,7 +36,7 @@ class QueuedCall:
 
     command: Call
     counts: bool
-    #: Whether the method is marked ``@takes``, so that the call ends with its caller.
+    #: Whether the method is marked ``@acquires``, so that the call ends with its caller.
     takes: bool
     #: The session whose later reads and releases wait for this call; 0 if none has to.
     line: int

@@ -354,7 +354,7 @@ class Task(Future, Owned):
 class CallTask(Task):
     """The task of a call."""
 
-    #: Whether the method is marked ``@takes``, so that the call ends with its caller.
+    #: Whether the method is marked ``@acquires``, so that the call ends with its caller.
     takes = False
     #: Whether the call was parked. Until then, ``Tasks.call`` answers it.
     was_parked = False

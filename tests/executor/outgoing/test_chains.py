@@ -166,7 +166,7 @@ def by_an_object(ensemble: LocalEnsemble, runner: Any, desk: Any) -> None:
 
 def by_the_end_of_a_taker(ensemble: LocalEnsemble, _runner: Any, desk: Any) -> None:
     class Agency:
-        @concoord_ray.takes
+        @concoord_ray.acquires
         async def take(self, desk: Any) -> None:
             await trip(self, desk, plainly)
 
@@ -327,7 +327,7 @@ class _Buffer:
     def __init__(self, *items: int) -> None:
         self.items = list(items)
 
-    @concoord_ray.takes
+    @concoord_ray.acquires
     async def get(self) -> int:
         return self.items.pop(0)
 

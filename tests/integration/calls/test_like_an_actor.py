@@ -100,7 +100,7 @@ class ActorShelf(Shelf):
 
 
 class ReplicatedShelf(ActorShelf):
-    @concoord.takes
+    @concoord.acquires
     async def take_for_caller(self) -> Any:
         return await self.take()
 

@@ -136,7 +136,7 @@ class Buffer:
             self.items.append(item)
             self.changed.notify_all()
 
-    @concoord.takes
+    @concoord.acquires
     async def take(self) -> Any:
         async with self.changed:
             await self.changed.wait_for(lambda: self.items)

@@ -66,7 +66,7 @@ class Journal:
     def write(self, line: Any) -> None:
         self.lines.append(line)
 
-    @concoord.gives_back
+    @concoord.releases
     def sign(self) -> None:
         self.lines.append("signed")
 

@@ -18,7 +18,7 @@ from concoord_ray.protocol.applied import TimerRaised
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import CallKey, Cancel, CloseSession, Construct, Delete, EndTask
 from concoord_ray.runtime.coroutines import frames
-from concoord_ray.runtime.methods import readonly, takes
+from concoord_ray.runtime.methods import acquires, readonly
 from concoord_ray.runtime.timer import call_later
 from tests.executor.state_machine.log import Client, Log, calling, error, refused, result
 from tests.runtime.coroutines.restored import RebornLog
@@ -41,7 +41,7 @@ class Gate:
         self.notes.append(f"passed {name}")
         return name
 
-    @takes
+    @acquires
     async def take(self) -> str:
         return await self.enter("taker")
 

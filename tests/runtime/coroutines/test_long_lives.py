@@ -11,7 +11,7 @@ import pytest
 from concoord_ray.objects import Queue
 from concoord_ray.protocol.commands import Cancel
 from concoord_ray.protocol.reports import decode_upgrade_report
-from concoord_ray.runtime.methods import takes
+from concoord_ray.runtime.methods import acquires
 from tests.executor.state_machine.log import Client, Handle, calling, error, result, upgrading
 from tests.runtime.coroutines.restored import RebornLog
 
@@ -150,7 +150,7 @@ class Topic:
         for queue in self.queues:
             await queue.put("news")
 
-    @takes
+    @acquires
     async def publish_for_caller(self) -> None:
         await self.publish()
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray import takes
+from concoord_ray import acquires
 from concoord_ray.config import Config
 from concoord_ray.errors import Overloaded
 from concoord_ray.executor.state_machine.effects import call_sender
@@ -312,7 +312,7 @@ class Booker:
     async def book(self, confirmed: Any) -> None:
         await confirmed.wait.remote()
 
-    @takes
+    @acquires
     async def take(self, confirmed: Any) -> None:
         await confirmed.wait.remote()
 

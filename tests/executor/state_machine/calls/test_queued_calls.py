@@ -26,7 +26,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import current
-from concoord_ray.runtime.methods import blocking, gives_back, readonly, takes
+from concoord_ray.runtime.methods import acquires, blocking, readonly, releases
 from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from concoord_ray.runtime.timer import call_later
 from concoord_ray.threadingobject import DEvent, DLock
@@ -95,17 +95,17 @@ class Desk:
     def try_lock(self) -> Any:
         return self.lock.acquire(blocking=False)
 
-    @takes
+    @acquires
     def enter(self) -> Any:
         self.notes.append("enter")
         return self.lock.acquire()
 
-    @gives_back
+    @releases
     def leave(self) -> None:
         self.notes.append("leave")
         self.lock.release()
 
-    @gives_back
+    @releases
     def signal(self) -> None:
         self.notes.append("signal")
 

@@ -52,7 +52,7 @@ class Shop:
     def doubled(self, price: Decimal) -> Decimal:
         return 2 * price
 
-    @concoord.takes
+    @concoord.acquires
     def take(self, least: Decimal, like: Shop | None = None) -> Pair:
         return Pair(self.last(), None)
 
