@@ -21,7 +21,7 @@ MAX_MEMBERS = 99
 _MAX_INT = (1 << 63) - 1
 
 #: Each row is (setting, factor, other setting, consequence). The setting must be at least ``factor`` times the other
-#: one. The consequence of a smaller value goes into the error message.
+#: setting. The consequence of a smaller value goes into the error message.
 _NOT_BELOW = (
     ("session_ttl_s", 4, "heartbeat_interval_s", "live clients would expire"),
     ("election_timeout_s", 2, "heartbeat_interval_s", "live leaders would be deposed"),
@@ -165,12 +165,12 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def retransmit_interval_s(self) -> float:
-        """The time before a message without an answer is sent again."""
+        """The time before an unanswered message is retransmitted."""
         return 2.5 * self.heartbeat_interval_s
 
     @property
     def max_kept_bytes(self) -> int:
-        """The limit on the total size of the unacknowledged results of all processes together."""
+        """The limit on the reply cache: the total size of the unacknowledged results of all processes together."""
         return max(1 << 30, 4 * self.max_unacknowledged_bytes)
 
     @property
@@ -179,6 +179,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         return self.max_frame_bytes - (self.max_frame_bytes >> 6)
 
     def __post_init__(self) -> None:
+        """Raise ConfigurationError if a setting is out of range, or inconsistent with another setting."""
         self._check_numbers()
         if self.max_frame_bytes > LARGEST_FRAME_BYTES:
             raise ConfigurationError(

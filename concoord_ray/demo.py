@@ -46,7 +46,7 @@ class WorkerLog:
 
 
 class Worker:
-    """An ordinary Ray actor that repeatedly takes a permit, counts, and releases the permit."""
+    """An ordinary Ray actor that repeatedly acquires a permit, counts, and releases the permit."""
 
     def __init__(self, semaphore: Any, counter: Any, *, by_ref: bool) -> None:
         """With ``by_ref`` the worker calls the semaphore and the counter by ``.remote()``, and otherwise directly."""
@@ -177,7 +177,7 @@ class Demo:
 
         def restarted() -> concoord.MemberStatus | None:
             replica = next(replica for replica in ensemble.status().replicas if replica.index == old.index)
-            # The workers go on, so it has to reach only the slot at which its successor was seen to lead.
+            # The workers keep writing, so the replica has to reach only the slot at which the new leader was seen.
             has_caught_up = (replica.applied_slot or 0) >= max(old.applied_slot or 1, new.applied_slot or 1)
             return replica if replica.alive and replica.pid != old.pid and has_caught_up else None
 

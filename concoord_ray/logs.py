@@ -45,7 +45,7 @@ _FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 _MAX_TEXT = 8 << 10
 _QUEUE_LINES = 4000
-#: The number of recent lines that a process keeps, for a new receiver and for a terminal's next ``read``.
+#: The number of recent lines that a process buffers, for a new receiver and for a terminal's next ``read``.
 _RECENT_LINES = 2000
 
 #: A connection is closed when its peer has read nothing for this long. The timeout is generous because the peer may be
@@ -118,7 +118,7 @@ class _Encoder:
 
 
 class _Recent(logging.Handler):
-    """Keeps the last lines of this process, with their levels."""
+    """A ring buffer of this process's most recent lines, with their levels."""
 
     def __init__(self, encoder: _Encoder) -> None:
         super().__init__()
@@ -128,7 +128,7 @@ class _Recent(logging.Handler):
         self._count = 0
 
     def read(self, after: LogPosition, level: int) -> LogExcerpt:
-        """Return the kept lines of at least ``level`` that follow ``after``; all if that is another process's."""
+        """Return the buffered lines of at least ``level`` after ``after``; all, if that is another process's cursor."""
         assert self.lock is not None
         with self.lock:
             kept = list(self._lines)
@@ -193,7 +193,7 @@ class NetworkLogger(SocketHandler):
 
     @override
     def makeSocket(self, timeout: float = PEER_TIMEOUT_S) -> socket.socket:
-        """Connect. ``SocketHandler`` swallows errors, so ``_fault`` keeps the reason for the next failure."""
+        """Connect. ``SocketHandler`` swallows errors, so store the reason for the next failure in ``_fault``."""
         self._fault = ""
         try:
             plain = super().makeSocket(timeout)
@@ -241,7 +241,7 @@ class NetworkLogger(SocketHandler):
         """Send a line, retrying until the receiver is reachable. Return False if the handler is closed or gives up."""
         began_s = time.monotonic()
         while not self._is_closed:
-            if self.sock is not None and _is_readable(self.sock):  # A receiver never sends, so it has closed.
+            if self.sock is not None and _is_readable(self.sock):  # A receiver never sends, so this means EOF.
                 self.sock.close()
                 self.sock = None
             super().send(line)  # ``SocketHandler`` connects if need be, and drops its socket after an error.
@@ -339,7 +339,7 @@ def record_of(line: Line) -> logging.LogRecord:
 
 
 def own_record(text: str) -> logging.LogRecord:
-    """Return a warning of the receiving side itself."""
+    """Return a warning that originates at the receiver, formatted like a received record."""
     return record_of(Line(time.time(), logging.WARNING, __name__, text, "logdaemon"))
 
 

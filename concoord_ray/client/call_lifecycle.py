@@ -1,18 +1,22 @@
-"""Move each call of a process through its states: send it, retry or cancel it, and acknowledge its reply.
+"""The client-side state machine of a call: send it, retry or cancel it, and acknowledge its reply.
 
-``pending_call.CallState`` draws the states. Invariants:
+A *grant* is a lock, permit or item that a call acquires, and a *release* is a call that releases a grant. A call is
+*parked* while it waits in the ensemble, and *pipelined* if its caller continues without the reply. Acknowledging a
+reply lets the replicas evict it from the session's reply cache. ``pending_call.CallState`` has the diagram. Invariants:
 
-- Calls take effect in the order in which they start. ``calls_awaiting_refs`` and ``call_order`` say when each may be
-  sent.
-- A call that may have been granted something is acknowledged only after its caller has the result, or after the log
-  has cancelled it: an acknowledged grant cannot be taken back.
-- A release is retried until it is answered, even if its caller has been given an error. So are the commands that the
-  tracker sends by itself, such as ``Cancel``.
+- Calls take effect in the order in which they start. ``calls_awaiting_refs`` holds back the calls whose ``ObjectRef``
+  arguments are not ready, and ``call_order`` then decides when each call may be sent.
+- A call that may have a grant is acknowledged only after its caller has received the result, or after the log has
+  cancelled the call: an acknowledged grant cannot be revoked.
+- A release is retried until it is answered, even if its caller has been given an error. So are the tracker's internal
+  commands, such as ``Cancel``.
 
-The tracker alone sends commands. It asks ``call_timeouts`` when to give a call up, ``session`` in which session to send
-it, ``loss_errors`` whether its caller has to hear of a loss instead, and ``ended_tasks`` which Ray tasks are over.
+Only the tracker sends commands. It relies on ``call_timeouts`` to time calls out, on ``session`` for the current
+session, on ``loss_errors`` to report grants lost in a restart or recovery, and on ``ended_tasks`` to detect finished
+Ray tasks. The *gateway* is a per-node actor that resolves ``ObjectRef``s and detects the death of client processes.
 
-All of this runs on the client's loop, except for the methods marked as callable from any thread.
+All of this runs on the client's event loop (the *loop*), except for the methods that the *fast path* uses, on which a
+blocked thread sends its call and reads the reply itself.
 """
 
 from __future__ import annotations
@@ -101,7 +105,7 @@ logger = loop_safe_logger(__name__)
 #: Maximum number of unnamed objects that one command reports as no longer used.
 _LET_GO_AT_ONCE = 1000
 
-#: The result of ``lost()``, for when this process knows of the loss by itself.
+#: The result of ``lost()`` when this process detects the loss locally.
 _IS_LOST = own_reply(result=True)
 
 #: A ``__ray_terminate__`` that has waited this long for earlier calls logs a warning.
@@ -147,7 +151,7 @@ class CallTracker(LeaderConnection):
         self.tasks = TasksWithGrants(is_task_running)
         #: Whether the ensemble was shut down, or another ensemble has taken its name.
         self.is_gone = False
-        #: Whether it is gone because its state goes on in a recovered ensemble.
+        #: Whether the ensemble is gone because a recovered ensemble has taken over its state.
         self.is_recovered = False
         #: Unnamed objects whose last handle is gone, to be reported at the next tick.
         self.unused: list[HandleRef] = []
@@ -158,9 +162,9 @@ class CallTracker(LeaderConnection):
         self._limits = limits
         self._on_stop = on_stop
         self._on_tick = on_tick
-        #: The gateway's news of the leader, until this process is connected to that replica.
+        #: The leader according to the gateway, stored until this process is connected to that replica.
         self._gateways_news = Serving()
-        #: The ``QUEUED`` calls: those that wait for ObjectRefs, for their turn or a session, and for a retry.
+        #: The ``QUEUED`` calls: waiting for ObjectRefs, for earlier calls or a session, and for a retry.
         self._held_calls = HeldCalls()
         self._order = CallOrder()
         self._overloaded: dict[PendingCall, None] = {}
@@ -175,7 +179,7 @@ class CallTracker(LeaderConnection):
     # Steps that callers hand to the loop.
 
     def begin(self, call: PendingCall) -> None:
-        """Start a ``NEW`` call. It may be a call that ``FastPath`` has already tried to send, and has not finished."""
+        """Start a ``NEW`` call, or hold it until its dependencies are ready. The fast path may have sent it already."""
         if call.state is not NEW:
             return
         if call.deadline_s is not None:
@@ -184,7 +188,7 @@ class CallTracker(LeaderConnection):
         if call.is_last:
             earlier = held.follow_earlier(call, self._unfinished_calls(), self.cancel)
             call.wait_timer = asyncio.get_running_loop().call_later(_EXPLAIN_AFTER_S, _explain_terminate, call, earlier)
-        # A call that the fast path has sent is ahead of those that were held since.
+        # A call that the fast path has sent precedes the calls that were held since then, so it must not wait for them.
         if call.lacks_arguments or (held.queues and not call.may_be_sent and held.holds_back(call)):
             call.state = QUEUED
             held.add(call)
@@ -192,13 +196,13 @@ class CallTracker(LeaderConnection):
             self._start(call)
 
     def place_mark(self, mark: Mark) -> None:
-        """Have a mark end when the calls that have started before it have had their turn."""
+        """Queue a pacing mark, which ends once all the calls that started before it have been applied."""
         mark.queued_at_s = time.monotonic()
         if self._order.admit(mark):
             mark.end(NO_RESULT)
 
     def complete(self, call: PendingCall, outcome: Call | Reply) -> None:
-        """Give a call that ``lacks_arguments`` its full command; or end it with the error of one of its arguments."""
+        """Supply the command of a call that awaited ``ObjectRef`` arguments, or end it with an argument's error."""
         if isinstance(outcome, Reply):
             call.end(outcome)
             self._finish(call)
@@ -208,10 +212,10 @@ class CallTracker(LeaderConnection):
             self._held_calls.completed(call)
 
     def cancel(self, call: PendingCall, error: ConcoordError | None = None, *, is_abandoned: bool = False) -> None:
-        """Cancel a call whose result is no longer wanted. A parked call stops waiting, and a grant is given back.
+        """Cancel a call whose result is no longer wanted. A parked call stops waiting, and its grant is revoked.
 
-        Its caller gets ``error``, or else CallCancelled. A release is never cancelled. It is executed, even if its
-        caller was interrupted before starting the release. ``is_abandoned`` is for the ``Cancel``.
+        The caller gets ``error``, or else CallCancelled. A release is never cancelled: it is executed even if its
+        caller was interrupted before starting it. ``is_abandoned`` means that the client, not the user, has cancelled.
         """
         entry = call.entry
         if call.flags & GIVES_BACK:
@@ -224,12 +228,12 @@ class CallTracker(LeaderConnection):
             call.state = CANCELLING
             self._cancelling[entry.session, entry.seq] = call
             self._send_own(Cancel(entry.seq, is_abandoned=is_abandoned), entry.session)
-            self._order.remove(call)  # After the ``Cancel``, for which later calls wait in its place.
+            self._order.remove(call)  # Only after sending the ``Cancel``, so that later calls wait for that instead.
         # Wake the caller last, or its next call could take effect before this one.
         call.fail(error or CallCancelled(_NOT_SENT if entry is None else _MAY_HAVE_RUN))
 
     def interrupt(self, call: PendingCall) -> None:
-        """End a condition's wait early. Its caller goes on waiting until it has the lock again."""
+        """End a condition's wait early. Its caller continues to wait until it has reacquired the lock."""
         if call.ending is not None:
             return
         if call.entry is None:  # The lock was not released yet.
@@ -238,29 +242,27 @@ class CallTracker(LeaderConnection):
             self._send_own(Cancel(call.entry.seq, timed_out=True, regains_lock=True), call.entry.session)
 
     def drop(self, call: PendingCall) -> None:
-        """Cancel a call whose ObjectRef is gone.
-
-        A call that has already ended is not cancelled, since somebody may have read its result.
-        """
+        """Cancel a call whose ObjectRef was dropped, unless the call has ended: its result may have been read."""
         if call.ending is None:
             call.end(NO_RESULT)  # Ray would print an error that nobody reads.
             self.cancel(call)
 
     def close_session(self, done: Callable[[], None]) -> None:
-        """End the session, after sending the queued calls, and then call ``done``.
+        """Send the queued calls, close the session so that its grants are released at once, and then call ``done``.
 
-        Without a session or a leader, ``done`` is called at once.
+        If no call is queued and there is no session or no leader, ``done`` is called immediately.
         """
-        # The session's end fails the calls that these wait for, but their methods go on, and must not be cut short.
+        # Cancel each held ``__ray_terminate__``. Closing the session fails the calls that it waits for, but their
+        # methods continue to run, and must not be cut short by the deletion.
         for last in [call for call in self._held_calls if call.is_last]:
             self.cancel(last, self.closed_error(may_have_run=False))
             if last.about is not None and last.about.name is not None:
                 logger.warning(_NOT_TERMINATED, last.about.name)
         if self._has_queued or (self.session_id and self.requests.leader is not None):
-            # The leader holds back loose output until it has had a ``KeepAlive``.
+            # The leader forwards printed output that no reply carries only after it has received a ``KeepAlive``.
             if self.sessions.current is not None:
                 self.sessions.current.tick(time.monotonic(), self._limits)
-            # The process waits only briefly for its end, and a slow read must not cost it the writes behind that.
+            # An exiting process waits only briefly, so cancel the reads that could delay the queued writes.
             for read in self._order.reads_before_writes():
                 self.cancel(read, self.closed_error(may_have_run=False))
             call = PendingCall(CloseSession())
@@ -279,7 +281,7 @@ class CallTracker(LeaderConnection):
         return None if session is None else session.id
 
     def await_arguments(self, call: PendingCall) -> None:
-        """Note that a call which is about to begin has to wait for ``complete``."""
+        """Mark a call that is about to begin as waiting for ``ObjectRef`` arguments, which ``complete`` supplies."""
         call.lacks_arguments = True
         self._held_calls.expect(call)
 
@@ -288,8 +290,8 @@ class CallTracker(LeaderConnection):
         return call.lacks_arguments or call.is_last or self._held_calls.will_hold_back(call)
 
     def may_pass(self, call: PendingCall) -> bool:
-        """Return whether a new call may skip the loop, because it would overtake none that the loop has begun."""
-        if self._held_calls.queues and self._held_calls.holds_back(call):  # First: calls move from there to the order.
+        """Return whether a new call may use the fast path, because it would overtake no call on the loop."""
+        if self._held_calls.queues and self._held_calls.holds_back(call):  # Check first: held calls move to ``_order``.
             return False
         return self._order.is_clear and not call.is_last
 
@@ -298,15 +300,15 @@ class CallTracker(LeaderConnection):
         return self.requests.leadership.is_handing_over(time.monotonic())
 
     def may_have_expired(self) -> bool:
-        """Return whether the session has ended, or may have, since its lease was not renewed in time."""
+        """Return whether the session has ended, or may have ended because its lease was not renewed in time."""
         session = self.sessions.current
         return session is None or session.may_be_lost(time.monotonic())
 
     def assign_seq(self, call: PendingCall) -> Entry | None:
-        """Give a call its seq, and return its entry.
+        """Assign the session's next seq to a call, and return its entry.
 
-        Return None if the call's session is not open, or if the call may have to report a loss. If the command
-        cannot be encoded, fail the call and return None.
+        Return None if the call's session is not open, or if the call may have to fail to report lost grants. If the
+        command cannot be encoded, fail the call and return None.
         """
         session = self.sessions.current
         if session is None or session.id is None or (call.session and call.session != session.id):
@@ -321,10 +323,10 @@ class CallTracker(LeaderConnection):
         return call.entry
 
     def answered(self, call: PendingCall, reply: Reply) -> None:
-        """End a call that was executed.
+        """End an executed call with its reply.
 
-        The reply is acknowledged now, unless it may carry a grant: then it is acknowledged once the caller has
-        received the result (``PendingCall.is_taken``).
+        The reply is acknowledged now, unless it may carry a grant. A grant must stay revocable until the caller has
+        received the result (``PendingCall.is_received``), so ``acknowledge_received`` handles that reply later.
         """
         if reply.output:
             self.show_output(reply.output)
@@ -351,9 +353,9 @@ class CallTracker(LeaderConnection):
         return current if self._loss.former_session == OWN else self._loss.former_session
 
     def inherit_loss(self, former: str, left_session: int = OWN) -> None:
-        """Have the next call of a method report what this process has lost since it used the ensemble ``former``.
+        """Make the next method call report what this process has lost since it used the ensemble ``previous``.
 
-        That is so after a recovery, and after a restart if the ``left_session`` of the earlier client held anything.
+        There is a loss after a recovery, and after a restart if the previous client's ``left_session`` held a grant.
         """
         self._loss.expect(former, left_session, ensemble=self.messenger.boot.ensemble)
 
@@ -368,15 +370,15 @@ class CallTracker(LeaderConnection):
 
     @property
     def _has_queued(self) -> bool:
-        """Whether a call waits for its turn, for a session, or for a retry."""
+        """Whether a call waits for earlier calls, for a session, or for a retry."""
         return self._order.has_unsent or bool(self._overloaded)
 
     def _start(self, call: PendingCall) -> None:
-        """Send a call that is not held back, or let it wait for its turn."""
+        """Send a call whose dependencies are ready, or queue it behind earlier calls or until a session is open."""
         if call.wait_s is not None and call.wait_timer is None:
             self.timeouts.watch_wait(call, call.wait_s)
         if call.session and call.session != self.session_id:
-            self._send(call)  # Its session has ended, so this fails it at once, without a wait for the next.
+            self._send(call)  # Its session has ended, so this fails the call without waiting for a new session.
         elif not self._order.admit(call):
             call.state = QUEUED
             call.queued_at_s = time.monotonic()
@@ -385,7 +387,10 @@ class CallTracker(LeaderConnection):
             self.open_session()
 
     def _send(self, call: PendingCall) -> bool:
-        """Make a call ``SENT``, or fail it. Return False if it is ``QUEUED`` instead, until there is a session."""
+        """Submit a call to the request sender, or fail it if it cannot be encoded or must report lost grants.
+
+        Return False if the call was requeued instead, because there is no usable session yet.
+        """
         command = call.command
         if type(command) is Keep and self.sessions.last_id != OWN:  # Sent without a session: handles outlive sessions.
             command = msgspec.structs.replace(command, session=self.sessions.last_id)
@@ -423,15 +428,15 @@ class CallTracker(LeaderConnection):
 
     @override
     def perform(self) -> None:
-        """Send the calls whose turn has come, too."""
+        """Send queued messages and process outcomes, and then send the calls that those outcomes have unblocked."""
         super().perform()
         while (self._held_calls.changed or self._order.has_unsent) and self._send_ready():
             super().perform()
 
     def _send_ready(self) -> bool:
-        """Send the calls that need not wait any longer. Return whether that has left work for ``perform``."""
+        """Send the held and queued calls that are no longer blocked. Return whether that left work for ``flush``."""
         for call in self._held_calls.take_free():
-            self.tasks.watch_again(call.caller)  # It may have ended while there was no session to report that to.
+            self.tasks.watch_again(call.caller)  # The Ray task may have ended while there was no session to notify.
             self._start(call)
         while (ready := self._order.take_next()) is not None:
             if type(ready) is Mark:
@@ -445,9 +450,9 @@ class CallTracker(LeaderConnection):
         return bool(self.requests.outbox or self.requests.endings)
 
     def _send_barrier(self, *, is_late: bool) -> None:
-        """If a read waits behind a write that may be parked, send a command whose reply lets the read go."""
+        """If a read waits for a possibly parked write, send a no-op whose reply proves that the write was applied."""
         if self._order.needs_barrier(is_late=is_late):
-            self._send_own(EndWait(0), self.session_id)  # No call has this number, so the command does nothing.
+            self._send_own(EndWait(0), self.session_id)  # No call has seq 0, so this is a no-op.
 
     def _send_own(self, command: Command, session: int | None) -> PendingCall | None:
         """Send a command that no caller waits for, such as ``Cancel``. Return None instead if ``session`` has ended."""
@@ -462,7 +467,11 @@ class CallTracker(LeaderConnection):
 
     @override
     def ended(self, ending: Ending) -> None:
-        """Pass a request's ending to its call, or send the call again if it has had no effect yet."""
+        """Dispatch a request's reply or failure to its call, or to the session if it was a session request.
+
+        A read is requeued if it ran out of order, or has to go through the log. The reply to a ``Cancel`` also finishes
+        the call that was cancelled.
+        """
         call = self._sent.pop((ending.session, ending.seq), None)
         if call is None:
             if self.sessions.current is not None and self.sessions.current.is_opened_by(ending):
@@ -472,7 +481,7 @@ class CallTracker(LeaderConnection):
         elif not isinstance(ending, Reply):
             self._failed(call, ending)
         elif call.readonly and type(call.command) is Call and is_refused_as(ending, ProtocolViolation):
-            call.send_through_log()  # It has to store something, or an upgrade has changed its method.
+            call.send_through_log()  # The read has to store something, or an upgrade has changed its method.
             self._send_again(call)
         elif call.readonly and call.is_pipelined and (self._order.is_early(call) or _is_out_of_order(ending)):
             call.was_early = True
@@ -482,15 +491,15 @@ class CallTracker(LeaderConnection):
                 self._was_refused(call, ending)
             else:
                 self._was_executed(call, ending)
-            # Only now may the cancelled call be acknowledged: the log has taken its grant back.
+            # Only now may the cancelled call be acknowledged: the log has revoked its grant.
             if type(call.command) is Cancel and not call.command.timed_out:
                 self._finish(self._cancelling.pop((ending.session, call.command.seq)))
 
     def _was_executed(self, call: PendingCall, reply: Reply) -> None:
-        """End a call with its result or its exception, and let the calls go that were waiting for its turn."""
+        """End an executed call with its result or exception, and unblock the calls that were ordered after it."""
         if not self._order.is_clear:
-            # A read, the copy that the fast path has sent, and a ``Keep`` follow no other request. So their replies do
-            # not show that earlier writes have had their turn.
+            # A read, a fast-path request and a sessionless ``Keep`` name no predecessor, so their replies do not prove
+            # that earlier writes have been applied.
             if call.readonly or call.may_be_sent or not reply.session:
                 self._order.remove(call)
             else:
@@ -500,7 +509,10 @@ class CallTracker(LeaderConnection):
         self.answered(call, reply)
 
     def _failed(self, call: PendingCall, failure: Failed) -> None:
-        """End a call for which the request sender has got no reply."""
+        """Fail a call whose request got no reply, and cancel it if it may have been sent.
+
+        A release that was sendable stays in flight: only its caller gets an error.
+        """
         was_not_sent = isinstance(failure.error, (FrameTooLarge, OtherVersion))
         if not call.flags & GIVES_BACK:
             if was_not_sent:
@@ -515,7 +527,11 @@ class CallTracker(LeaderConnection):
             call.fail(self.timeouts.late_release_error())
 
     def _was_refused(self, call: PendingCall, reply: Reply) -> None:
-        """Retry a call that has had no effect and may succeed later. End any other refused call."""
+        """Handle the ensemble's refusal of a call: retry the call if that is safe and may succeed, or else end it.
+
+        A call is retried after a temporary overload, and in a new session if its session expired without holding a
+        grant, since its caller has then lost nothing.
+        """
         if reply.output:
             self.show_output(reply.output)
         if is_refused_as(reply, SessionExpired):
@@ -533,7 +549,8 @@ class CallTracker(LeaderConnection):
             return
         elif call.flags & AWAITS_LOSS and is_refused_as(reply, NoSuchObject):
             call.end(_IS_LOST)
-        # These two refusals take the place of a result, so the method may have run. ``cancel`` gives its grant back.
+        # These two refusals replace a result, so the method may have run, and ``cancel`` must revoke its grant. Later
+        # requests that name this call as their predecessor also need the ``Cancel``.
         may_be_granted = is_refused_as(reply, ResultTooLarge) or is_refused_as(reply, OutcomeUnknown)
         if (may_be_granted or self.requests.is_in_chain(reply.session, reply.seq)) and not call.flags & GIVES_BACK:
             call.end(reply)
@@ -543,17 +560,17 @@ class CallTracker(LeaderConnection):
             call.end(reply)
 
     def _may_retry_later(self, call: PendingCall) -> bool:
-        """Return whether to make an overloaded call anew, behind all that this process has sent meanwhile."""
+        """Return whether to retry an overloaded call under a new seq, behind all the calls sent in the meantime."""
         if type(call.command) is not Call or self.timeouts.has_timed_out(call):
             return False
-        # A pipelined call has had its retries in its place (``DEFERRED``).
+        # A pipelined call must keep its position, and was already retried there (``DEFERRED``).
         if call.is_pipelined:
             return False
         call.retry_until_s = call.retry_until_s or time.monotonic() + self._config.quorum_timeout_s
         return time.monotonic() < call.retry_until_s
 
     def _send_again(self, call: PendingCall) -> None:
-        """Let a call that has had no effect wait for a new number, ahead of the calls that were made after it."""
+        """Requeue a call that has had no effect, ahead of the calls that were made after it. It will get a new seq."""
         call.state = QUEUED
         call.entry = None
         call.may_be_sent = False
@@ -561,9 +578,9 @@ class CallTracker(LeaderConnection):
         self._order.put_back(call)
 
     def _renumber_reads(self) -> None:
-        """Give the unanswered pipelined reads new numbers, so that no late reply of an earlier leader counts for them.
+        """Assign new seqs to the unanswered pipelined reads, so that late replies from a previous leader are ignored.
 
-        Such a reply could be from an older state than that from which the new leader has answered the read before it.
+        Such a reply could reflect an older state than the new leader's reply to the preceding read.
         """
         for read in self._order.sent_reads():
             self._leave_state(read)
@@ -572,7 +589,7 @@ class CallTracker(LeaderConnection):
     # The end of a call.
 
     def _end_unexecuted(self, call: PendingCall, error: ConcoordError) -> None:
-        """Fail a call that no leader has executed. If later requests name it, only a ``Cancel`` may let them go."""
+        """Fail a call that no leader has executed. If later requests name it as predecessor, send a ``Cancel`` too."""
         if call.entry is not None and self.requests.is_in_chain(call.entry.session, call.entry.seq):
             self.cancel(call, error)
         else:
@@ -580,13 +597,13 @@ class CallTracker(LeaderConnection):
             call.fail(error)
 
     def _finish(self, call: PendingCall) -> None:
-        """Acknowledge a call and mark it ``DONE``. This is only for calls that hold no grant to give back."""
+        """Acknowledge a call and mark it ``DONE``. This is only for calls that hold no grant to revoke."""
         self._leave_state(call)
         self._order.remove(call)
         self._acknowledge(call)
 
     def _leave_state(self, call: PendingCall) -> None:
-        """Take a call out of the collection of its state, and stop sending it. It stays in ``_order``."""
+        """Remove a call from the collection for its state, and stop retrying it. It stays in ``_order``."""
         self._held_calls.remove(call)
         self._overloaded.pop(call, None)
         self._answered.pop(call, None)
@@ -594,20 +611,20 @@ class CallTracker(LeaderConnection):
         if entry is not None:
             self._sent.pop((entry.session, entry.seq), None)
             self.requests.forget(entry.session, entry.seq)
-            if call.state is NEW or call.state is QUEUED:  # The fast path has numbered it, and perhaps not sent it.
+            if call.state is NEW or call.state is QUEUED:  # The fast path built the entry, but may not have sent it.
                 self.requests.save_acks(entry)
 
     def acknowledge_taken(self, run_finalizers: Callable[[], None]) -> None:
         """Acknowledge the replies that their callers have received."""
         taken = [call for call in self._answered.copy() if call.is_taken]
-        run_finalizers()  # They may cancel calls in ``taken``.
+        run_finalizers()  # Finalizers may cancel some of these calls.
         for call in taken:
             if call.state is ANSWERED:
                 del self._answered[call]
                 self._acknowledge(call)
 
     def _acknowledge(self, call: PendingCall) -> None:
-        """Mark a call ``DONE``, and let the ensemble forget its reply."""
+        """Mark a call ``DONE``, and let the ensemble evict its cached reply."""
         session = self.sessions.current
         entry = call.entry
         if session is not None and entry is not None and session.id == entry.session and not call.readonly:
@@ -643,7 +660,7 @@ class CallTracker(LeaderConnection):
             self._end_unexecuted(call, error)
 
     def _run_step(self, step: Callable[[], None]) -> None:
-        """Run a timer's function, and send what it has queued. If it raises, the client is ``broken``."""
+        """Run a timer's callback, and send what it has queued. If the callback raises, ``broken`` stops the client."""
 
         def step_and_perform() -> None:
             step()
@@ -655,20 +672,20 @@ class CallTracker(LeaderConnection):
 
     def open_session(self) -> None:
         """Request a session, unless there is one or a request is in flight."""
-        # The writes of the last session may yet be refused and sent again, and then they must come first.
+        # Writes of the previous session may still be refused and requeued, and must then precede newer calls.
         if self.sessions.current is None and not self._order.has_writes:
             self.sessions.open(_new_nonce(), time.monotonic())
             self._open_early(self.gateway.member)
 
     def _open_early(self, peer: Member | None) -> None:
-        """While no leader is known, ask a replica or the gateway for the session. A follower only says no."""
+        """Save round trips by asking a replica or the gateway for the session before the leader is known."""
         session = self.sessions.current
         opening = None if session is None else session.opening
         if opening is not None and peer is not None and self.requests.leader is None:
             self.messenger.send(peer, opening)
 
     def update_lease(self, call: PendingCall | None) -> None:
-        """Set the session's lease to the longest of ``sessions.leases``.
+        """Set the session's lease to the longest that a ``with concoord.lease(...)`` block asks for, or to the default.
 
         To wait until the log has confirmed the new lease, pass a ``call``, which ends at that point.
         """
@@ -684,17 +701,17 @@ class CallTracker(LeaderConnection):
 
     @override
     def connected(self, member: Member) -> None:
-        """Use a replica at once. Waiting until it says whether it leads would take a round trip."""
+        """Use a newly connected replica at once, since waiting for it to announce its role would cost a round trip."""
         super().connected(member)
         news = self._gateways_news
         if member == news.leader and news.leading is not None:
-            self._gateways_news = Serving()  # The gateway is believed only once, and less than any replica.
+            self._gateways_news = Serving()  # Use the hint only once, and only if no replica has claimed to lead.
             self.receive(member, [news.leading] if self.leader is None else [])
         elif member.role is Role.REPLICA:
             self._open_early(member)
 
     def _opening_ended(self, ending: Ending) -> None:
-        """Handle the answer to the request for a session."""
+        """Handle the outcome of ``OpenSession``: fail the queued calls on an error, or else set up the new session."""
         try:
             session_id = unpack(ending)
         except ConcoordError as error:  # No leader, or too many sessions.
@@ -703,14 +720,14 @@ class CallTracker(LeaderConnection):
             return
         last_id = self.sessions.last_id
         self.sessions.opened(session_id)
-        if last_id != OWN:  # The unnamed objects of which this process has handles pass to the new session.
+        if last_id != OWN:  # Transfer this process's references to unnamed objects to the new session.
             self._send_own(Keep(OWN, Keeping.GOES_ON, last_session=last_id), session_id)
         elif self._loss.is_possible:
             self._send(self._loss.ask_about_former_session(session_id))
         self.gateway.watch(session_id)
 
     def _fail_queued(self, queued: list[PendingCall], error: ConcoordError) -> None:
-        """Fail calls that have not been sent. A release stays, and only its caller stops waiting."""
+        """Fail calls that have not been sent. A release stays queued, and only its caller gets an error."""
         for call in queued:
             if call.flags & GIVES_BACK:
                 call.fail(self.timeouts.late_release_error())
@@ -718,7 +735,7 @@ class CallTracker(LeaderConnection):
                 self.cancel(call, error)
 
     def _retry_queued(self, now_s: float) -> None:
-        """Start overloaded calls again. Ask for what the unsent calls wait for, and fail those that are overdue."""
+        """Retry overloaded calls, request any session or barrier that unsent calls need, and fail overdue calls."""
         overloaded = self._overloaded
         self._overloaded = {}
         for call in overloaded:
@@ -727,8 +744,8 @@ class CallTracker(LeaderConnection):
             return
         self.open_session()
         self._send_barrier(is_late=True)
-        # A call in the line may be behind a release, which never fails, so it has to fail here. Calls that wait for a
-        # session fail with the request for that.
+        # A queued call may be behind a release, which is retried forever, so it has to time out here. Calls that wait
+        # for a session fail when the request for that session does.
         error = None if self.sessions.is_opening else self.requests.error_for_unsent(now_s)
         if error is not None:
             cutoff_s = now_s - self._config.quorum_timeout_s
@@ -737,11 +754,11 @@ class CallTracker(LeaderConnection):
     # The end of the ensemble.
 
     def replaced_by(self, following: str) -> None:
-        """Note the id of the ensemble that takes this one's name. Any thread may call this."""
+        """Record whether the successor ensemble, with id ``following``, is a recovery. Any thread may call this."""
         self.is_recovered |= is_recovery(self.messenger.boot.ensemble, following)
 
     def gone(self, following: str = "") -> None:
-        """End all unfinished calls and stop, since the ensemble no longer exists. ``following`` may take its name."""
+        """End all unfinished calls and stop, since the ensemble is gone. ``following`` is its successor's id."""
         self.replaced_by(following)
         self._loss.leave_behind(self.sessions.id_with_grants)
         self.sessions.forget()
@@ -753,6 +770,7 @@ class CallTracker(LeaderConnection):
 
     @override
     def tick(self, now_s: float) -> None:
+        """Run the periodic work: acknowledgements, timeouts, ended tasks, retries, keepalives and gateway updates."""
         self.acknowledge_taken(self._on_tick)
         self.timeouts.tick(now_s)
         self._end_tasks()
@@ -789,7 +807,7 @@ class CallTracker(LeaderConnection):
             self._start(PendingCall(Keep(OWN, Keeping.LETS_GO, handle_refs), flags=GIVES_BACK))
 
     def _answer_awaited_losses(self) -> None:
-        """Let the calls of ``lost()`` return: the lease may be over, and the ensemble may be out of reach."""
+        """Make pending ``lost()`` calls return True: the lease may have expired while the ensemble is unreachable."""
         awaiting = [call for call in self._sent.values() if call.flags & AWAITS_LOSS]
         for call in awaiting:
             call.end(_IS_LOST)
@@ -797,6 +815,7 @@ class CallTracker(LeaderConnection):
 
     @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
+        """Handle the gateway's greeting, shutdown notice or ``OpenSession`` reply. Delegate replicas' messages."""
         if source.role is not Role.GATEWAY:
             super().receive(source, messages)
             return
@@ -863,5 +882,5 @@ def _is_out_of_order(reply: Reply) -> bool:
 
 
 def _new_nonce() -> int:
-    """Return a seq for an entry outside of any session. It is random, since all processes number such entries."""
+    """Return a seq for a sessionless entry. It is random, since all processes share that number space."""
     return secrets.randbits(62) + 1

@@ -1,23 +1,24 @@
-"""Decide when each call of a process may be sent, so that the calls take effect in the order in which they were made.
+"""FIFO client order, as in ZooKeeper: decide when each call may be sent, so that calls take effect in order (Rule R8).
 
-That is ZooKeeper's FIFO client order (Rule R8). It matters only after a *pipelined* call: one whose caller goes on
-without the reply, as after ``.remote()``. A call that is waited for is over before its caller makes the next, and runs
-side by side with the calls of other threads. A pipelined call comes before all later calls of the process, as with a
-Ray actor, since the thread that made it may start the thread that makes the next.
+Order matters only after a *pipelined* call, whose caller continues without the reply, as after ``.remote()``. A
+blocking call ends before its caller makes the next, and runs concurrently with the calls of other threads. A pipelined
+call precedes all later calls of the process, as with a Ray actor, since its thread may start the thread that makes the
+next.
 
-A call *has had its turn* once it has been executed, even if it then waits in its object. Reads bypass the log, so each
-pair of calls is kept in order by another means:
+A call is *applied* once it has been executed, even if it then parks (waits in its object, as for a lock). A *release*
+is a call that releases a lock or permit. Reads bypass the log, so each kind of pair needs a different mechanism:
 
-- **Write, then write.** Both are sent at once. The second names the first in ``Entry.after`` (``request_retries``),
-  and the state machine executes it only after the first.
-- **Write, then read.** The read waits here until the write has had its turn. Only a user's pipelined read is tried
-  at once, and names the write in ``Entry.after``. If the leader comes to it too soon, it does not run, and waits too.
-- **Read, then write.** The write waits here for the read's reply. So a caller that alternates between the two pays a
-  round trip for each pair. A read of a shipped class avoids that by going through the log, if it is still waiting
-  itself. A user's read never does: it may write a file, which every replica would then do.
+- **Write, then write.** Both are sent at once. The second names the first in ``Entry.after`` (``request_retries``), and
+  the state machine executes it only after the first.
+- **Write, then read.** The read waits here until the write has been applied. Only a pipelined read of a user-defined
+  method is sent optimistically, naming the write in ``Entry.after``. If the leader refuses it as too early, it waits
+  too.
+- **Read, then write.** The write waits here for the read's reply, so a caller that alternates between the two pays a
+  round trip for each pair. A still-queued read of a built-in class avoids that by going through the log. A user-defined
+  read never does: it may write a file, which every replica would then do.
 - **Read, then read.** Both are sent at once. If the second is answered first, it may have seen an older state, and is
-  sent again when the first is answered. The order of replies tells that only if one leader gives both, so the reads
-  get new numbers for each new leader.
+  retried when the first is answered. The order of replies is meaningful only if both come from one leader, so the reads
+  get new seqs for each new leader.
 
 This module does no I/O. It runs on the client's loop.
 """
@@ -35,21 +36,21 @@ _Calls = OrderedDict[PendingCall, None]
 
 
 class CallOrder:
-    """The calls that wait to be sent, and the pipelined calls that were sent and may not have had their turn."""
+    """The calls that wait to be sent, and the pipelined calls that were sent and may not have been applied."""
 
     def __init__(self) -> None:
         #: Whether there is no such call, so that a new call cannot overtake any. Any thread may read this.
         self.is_clear = True
-        #: The ``place`` of the call that was made last, and of the write or pipelined read that was sent last.
+        #: The ``position`` of the call that was made last, and of the write or pipelined read that was sent last.
         self._last_made = 0
         self._last_sent = 0
-        #: The calls that wait to be sent one after the other, by their places.
+        #: The calls that wait to be sent in order, by position.
         self._line: dict[int, PendingCall] = {}
-        #: Those places as a heap. It may still have the places of calls that have left.
+        #: A heap of those positions, with lazy deletion.
         self._places: list[int] = []
-        #: The pipelined reads of shipped classes that have joined the line since its last pipelined write.
+        #: The pipelined reads of built-in classes that were queued after the last queued pipelined write.
         self._last_reads: _Calls = OrderedDict()
-        #: The reads that are waited for. Nothing has to follow them, so they wait beside the line, and hold nobody up.
+        #: The unsent reads whose callers block. No call has to follow them, so they wait outside ``_queue``.
         self._beside: _Calls = OrderedDict()
         #: The pipelined calls that were sent.
         self._reads: _Calls = OrderedDict()
@@ -62,7 +63,7 @@ class CallOrder:
 
     @property
     def has_writes(self) -> bool:
-        """Whether a pipelined write was sent that may not have had its turn."""
+        """Whether a pipelined write was sent that may not have been applied."""
         return bool(self._writes)
 
     def unsent(self) -> list[PendingCall]:
@@ -80,11 +81,11 @@ class CallOrder:
         return [*self._reads, *(call for call in self._line.values() if call.readonly)]
 
     def admit(self, call: PendingCall) -> bool:
-        """Give a new call its place. Return True if it may be sent now; otherwise it waits for ``take_next``."""
+        """Assign a new call its position. Return True if it may be sent now; otherwise queue it for ``pop_ready``."""
         self._last_made = call.place = self._last_made + 1
         if self.is_clear:
             return True
-        # The fast path has sent it already. The order was clear then, so it has overtaken nothing.
+        # The fast path has sent the call already. No call was outstanding then, so it has overtaken nothing.
         if call.may_be_sent:
             return True
         if call.readonly and not call.is_pipelined:
@@ -96,18 +97,18 @@ class CallOrder:
         if call.readonly:
             if _is_shipped(call):
                 self._last_reads[call] = None
-        elif call.is_pipelined and not call.flags & GIVES_BACK:  # Releases come too seldom to be worth a log entry.
-            while self._last_reads:  # In the log, these reads need not be answered before this write is sent.
+        elif call.is_pipelined and not call.flags & GIVES_BACK:  # Releases are too rare to be worth logging reads for.
+            while self._last_reads:  # Route these reads through the log, so that this write need not await them.
                 read, _ = self._last_reads.popitem()
                 read.send_through_log()
         return False
 
     def admit_ahead(self, call: PendingCall) -> None:
-        """Give a place to a command that is sent ahead of the line, such as ``Cancel``."""
+        """Assign a position to an internal command that bypasses the queue, such as ``Cancel``."""
         call.place = self._last_sent
 
     def put_back(self, call: PendingCall) -> None:
-        """Let a call wait at its old place, because it could not be sent, or has had no effect and is sent again."""
+        """Requeue a call at its original position, because it could not be sent, or had no effect and is retried."""
         if call.readonly and not call.is_pipelined:
             self._beside[call] = None
             self._beside.move_to_end(call, last=False)
@@ -118,7 +119,7 @@ class CallOrder:
         self._writes.pop(call, None)
 
     def take_next(self) -> PendingCall | None:
-        """Return a waiting call that may be sent now, or None. Pass it to ``sent``, ``put_back`` or ``remove``."""
+        """Dequeue a call that may be sent now, or return None. Pass the call to ``sent``, ``requeue`` or ``remove``."""
         first = self._first_in_line()
         if self._beside:
             read = _first(self._beside)
@@ -132,7 +133,7 @@ class CallOrder:
         return first
 
     def sent(self, call: PendingCall) -> None:
-        """Note that a call was handed to the request sender."""
+        """Record that a call was submitted to the request sender."""
         if call.is_pipelined:
             self.is_clear = False
             (self._reads if call.readonly else self._writes)[call] = None
@@ -150,7 +151,7 @@ class CallOrder:
         return _first(self._reads) is not read or (first is not None and first.place < read.place)
 
     def executed(self, write: PendingCall) -> None:
-        """Note that a write was executed behind all that were sent before it, so that those have had their turn too."""
+        """Record that a write was applied, which implies that all the writes sent before it were applied too."""
         writes = self._writes
         if write in writes:
             removed = None
@@ -163,7 +164,7 @@ class CallOrder:
             self._note_if_clear()
 
     def remove(self, call: PendingCall) -> None:
-        """Forget a call that has ended."""
+        """Stop tracking a call that has ended."""
         if self._line.get(call.place) is call:
             del self._line[call.place]
         for calls in (self._last_reads, self._beside, self._reads, self._writes):
@@ -171,11 +172,11 @@ class CallOrder:
         self._note_if_clear()
 
     def needs_barrier(self, *, is_late: bool) -> bool:
-        """Return whether a read waits for a write whose reply may be long in coming, since the write may be parked.
+        """Return whether unsent calls wait for a write that may be parked, and so may not be answered for a long time.
 
-        The reply to any later write then shows that it has had its turn. With ``is_late`` every method is suspected,
-        because a handle does not know of a method that an upgrade has made wait. But a release waits only in an
-        object with ``max_concurrency``.
+        The reply to any later write (a barrier) then proves that the parked write was applied. With ``is_late``, assume
+        that any method may park, because a handle does not know if an upgrade has made a method blocking. The exception
+        is a release, which waits only in an object with ``max_concurrency``.
         """
         if not self._writes or not self.has_unsent:
             return False
@@ -183,25 +184,25 @@ class CallOrder:
         return bool(flags & PARKS) or (is_late and bool(flags & MethodFlag.LIMITED or not flags & GIVES_BACK))
 
     def _has_call_before(self, read: PendingCall, first_in_line: PendingCall | None) -> bool:
-        """Return whether a call that was made before this read is in the line, or was sent and is not over."""
+        """Return whether a call that was made before this read is still queued or in flight."""
         if first_in_line is not None and first_in_line.place < read.place:
             return True
         return any(sent and _first(sent).place < read.place for sent in (self._reads, self._writes))
 
     def _may_send(self, call: PendingCall) -> bool:
-        """Return whether the pipelined calls that were sent allow this one to follow them now."""
+        """Return whether ``call`` can be sent now without overtaking the pipelined calls in flight."""
         if call.readonly:
-            # If it were sent behind other calls again, it could be answered too early again and again.
-            # One that saves must not be answered too early even once.
+            # A read that was early once could be early on every retry, and a read that writes a file must not run
+            # twice. Both therefore wait until nothing is in flight.
             if call.was_early or call.flags & MAY_SAVE:
                 return not (self._writes or self._reads)
             if not self._writes:
                 return True
-            # Only one read is tried: if it comes too soon, any behind it would run in vain.
+            # Send only one read optimistically: if it is too early, any reads behind it would be wasted.
             return not self._reads and not _is_shipped(call)
         if self._reads:
             return False
-        # A call that was put back waits for the later ones that are under way, so that ``_writes`` stays sorted.
+        # A requeued call waits for later writes that are in flight, so that ``_writes`` stays sorted.
         return not self._writes or next(reversed(self._writes)).place <= call.place
 
     def _join_line(self, call: PendingCall) -> None:
@@ -218,7 +219,7 @@ class CallOrder:
 
 
 def _is_shipped(call: PendingCall) -> bool:
-    """Return whether a call is of one of this package's methods. Only a user's own method has a help text."""
+    """Return whether a call is to a method of a built-in class. Only user-defined methods have a help text."""
     return call.about is not None and type(call.command) is Call and call.command.method not in call.about.about.help
 
 

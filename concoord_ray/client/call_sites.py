@@ -16,14 +16,14 @@ from concoord_ray.protocol.callers import CallSite
 #: The files whose frames lie between the user's line and a call: this package's, and that of ``ExitStack``.
 _BETWEEN = (__file__.rsplit(os.sep, 2)[0] + os.sep, contextlib.__file__)
 _ENTERING = ("__enter__", "__aenter__")
-#: A site is in the log and in the state, so only this many of the last characters of each text are kept.
+#: A site is stored in the log and in the state, so each of its strings is truncated to this many final characters.
 _MOST_CHARACTERS = 200
 #: The instruction with which ``await`` begins.
 _GET_AWAITABLE = bytes([opcode.opmap["GET_AWAITABLE"]])
-#: An instruction has two bytes. From Python 3.11 on, some zeros follow a call: fewer than this many.
+#: From Python 3.11 on, a call instruction is followed by an inline cache of zeros, shorter than this.
 _CACHE_BYTES = 32
 
-#: A file, the number of a line, the function that has the line, and whether the line enters a ``with`` block.
+#: A file, a line number, the enclosing function, and whether the line enters a ``with`` block.
 SourceLine = tuple[str, int, str, bool]
 
 
@@ -41,10 +41,10 @@ def calling_line() -> SourceLine:
 
 
 def warn_if_awaited(method: str, result: object) -> None:
-    """Point to ``.aio`` if the user's code is about to await the result of a blocking call, which cannot be awaited.
+    """Suggest ``.aio`` if the user's next bytecode instruction awaits the non-awaitable result of a blocking call.
 
-    Python's own TypeError follows, but only names the type of the result. Call this directly from the method that the
-    user has called: it counts frames. It only warns, because a builtin such as ``min`` may have made the call.
+    Python's TypeError follows, but only names the type of the result. Call this directly from the method that the user
+    has called: it counts frames. It only warns, because a Python builtin such as ``min`` may have made the call.
     """
     frame = sys._getframe(1).f_back
     if frame is None or not frame.f_code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR):

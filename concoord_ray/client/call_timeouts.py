@@ -1,19 +1,17 @@
-"""Decide when a call has waited for too long, and give it up if the log does not answer. It can have two timeouts.
-
-The error of a timeout that the log has confirmed is worded by ``state_machine.core.cancellation``.
+"""Client-side timeouts: cancel an overdue call through the log, and abandon it if the log does not answer either.
 
 **The caller's timeout**, as in ``options(timeout=1)``, is a timer in this process. If the call may have been executed
-by then, a ``Cancel`` lets the log decide between its result and CallTimeout. If that is not answered within
-``cancel_timeout_s``, the call is given up with OutcomeUnknown.
+by then, a ``Cancel`` lets the log decide between its result and CallTimeout (``state_machine.core.cancellation``). If
+that is not answered within ``cancel_timeout_s``, the call is abandoned with OutcomeUnknown.
 
-**A method's own timeout**, as in ``acquire(timeout=1)``, is an event in the log, and so waits for the executor like any
-call. If the call is still unanswered after that timeout, an ``EndWait`` is sent. If that is not answered either, the
-call is given up.
+**A method's timeout argument**, as in ``acquire(timeout=1)``, fires by an event in the log, and so waits for the
+executor like any call. If the call is still unanswered after that timeout, an ``EndWait`` asks the replicas to time it
+out now. If that is not answered either, the call is abandoned.
 
-While a hand-over to another cluster makes progress, no call is given up that may have run, and no release is late. Only
-a call that was never sent still ends at its caller's deadline, since it is then certain to have no effect.
+While a hand-over to another cluster makes progress, no call that may have run is abandoned, and no *release* (of a lock
+or permit) times out. Only a call that was never sent still ends at its caller's deadline: it certainly has no effect.
 
-All of this runs on the client's loop.
+All of this runs on the client's event loop.
 """
 
 from __future__ import annotations
@@ -30,14 +28,14 @@ from concoord_ray.config import Config
 from concoord_ray.errors import CallTimeout, ConcoordError, OutcomeUnknown
 from concoord_ray.protocol.commands import Cancel, Command, EndWait
 
-#: The share of ``cancel_timeout_s`` after which a call that has timed out is given up. The remaining time allows for
-#: late timers, and for waking the caller.
+#: The fraction of ``cancel_timeout_s`` after which a timed-out call is abandoned. The remainder allows for late timers,
+#: and for waking the caller.
 _GIVE_UP_AT = 0.9
-#: A call that is unanswered after its method's own timeout is given up after this many checks, which are spread over
-#: that share of ``cancel_timeout_s``. Counting checks instead of seconds leaves out any time in which this process does
-#: not run, or another thread holds the GIL.
+#: A call that is unanswered after its method's timeout is abandoned after this many checks, which are spread over that
+#: fraction of ``cancel_timeout_s``. Counting checks instead of seconds excludes any time in which this process is
+#: paused, or another thread holds the GIL.
 _WAIT_CHECKS = 5
-#: The most ``EndWait`` commands in flight. A burst of timeouts is late by design, and must not cause one of commands.
+#: The limit on ``EndWait`` commands in flight. A burst of timeouts fires late by design, and must not flood the log.
 _MOST_END_WAITS = 500
 
 _UNCONFIRMED = (
@@ -62,18 +60,18 @@ class CallTimeouts:
     ) -> None:
         """The three functions are those of the ``CallTracker``.
 
-        ``run_step`` runs a timer's function, and then sends what that has queued. ``send_own`` sends a command in a
-        session, and returns its call, or None if that session has ended. ``give_up`` fails a call that has timed out.
+        ``run_step`` runs a timer's callback, and then sends what that has queued. ``send_internal`` sends a command in
+        a session, and returns its call, or None if that session has ended. ``abandon`` fails a call that has timed out.
         """
         self._config = config
         self._requests = requests
         self._run_step = run_step
         self._send_own = send_own
         self._give_up = give_up
-        #: ``SENT`` calls that have timed out, the earliest first, each with the time at which it is given up if the log
-        #: has not confirmed its cancellation.
+        #: ``SENT`` calls that have timed out, the earliest first, each with the time at which it is abandoned if the
+        #: log has not confirmed its cancellation.
         self._timed_out: dict[PendingCall, float] = {}
-        #: Until then no call that is late is given up, so that the first leader after a hand-over can answer it.
+        #: No overdue call is abandoned before this time, so that the first leader after a hand-over can answer it.
         self._patient_until_s = 0.0
         self._check_interval_s = _GIVE_UP_AT * config.cancel_timeout_s / _WAIT_CHECKS
         #: The latest ``EndWait`` commands, the oldest first.
@@ -82,7 +80,7 @@ class CallTimeouts:
     # The caller's timeout.
 
     def watch_deadline(self, call: PendingCall) -> None:
-        """Have a call time out at its deadline, if it has one. Safe to repeat."""
+        """Set the timer for a call's deadline, if it has one. Idempotent."""
         if call.deadline_s is not None and call.timer is None:
             left_s = max(0.0, call.deadline_s - time.monotonic())
             call.timer = self._call_later(left_s, partial(self.time_out, call))
@@ -97,7 +95,7 @@ class CallTimeouts:
         if call.ending is not None:
             return
         entry = call.entry
-        if call.state is NEW:  # Its own thread may yet send it, so it times out when it has begun.
+        if call.state is NEW:  # The calling thread may still send it, so let it time out once the loop has begun it.
             call.deadline_s = time.monotonic()
         elif call.flags & GIVES_BACK and time.monotonic() < self._patient_until_s:
             call.deadline_s = self._patient_until_s
@@ -112,11 +110,11 @@ class CallTimeouts:
             self._give_up(call)
 
     def has_timed_out(self, call: PendingCall) -> bool:
-        """Return whether ``time_out`` has sent a ``Cancel`` for a call. Under a new seq, the call would escape that."""
+        """Return whether ``time_out`` has sent a ``Cancel`` for a call. A retry under a new seq would evade that."""
         return call in self._timed_out
 
     def tick(self, now_s: float) -> None:
-        """Give up the calls whose cancellation the log has not confirmed in time."""
+        """Abandon the calls whose cancellation the log has not confirmed in time."""
         if self._requests.leadership.is_handing_over(now_s):
             self._patient_until_s = now_s + self._config.cancel_timeout_s
         for call, until_s in list(self._timed_out.items()):
@@ -126,10 +124,10 @@ class CallTimeouts:
             if call.ending is None:
                 self._give_up(call)
 
-    # A method's own timeout.
+    # A method's timeout argument.
 
     def watch_wait(self, call: PendingCall, wait_s: float) -> None:
-        """Begin to check on a call if it is still unanswered a little after its method's own timeout, ``wait_s``."""
+        """Schedule the first check of a call for shortly after its method's timeout, ``wait_s``."""
         self._check_later(call, wait_s + self._check_interval_s, checks=0, end_wait=None)
 
     def _check_later(self, call: PendingCall, after_s: float, checks: int, end_wait: PendingCall | None) -> None:
@@ -137,10 +135,10 @@ class CallTimeouts:
             call.wait_timer = self._call_later(after_s, partial(self._check_wait, call, checks + 1, end_wait))
 
     def _check_wait(self, call: PendingCall, checks: int, end_wait: PendingCall | None) -> None:
-        """Check a call that is unanswered although its method's own timeout is over.
+        """Periodically check a call that is still unanswered although its method's timeout has elapsed.
 
-        Send an ``EndWait`` for the call, and give the call up when ``checks`` reaches ``_WAIT_CHECKS``. ``checks``
-        counts the checks including this one, and ``end_wait`` is the ``EndWait`` if one was sent already.
+        Send an ``EndWait`` for the call, and abandon the call when ``checks`` reaches ``_WAIT_CHECKS``. ``checks``
+        includes this check, and ``end_wait`` is the ``EndWait`` if one was sent already.
         """
         if end_wait is not None and end_wait.state is DONE:
             return  # The call may now wait for something else, as ``Condition.wait`` does for its lock.
@@ -148,8 +146,8 @@ class CallTimeouts:
         entry = (end_wait or call).entry
         since_s = time.monotonic() - self._check_interval_s
         lacks_room = end_wait is None and self._has_too_many_end_waits()
-        # The count begins again while the delay is not the fault of a stuck ensemble. A call that cannot even have its
-        # ``EndWait`` is in a burst of timeouts, and any reply shows that the leader is working through that.
+        # Reset the count while the ensemble is slow but not stuck. A call whose ``EndWait`` is throttled is part of a
+        # burst of timeouts, and any reply shows that the leader is working through that burst.
         is_making_progress = (
             requests.leadership.is_handing_over(time.monotonic())
             or (lacks_room and requests.replied_at_s >= since_s)
@@ -175,7 +173,7 @@ class CallTimeouts:
     # Errors.
 
     def timeout_error(self, *, may_have_run: bool, waits_for_refs: bool) -> ConcoordError:
-        """Return the error for a call that is given up. It says what has delayed the call."""
+        """Return the error for an abandoned call, which names the likely cause of the delay."""
         requests = self._requests
         if waits_for_refs:
             cause = "It waited for an ObjectRef among its arguments, or those of an earlier call to the same object."
@@ -188,7 +186,7 @@ class CallTimeouts:
         return OutcomeUnknown(f"{_UNCONFIRMED} {cause}") if may_have_run else CallTimeout(f"{_NO_EFFECT} {cause}")
 
     def late_release_error(self) -> OutcomeUnknown:
-        """Return the error for a caller that stops waiting for a release, which goes on without it."""
+        """Return the error for a caller that stops waiting for a release, which is still retried in the background."""
         requests = self._requests
         cause = f" No leader was found: {requests.leadership.absence().reason}." if requests.leader is None else ""
         return OutcomeUnknown(

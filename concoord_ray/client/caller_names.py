@@ -1,4 +1,4 @@
-"""Name the thread, asyncio task and Ray task that make a call. The ensemble knows the holder of a lock by that name."""
+"""Name the thread, asyncio task and Ray task that make a call. The ensemble identifies a lock's holder by that name."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from concoord_ray.protocol.callers import IN_TASK
 
 class _ThreadNames(threading.local):
     name = ""
-    #: The asyncio task that has last called on this thread, and its name. The next call most often comes from it too.
+    #: A cache of the asyncio task that last called on this thread, and its name.
     last_task: tuple[Callable[[], object], str] = (lambda: None, "")
 
 
@@ -30,7 +30,7 @@ class Bell(Protocol):
     """A signal for which a Ray task can wait without occupying its CPU."""
 
     def wait(self, timeout_s: float | None) -> None:
-        """Block until ``ring`` is called, or until ``timeout_s`` has passed."""
+        """Block until ``fire`` is called, or until ``timeout_s`` has elapsed."""
 
     def ring(self) -> None:
         """End the wait. Any thread may call this, and it does not block."""
@@ -46,13 +46,13 @@ class RayTasks(Protocol):
         """Return the name of the Ray task that the calling thread belongs to, or "" if it belongs to no task."""
 
     def names_of(self, owner: str) -> tuple[str, str]:
-        """Return the names that people know a caller's Ray task and its actor by. Either may be empty."""
+        """Return the human-readable names of a caller's Ray task and its actor. Either may be empty."""
 
     def is_running(self, name: str) -> bool:
         """Return whether the Ray task called ``name`` is running. Any thread may call this."""
 
     def new_bell(self) -> Bell | None:
-        """Return a ``Bell`` for the calling thread to wait on, or None if that thread cannot free its task's CPU."""
+        """Return a ``WakeSignal`` for the calling thread, or None if that thread cannot release its task's CPU."""
 
 
 #: None unless this process is a worker of Ray.
@@ -89,9 +89,9 @@ def _name_of(task: asyncio.Task[object], thread: str) -> str:
 def current_owner(*, with_ray_task: bool = True) -> str:
     """Return the name of the calling thread or task, unique within the process.
 
-    A ``threading.RLock`` is held by a thread; a replicated lock is held by a caller. A caller consists of this name and
-    the session, which the ensemble adds. The name has up to three parts: a number for the thread, which is never used
-    again; a number for the asyncio task, if there is one; and the name of the Ray task, if there is one (see
+    A ``threading.RLock`` is held by a thread; a replicated lock is held by a caller. A caller is identified by this
+    name and its session, which the ensemble adds. The name has up to three parts: a thread number, which is never
+    reused; a number for the asyncio task, if any; and the name of the Ray task, if any (see
     ``ray_private.running_task``).
     """
     name = _thread.name

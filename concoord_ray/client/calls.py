@@ -1,10 +1,10 @@
 """Turn a call's reply into a value or an exception.
 
-The values of ``ObjectRef``s name ``_decoded`` and ``EncodedError`` by this module, also in pickles that processes of
-other releases read. So neither these names nor the module's may change.
+Pickled ``ObjectRef`` values refer to ``_decoded`` and ``EncodedError`` in this module, and processes of other releases
+read those pickles. So neither these names nor the module's may change.
 
 The picklers are imported only where they are needed. They would be a quarter of all that a process's first call loads,
-and a call whose arguments and result are of ``PLAIN_TYPES`` does without them.
+and a call whose arguments and result are of ``PLAIN_TYPES`` does not need them.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def _description(_: str, info: ObjectInfo) -> ObjectInfo:
 
 #: ``caller.handle`` sets this. Without Ray there are no handles, and the caller gets the ``ObjectInfo`` instead.
 make_handle: MakeHandle = _description
-#: Takes the place of ``make_handle`` for the result of a proxy's call.
+#: Overrides ``make_handle`` for the result of a proxy's call.
 make_for_proxy: ContextVar[MakeHandle] = ContextVar("make_for_proxy")
 #: ``caller.handle`` fills this: for some errors, a subclass that is also the error which Ray raises in that case.
 like_rays: dict[type[ConcoordError], type[ConcoordError]] = {}
@@ -70,12 +70,12 @@ def _unpickled(payload: bytes, handles: MakeHandle) -> Any:
 
 
 def error_of(outcome: Outcome, payload: bytes, handles: MakeHandle) -> BaseException:
-    """Return the exception that a reply carries."""
+    """Return the exception that a reply carries: the method's exception, or the error for the ensemble's refusal."""
     if outcome == Outcome.RAISED:
         from concoord_ray.runtime.pickling.values.exceptions import decode_exception  # noqa: PLC0415
 
         error = decode_exception(payload, handles)
-        if type(error) is errors.NoSuchObject:  # The method has passed on the death of its own callee.
+        if type(error) is errors.NoSuchObject:  # The method has propagated the deletion of an object that it called.
             passed_on = like_rays.get(errors.NoSuchObject, errors.NoSuchObject)(str(error))
             passed_on.__cause__ = error.__cause__
             return passed_on
@@ -116,7 +116,7 @@ def has_handles(ending: Ending) -> bool:
 
 
 def handles_in(reply: Reply) -> list[Any]:
-    """Return a new handle for each unnamed object in a result or an exception. This runs users' code."""
+    """Return a new handle for each unnamed (reference-counted) object in a result or exception. Runs user code."""
     handles: list[Any] = []
 
     def make(ensemble: str, info: ObjectInfo) -> Any:
@@ -126,7 +126,7 @@ def handles_in(reply: Reply) -> list[Any]:
         return handle
 
     if reply.outcome == Outcome.VALUE:
-        with contextlib.suppress(ConcoordError):  # It cannot be decoded here, which ``ray.get`` reports.
+        with contextlib.suppress(ConcoordError):  # The result cannot be decoded here; ``ray.get`` will report that.
             _unpickled(reply.payload, make)
     else:
         error_of(reply.outcome, reply.payload, make)
@@ -168,11 +168,12 @@ class EncodedError(Encoded, Exception):
         return error_text(payload) if self._result.outcome == Outcome.RAISED else decode_refusal(payload).message
 
 
-#: Set in a process that only passes the values of refs on. Its result takes the place of a decoded value.
+#: Set in a process that only relays the values of refs. Its result substitutes for the decoded value.
 instead_of_decoding: Callable[[Result, object], Any] | None = None
 
 
 def _decoded(result: Result, token: object) -> Any:
+    """Unpickle hook of ``Encoded``: decode a ref's result or exception in the process that reads the ref."""
     handles = pickle.loads(result.make_handle)  # This imports the module that may set ``instead_of_decoding``.
     if instead_of_decoding is not None:
         return instead_of_decoding(result, token)

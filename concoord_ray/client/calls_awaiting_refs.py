@@ -1,13 +1,13 @@
-"""Hold back the calls whose ``ObjectRef`` arguments are not ready, and the calls that have to follow them.
+"""Dependency resolution: hold back calls whose ``ObjectRef`` arguments are not ready, and calls that must follow them.
 
-As with an actor, such a call holds back its process's later calls to the same object, from whichever thread. It holds
-back no others, since one of them may be what the ref waits for: ``h.add.remote(q.get.remote()); q.put.remote(1)``. A
-call joins the order of the process (``call_order``) only when it leaves here.
+As with a Ray actor, such a call blocks its process's later calls to the same object, from any thread. It blocks no
+calls to other objects, since the ref may depend on one of those: ``h.add.remote(q.get.remote()); q.put.remote(1)``. A
+call enters the process's FIFO order (``call_order``) only once it is no longer held.
 
-A ``__ray_terminate__`` is held in the same way, as if its caller's unfinished calls to the object were its arguments.
-The ensemble could not do that, since it has not heard of the calls that are held here.
+A ``__ray_terminate__`` is held in the same way, with its caller's unfinished calls to the object as its dependencies.
+The ensemble cannot enforce that itself, since it has not seen the calls that are held here.
 
-This module does no I/O. It runs on the client's loop, except for the methods that any thread may call.
+This module does no I/O. It runs on the client's event loop, except for the methods that any thread may call.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ _NOT_DELETED = (
 
 
 def allows_out_of_order(info: ObjectInfo) -> bool:
-    """Return whether an object's calls may pass one whose arguments are not ready.
+    """Return whether calls to an object may overtake a call whose arguments are not ready.
 
-    The option ``allow_out_of_order_execution`` decides that. Without it they may if a method can wait, as with Ray's
-    async actors. The wait of ``watch()`` does not count: a ``Map`` is used like a plain actor, whoever watches it.
+    The option ``allow_out_of_order_execution`` decides. By default they may if any method can wait, as with Ray's async
+    actors. The wait of ``watch()`` does not count: a ``Map`` is used like a plain actor even while it is watched.
     """
     is_watched = any(type(declared) is WatchLoop for declared in info.about.in_caller.values())
     flags = 0
@@ -51,11 +51,11 @@ class HeldCalls:
         #: Empty if no call is held. Any thread may test that.
         self.queues: dict[Hashable, OrderedDict[PendingCall, None]] = {}
         self._key_of: dict[PendingCall, Hashable] = {}
-        #: The keys of the queues whose first call may be free to go.
+        #: The keys of the queues whose first call may have become ready.
         self.changed: list[Hashable] = []
-        #: The calls that will hold back others, and are still on their way to the loop. With the keys of their queues.
+        #: The calls that will be held but have not reached the loop yet, with the keys of their queues.
         self._expected: dict[PendingCall, Hashable] = {}
-        #: The keys of the queues that have a call which ``is_last``.
+        #: The keys of the queues that contain a ``__ray_terminate__``.
         self._ending: set[Hashable] = set()
 
     def __iter__(self) -> Iterator[PendingCall]:
@@ -65,19 +65,20 @@ class HeldCalls:
         return call in self._key_of
 
     def holds_back(self, call: PendingCall) -> bool:
-        """Return whether a new call has to wait behind a held one. Any thread may ask."""
+        """Return whether a new call has to wait behind a held call. Any thread may ask."""
         key = _queue_key(call)
         return key in self.queues and not (key in self._ending and _passes_last_call(call))
 
     def follow_earlier(
         self, last: PendingCall, unfinished: Iterable[PendingCall], cancel: Callable[..., None]
     ) -> set[PendingCall]:
-        """Let a call lack its arguments until those of its caller's calls to the object that may wait have ended.
+        """Make a ``__ray_terminate__`` depend on its caller's earlier calls to the object that are held or may block.
 
-        Return the set of those calls. Each leaves it when it ends.
+        Return the live set of those calls, from which each is removed when it ends. If one ends with an unknown
+        outcome, its method may still be running, so the deletion is cancelled.
         """
         key = _queue_key(last)
-        # A call that is waited for is another thread's, or another task's.
+        # Only pipelined calls count: an unfinished blocking call must belong to another thread or task.
         waiting = (call for call in unfinished if call.is_pipelined and (call.flags & PARKS or call in self))
         earlier = {call for call in waiting if call.ending is None and _queue_key(call) == key}
         last.lacks_arguments = bool(earlier)
@@ -94,22 +95,22 @@ class HeldCalls:
         return earlier
 
     def expect(self, call: PendingCall) -> None:
-        """Note that the loop is going to ``add`` a call that lacks arguments. Any thread may call this."""
+        """Register a call with unready arguments before the loop can ``add`` it. Any thread may call this."""
         key = _queue_key(call)
         if key is not None and not _may_be_passed(call):
             self._expected[call] = key
 
     def will_hold_back(self, call: PendingCall) -> bool:
-        """Return whether a new call has to wait behind one that is held or expected. Any thread may ask."""
-        if self._expected and _queue_key(call) in self._expected.copy().values():  # First: calls move on from there.
+        """Return whether a new call has to wait behind a held or expected call. Any thread may ask."""
+        if self._expected and _queue_key(call) in self._expected.copy().values():  # First: these move to ``queues``.
             return True
         return bool(self.queues) and self.holds_back(call)
 
     def add(self, call: PendingCall) -> None:
-        """Hold a call that lacks arguments, or that another one ``holds_back``."""
+        """Hold a call that awaits dependencies, or that must wait behind such a call."""
         key = _queue_key(call)
         if key is None or (key not in self.queues and _may_be_passed(call)):
-            key = call  # A queue of its own, which no later call joins.
+            key = call  # A private queue, which no later call joins.
         if call.is_last:
             self._ending.add(key)
         self._key_of[call] = key
@@ -117,12 +118,12 @@ class HeldCalls:
         self._expected.pop(call, None)
 
     def completed(self, call: PendingCall) -> None:
-        """Note that a call has got its arguments."""
+        """Record that a call's dependencies may now be ready."""
         if call in self._key_of:
             self.changed.append(self._key_of[call])
 
     def remove(self, call: PendingCall) -> None:
-        """Stop holding a call, if it is held."""
+        """Stop holding a call, if it is held, and mark its queue as changed so that the next call is checked."""
         self._expected.pop(call, None)
         key = self._key_of.pop(call, None)
         if key is None:
@@ -138,8 +139,8 @@ class HeldCalls:
     def take_free(self) -> Iterator[PendingCall]:
         """Yield the calls that need not be held any longer, in order.
 
-        Each leaves its queue only after the loop's body has run. Otherwise its caller's thread could find it neither
-        here nor in the order of the process, and overtake it on the fast path.
+        Each call leaves its queue only after the consumer has processed it. Otherwise another thread could find the
+        call neither here nor in ``call_order``, and overtake it on the fast path.
         """
         while self.changed:
             queue = self.queues.get(self.changed.pop())
@@ -150,19 +151,19 @@ class HeldCalls:
 
 
 def _may_be_passed(call: PendingCall) -> bool:
-    """Return whether later calls may pass one that lacks arguments. If it is waited for, they are other callers'."""
+    """Return whether later calls may overtake a held call. After a blocking call, they come from other callers."""
     return not call.is_pipelined or call.about is None or allows_out_of_order(call.about)
 
 
 def _may_go_on(ending: Ending | None) -> bool:
-    """Return whether a call's method may outlast this ending, as after an outage or the end of the session."""
+    """Return whether a call's method may still be running despite this outcome, as after an outage or an expiry."""
     if isinstance(ending, Failed):
         return isinstance(ending.error, (OutcomeUnknown, SessionExpired))
     return ending is not None and is_refused_as(ending, OutcomeUnknown)
 
 
 def _passes_last_call(call: PendingCall) -> bool:
-    """Return whether a call is a read, or a command such as ``delete``. Those must not wait for an endless method."""
+    """Return whether a call is a read, or a command such as ``delete``, which must not wait for an endless method."""
     return call.readonly if type(call.command) is Call else not call.is_pipelined
 
 
@@ -170,7 +171,7 @@ def _queue_key(call: PendingCall) -> Hashable:
     """Return the key of a call's queue. Return None for a release, and for a command that is for no object."""
     if call.about is None or call.flags & GIVES_BACK:
         return None
-    # Ray tasks share a worker only by chance, and the next one may be the very task that the ref waits for.
+    # Queue per Ray task: tasks share a worker only by chance, and the next task may be the one that produces the ref.
     _, _, ray_task = call.caller.partition(IN_TASK)
-    # The name tells the keys of a family apart, and is all that ``inspect`` knows.
+    # Prefer the name, which distinguishes the keys of a family and is all that ``inspect`` knows.
     return ray_task, call.about.name or call.about.object_id

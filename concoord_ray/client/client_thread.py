@@ -1,11 +1,14 @@
 """A process's connection to one ensemble, for callers on any thread and any event loop. It needs no Ray.
 
-One thread with one event loop runs the ``CallTracker``. ``begin`` passes a call to that loop. ``call``, ``call_async``
-and ``submit`` start a call too, and deliver its result by blocking, by ``await`` or through a ``Future``.
+One thread with one event loop (the *loop*) runs the ``CallTracker``. Other threads pass it work through an inbox, as
+``begin`` does with a call. ``call``, ``call_async`` and ``submit`` deliver a call's result by blocking, by ``await`` or
+through a ``Future``. A blocking call first tries the *fast path*, on which the calling thread does the I/O itself. A
+*window* limits the calls in flight. The *gateway* is a per-node actor that resolves ``ObjectRef``s and detects the
+death of client processes. A *release* is a call that releases a lock or permit, and is never cancelled.
 
 The loop never depends on another thread, and shares no lock with one. That could deadlock: the garbage collector can
 run a finalizer on any thread at any moment, and that finalizer may make a call and wait for the loop. A log handler may
-do the same, so none runs on the loop (``loop_logs``).
+do the same, so no handler runs on the loop (``loop_logs``).
 """
 
 from __future__ import annotations
@@ -58,7 +61,7 @@ _LEADERLESS_S = 0.2
 _SUPERVISE_INTERVAL_S = 0.5
 #: Interval of checks whether the session is open, and whether the last refs have resolved.
 _POLL_S = 0.005
-#: A warning is logged if a blocking call holds up a running event loop for this long.
+#: A warning is logged if a blocking call stalls a running event loop for this long.
 _LOOP_HELD_UP_S = 0.5
 #: In a burst, the caller lets the client's thread send after this many calls. The leader can then work on these calls
 #: while the caller makes more.
@@ -73,7 +76,7 @@ _warned: set[tuple[str, int]] = set()
 
 
 def _warn_of_loop(called: ObjectInfo | None) -> None:
-    """Warn, once for each line of user code, of a call that blocks an event loop."""
+    """Warn, once for each line of user code, about a call that blocks an event loop."""
     if called is not None and called.about.module == MAP_MODULE:  # ``durable_map`` is meant to block, and has no aio.
         return
     file, line, _, _ = calling_line()
@@ -89,7 +92,7 @@ def _warn_of_loop(called: ObjectInfo | None) -> None:
 
 
 class Hints(Discovery):
-    """Finds registries in the client's own directory, for a process that cannot ask Ray."""
+    """Discovery from the client's cached directory, for a process that cannot ask Ray for the registries."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -171,21 +174,21 @@ class Client:
         self._inbox: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
         #: Whether the loop has been woken for ``_inbox`` already.
         self._is_drain_scheduled = False
-        #: Whether a call has begun. Until then, the steps in ``_inbox`` only set the client up.
+        #: Whether any call has begun. Until then, the steps in ``_inbox`` only set the client up.
         self._has_called = False
         #: The finalizers that may still run, and those that are due. The set keeps each ``Finalizer`` alive, because a
         #: weak reference that has been freed itself never calls its callback.
         self.finalizers: set[Finalizer] = set()
         self._due: deque[Finalizer] = deque()
-        #: Work that may block or run user code, for a thread of its own; None ends that thread.
+        #: Work that may block or run user code, for a dedicated second thread; None ends that thread.
         self._callbacks: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
-        #: These have a third thread, since a log handler may wait for a call that needs the second.
+        #: Log records get a third thread, since a log handler may wait for a call that needs the second thread.
         self._logs = LoopLogs()
         self.pid = os.getpid()
         self._thread = threading.Thread(target=self._run, name=f"concoord-{boot.name}", daemon=True)
 
     def send_output_to(self, write: Callable[[bytes], None], log_level: int) -> None:
-        """Before ``start``, choose who gets what methods print, and from which level on they send log records."""
+        """Before ``start``, set the sink for methods' printed output, and the minimum level of their log records."""
         self._printer = Printer(write)
         self.tracker.sessions.log_level = log_level
 
@@ -213,7 +216,7 @@ class Client:
 
     @property
     def is_on_loop(self) -> bool:
-        """Whether this is the client's own thread. User code runs there only as a finalizer, and cannot wait."""
+        """Whether this is the loop's thread. User code runs there only as a finalizer, and must not block."""
         return threading.get_ident() == self._thread.ident and not self._loop.is_closed()
 
     @property
@@ -226,7 +229,7 @@ class Client:
         self.on_loop(self.tracker.messenger.learn, self.tracker.messenger.me, directory)
 
     def _limits(self) -> dict[str, float]:
-        """Return the share in use of each limit on calls in flight, by the setting's name; empty without calls."""
+        """Return the fraction in use of each in-flight limit, by setting name; empty if no call is in flight."""
         of_calls = max(window.share_of_calls for window in self.windows.values())
         of_bytes = max(window.share_of_bytes for window in self.windows.values())
         return {"max_calls_per_process": of_calls, "max_bytes_per_process": of_bytes} if of_calls else {}
@@ -244,7 +247,7 @@ class Client:
         """Start a call, without waiting. It always ends, at the latest when the client is closed."""
         self._has_called = True
         if len(self._inbox) % _BURST_CALLS == _BURST_CALLS - 1:
-            time.sleep(0)  # Else the loop's thread waits for the interpreter lock for 5 ms.
+            time.sleep(0)  # Yield the GIL, for which the loop's thread would otherwise wait 5 ms.
         if self.is_closed:
             self._fail_closed(call)
         else:
@@ -271,7 +274,8 @@ class Client:
         return call.ending is not None
 
     def _run_call(self, call: PendingCall) -> None:
-        if not self._inbox and self.tracker.may_pass(call):  # This is ``attempt``, inlined for speed.
+        """Block until a call has ended: try the fast path, then hand the call to the loop and wait."""
+        if not self._inbox and self.tracker.may_pass(call):  # This is ``try_fast_path``, inlined for speed.
             self._fast_path.attempt(call)
             if call.ending is not None:
                 return
@@ -286,13 +290,13 @@ class Client:
                 _warn_of_loop(call.about)
         call.wait()
         if type(call.ending) is Reply and call.ending.output and not self.is_on_loop:
-            self._printer.flush()  # So the method's lines come before the caller's next ones.
+            self._printer.flush()  # Print the method's output before anything that the caller prints next.
 
     def run_briefly(self, call: PendingCall, wait_s: float) -> bool:
-        """Start a call, and return whether it has ended within ``wait_s``.
+        """Start a call, and return whether it has ended within ``wait_s``. ``.remote()`` can then skip the gateway.
 
-        This does not wait on an event loop. Nor does it wait while an earlier call has not had its turn, so only the
-        first call of a burst waits.
+        This never blocks a running event loop. Nor does it wait while an earlier pipelined call is outstanding, so only
+        the first call of a burst waits.
         """
         would_overtake = (self._inbox and self._has_called) or not self.tracker.may_pass(call)
         if would_overtake or asyncio._get_running_loop():
@@ -320,7 +324,7 @@ class Client:
         Raises CallTimeout if the cancellation is confirmed, and OutcomeUnknown if it is not within
         ``cancel_timeout_s``. A call that is refused because the ensemble is overloaded is retried for a while.
 
-        ``wait_s`` is the method's own timeout, as in ``acquire(timeout=1)``; see ``runtime.wait_limits``.
+        ``wait_s`` is the method's timeout argument, as in ``acquire(timeout=1)``; see ``runtime.wait_limits``.
         ``about`` is the called object, for a trace and for ``calls_awaiting_refs``.
         """
         call = PendingCall(command, readonly=readonly, flags=flags, timeout_s=timeout_s, wait_s=wait_s, about=about)
@@ -349,7 +353,7 @@ class Client:
         return await self.run_async(call)
 
     async def run_async(self, call: PendingCall, begin: Callable[[PendingCall], None] | None = None) -> Any:
-        """Start a call, and await its result. If ``begin`` is given, it starts the call in place of ``self.begin``."""
+        """Start a call and await its result; cancellation propagates to it. ``begin`` overrides ``self.begin``."""
         window = self.windows[call.flags & PARKS]
         try:
             window.enter(call)
@@ -364,7 +368,7 @@ class Client:
             window.leave(call)
 
     async def _await_with_lock(self, wait: PendingCall, ended: asyncio.Future[None]) -> None:
-        """Await the end of a condition's wait. If that is cancelled, raise only with the lock, as asyncio does."""
+        """Await a ``Condition.wait`` call. If cancelled, reacquire the lock before raising, as asyncio does."""
         try:
             await asyncio.shield(ended)
         except asyncio.CancelledError:
@@ -374,7 +378,7 @@ class Client:
                     await asyncio.shield(ended)
             wait.needs_no_cancel = wait.is_taken = True
             was_notified = is_result(wait.ending) and wait.result()
-            if was_notified:  # This caller will not act on the notification, so the next waiter gets it.
+            if was_notified:  # This caller will not act on the notification, so pass it to the next waiter.
                 notify = replace(cast("Call", wait.command), method="notify", args=b"")
                 self.begin(PendingCall(notify, is_blocked=False, about=wait.about))
             raise
@@ -405,7 +409,7 @@ class Client:
         return not self.is_on_loop
 
     def _place_mark(self) -> Mark | None:
-        """Put a mark behind the calls that have begun. Return None instead if there is nothing to wait for."""
+        """Queue a pacing mark behind the calls that have begun. Return None instead if there is nothing to wait for."""
         mark = Mark()
         if self.is_on_loop or (not self._inbox and self.tracker.may_pass(mark)):
             return None
@@ -474,17 +478,17 @@ class Client:
                 self._fail_inbox()
 
     def on_loop_unordered(self, step: Callable[[], object]) -> None:
-        """Queue a step that later calls may overtake. Unlike ``on_loop``, this keeps no call off the fast path."""
+        """Queue a step that later calls may overtake. Unlike ``on_loop``, this does not disable the fast path."""
         with contextlib.suppress(RuntimeError):  # The loop has ended.
             self._loop.call_soon_threadsafe(self.tracker.messenger.fail_stop.step, step)
 
     def on_loop_later(self, delay_s: float, step: Callable[[], object]) -> asyncio.TimerHandle:
-        """Run such a step after some time. Only the client's own thread may call this, or cancel the result."""
+        """Schedule a step after a delay. Only the loop's thread may call this, or cancel the returned timer."""
         return self._loop.call_later(delay_s, self.tracker.messenger.fail_stop.step, step)
 
     def off_loop(self, callback: Callable[[], object]) -> None:
         """Run a callback on the client's second thread. This is for work that may block, or that runs user code."""
-        if self.is_closed and not self.is_on_loop:  # That thread may have ended.
+        if self.is_closed and not self.is_on_loop:  # The second thread may have ended.
             callback()
         else:
             self._callbacks.put(callback)
@@ -507,15 +511,15 @@ class Client:
         return finalizer
 
     def _drain(self) -> None:
-        self.tracker.messenger.fail_stop.step(self._take_steps)  # If one fails, all waiting calls fail.
+        self.tracker.messenger.fail_stop.step(self._take_steps)  # If a step raises, all waiting calls fail.
 
     def _take_steps(self) -> None:
         """Run the steps in ``_inbox``, then send what they have queued and report the calls that have ended."""
-        # This comes first, so that a step that is queued from now on wakes the loop again.
+        # Clear the flag first, so that a step that is queued from now on wakes the loop again.
         self._is_drain_scheduled = False
         inbox = self._inbox
         while inbox:
-            # The step stays while it runs, or another thread could find the inbox empty and overtake its call.
+            # Pop only after the step has run, or another thread could find the inbox empty and overtake its call.
             step, arguments = inbox[0]
             step(*arguments)
             inbox.popleft()
@@ -540,7 +544,7 @@ class Client:
     def _fail_inbox(self) -> None:
         """Fail the calls that are still queued for the client's event loop after that loop has ended."""
         self._is_drain_scheduled = False
-        with contextlib.suppress(IndexError):  # It is empty. Other threads may take from it too.
+        with contextlib.suppress(IndexError):  # The inbox is empty. Other threads may be draining it too.
             while True:
                 _, arguments = self._inbox.popleft()
                 for argument in arguments:
@@ -591,7 +595,7 @@ class Client:
                 callback()
             except BaseException:  # User code may raise anything, and other calls still need this thread.
                 logger.exception("a callback of a call failed")
-            del callback  # Or what it refers to, such as a handle, would live until the next callback.
+            del callback  # Otherwise objects that it refers to, such as a handle, would live until the next callback.
 
     def _stop(self) -> None:
         """Stop the client's event loop, but only once: a second stop would interrupt the client's shutdown."""
@@ -616,9 +620,9 @@ class Client:
         self._stop()
 
     def _ask_ray(self, start_gateway: Callable[[], object] | None) -> None:
-        """Check that the ensemble still exists, and start the gateway if asked to.
+        """Ask Ray whether the ensemble still exists, and stop the client if not. Otherwise call any ``start_gateway``.
 
-        This runs on a thread of its own, since Ray's GCS may not answer for a long time.
+        This runs on a dedicated thread, since Ray's GCS may not answer for a long time.
         """
         try:
             if not self._is_current():
@@ -626,7 +630,7 @@ class Client:
                 logger.info("ensemble %r (%s) no longer exists", self.boot.name, self.boot.ensemble)
             elif start_gateway is not None:
                 start_gateway()
-        except Exception as error:  # Any error of Ray. It is asked again.
+        except Exception as error:  # Any error from Ray. ``_supervise`` retries.
             logger.info("cannot ask Ray about ensemble %r: %s", self.boot.name, error)
         self._is_asking = False
 

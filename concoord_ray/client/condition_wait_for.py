@@ -15,7 +15,7 @@ from concoord_ray.runtime.wait_limits import seconds_of
 
 
 def _timeouts(timeout: float | None) -> Iterator[float | None]:
-    """Yield the timeout for each of several waits that share ``timeout``, which starts with the first of them."""
+    """Yield the remaining time for each of several waits that share ``timeout``, which starts with the first wait."""
     while timeout is None:  # Without a limit, the waits never run out.
         yield None
     until_s = time.monotonic() + timeout
@@ -58,6 +58,7 @@ class WaitFor:
     async def _wait_async(
         self, client: Client, make: MakeCall, predicate: Callable[[], Any], timeout: float | None, line: SourceLine
     ) -> Any:
+        """Call ``wait`` until the predicate is true or the timeout expires, and return the predicate's last value."""
         result = await _evaluate(predicate)
         if result:
             return result

@@ -1,15 +1,16 @@
-"""``with`` statements over replicated objects, and the values that name a grant, such as that of ``lock.holding()``.
+"""``with`` blocks over replicated objects, and values that identify one grant, such as that of ``lock.holding()``.
 
-A block is entered only with a grant, and raises GrantLost at its end if the grant did not last that long. The object's
-class declares which of its methods a block calls (``runtime.methods.with_block``).
+A *grant* is an acquired lock, permit or item. A *detached* grant outlives its caller and session. A block is entered
+only with a grant, and raises GrantLost at its end if the grant did not last that long. The object's class declares
+which methods a block calls (``runtime.methods.with_block``); a ``Taking`` builds those acquire and release calls.
 
-A signal handler can raise an exception, as Ctrl-C does, wherever a Python function begins, before its first line. So no
-``try`` in ``__exit__`` can guarantee that a lock is released. Instead each ``with`` statement gets an exit function of
-its own. Only the interpreter's stack refers to that function. The interpreter looks it up before it calls
+A signal handler can raise an exception, as Ctrl-C does, on entry to any Python function, before its first line. So no
+``try`` in ``__exit__`` can guarantee that a lock is released. Instead each ``with`` statement gets a dedicated exit
+function, to which only the interpreter's stack refers. The interpreter looks that function up before it calls
 ``__enter__``, and frees it when the statement is over, even if the function could not run. A finalizer (see
-``Client.finalize``) then releases the lock.
+``Client.finalize``) then calls ``_BlockState.abandon``, which releases the lock or cancels the acquire.
 
-So no frame may have the exit function in a variable: a traceback would keep the function alive, and the lock held.
+No frame may therefore store the exit function in a variable: a traceback would keep it alive, and the lock held.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ from concoord_ray.runtime.wait_limits import seconds_of
 logger = loop_safe_logger(__name__)
 
 
-#: Makes a call from method name and arguments, in the name of one caller.
+#: Builds a call from a method name and arguments, on behalf of one caller.
 MakeCall = Callable[[str, tuple[Any, ...], dict[str, Any]], Call]
 
 #: The errors for which a method of a grant returns True instead.
@@ -60,7 +61,7 @@ _ONCE = "A value names one grant: call holding(), read() or write() again for ea
 
 
 class HandleOrProxy(Protocol):
-    """The object to which a method belongs that runs in the caller's process, such as ``wait_for`` or ``watch``."""
+    """The receiver of a method that runs in the caller's process, such as ``wait_for`` or ``watch``."""
 
     def concoord_info(self) -> ObjectInfo:
         """Return the object's description."""
@@ -70,7 +71,7 @@ class HandleOrProxy(Protocol):
 
 
 class Taking(NamedTuple):
-    """The calls by which a ``with`` block acquires and releases, in the name of one caller."""
+    """The factory for a ``with`` block's acquire and release calls, on behalf of one caller."""
 
     client: Client
     make: MakeCall
@@ -81,12 +82,12 @@ class Taking(NamedTuple):
     args: tuple[Any, ...]
     #: The block's own arguments. ``timeout`` is among them only if it sets a limit.
     kwargs: Mapping[str, Any]
-    #: For a block over several objects: starts to release a grant in each by itself. The block's own release is refused
-    #: as a whole if one of them was deleted.
+    #: For a block over several objects: starts a separate release in each object. This is the fallback if one object
+    #: was deleted, since the combined release is then refused.
     release_each: Callable[[Any], None] | None = None
 
     def acquire(self) -> tuple[PendingCall, BlockContext]:
-        """Return the call that acquires for a new block, and that block."""
+        """Return the acquire call for a new block, and that block's context."""
         wait_s = seconds_of(self.kwargs["timeout"]) if "timeout" in self.kwargs else None
         command = self.make(self.calls.enter, self.args, dict(self.kwargs))
         is_detached = bool(self.kwargs.get("detach"))
@@ -96,7 +97,7 @@ class Taking(NamedTuple):
         return PendingCall(command, flags=PARKS, wait_s=wait_s, about=self.objects[0]), context
 
     def release(self, block: BlockId, grant: Any, error: BaseException | None) -> Call:
-        """Return the command that releases ``grant``, the result of the acquire, after the block's exception."""
+        """Return the command that releases ``grant``, the acquire's result. ``error`` is the block's exception."""
         named = block_calls.release_arguments(self.calls, self.kwargs, grant, error)
         return replace(self.make(self.calls.leave, self.args, named), block=block)
 
@@ -109,21 +110,22 @@ class Taking(NamedTuple):
 class _BlockState:
     """The acquire call and the release call of one ``with`` statement, or of one explicit call of ``__enter__``.
 
-    The statement ``with lock:`` takes these steps. ``async with`` and ``ExitStack`` take the same::
+    The statement ``with lock:`` takes these steps, as do ``async with`` and ``ExitStack``::
 
-        the interpreter            this record                       who can find it
+        the interpreter            this record                       reachable from
         1. looks up ``__exit__``   new; no ``taking``                the exit function, which ``_last`` points to
         2. calls ``__enter__``     acquiring: has ``acquire``        the exit function, and its finalizer
         3. runs the body           entered: has ``release``          the same
         4. calls ``__exit__``      left: no ``taking``               the finalizer
-        5. frees the function      ``abandon``: does what is left    nobody
+        5. frees the function      ``abandon``: cleans up            nothing
 
     An interrupt can skip from step 2 or 3 to step 5, which then cancels or releases.
 
-    Step 2 must find the record of step 1, though Python passes nothing from one to the other. But it does nothing else
-    between them either. So ``_prepare_entry`` takes the thread's last lookup, if the same frame made it for the same
-    object. If not, ``__enter__`` was called by hand: it gets a new record, without a finalizer, which waits in
-    ``ContextManager._blocks``. A call of ``__exit__`` by hand brings a record that is still new, and takes that one.
+    Step 2 must find the record of step 1, though Python passes nothing between them. But Python runs nothing else
+    between them either, so ``_prepare_entry`` uses the thread's last lookup if the same frame made it for the same
+    object. Otherwise ``__enter__`` was called explicitly, and gets a new record without a finalizer, which is stored in
+    ``ContextManager._blocks``. An explicit ``__exit__`` finds its own record unused, and uses the stored record
+    instead.
     """
 
     #: The block's calls, while the block is entered. It is None before and after.
@@ -139,7 +141,7 @@ class _BlockState:
     release: PendingCall | None = None
     #: The result of the acquire.
     grant: Any = None
-    #: Whether the grant may have ended before the block did, as far as this process could tell by itself.
+    #: Whether this process has local evidence that the grant may have ended before the block did.
     is_in_doubt = False
     release_each: Callable[[Any], None] | None = None
 
@@ -187,7 +189,7 @@ class ContextManager:
     """
 
     def __init__(self) -> None:
-        #: Blocks entered by calling ``__enter__`` by hand, by caller.
+        #: Blocks that were entered by an explicit call of ``__enter__``, by caller.
         self._blocks: dict[str, list[_BlockState]] = {}
 
     def concoord_taking(self) -> Taking:
@@ -255,6 +257,7 @@ class ContextManager:
         __aexit__ = _ExitFunction(_leave_async)
 
     async def _enter_async(self, taking: Taking, block: _BlockState) -> Any:
+        """Await the in-flight limit and then the acquire call. On any error or cancellation, undo the acquire."""
         client = taking.client
         window = client.windows[PARKS]
         try:
@@ -275,7 +278,8 @@ class ContextManager:
         """Return the state of the block that is being entered. Call this directly from ``__enter__``: it counts frames.
 
         If the frame that calls ``__enter__`` has just looked up the exit function, this is a ``with`` statement, and
-        the state is the one bound to that function. Otherwise ``__enter__`` was called by hand, and the state is new.
+        the state is the one bound to that function. Otherwise ``__enter__`` was called explicitly, and the state is
+        new.
         """
         leave = None if _last.leave is None else _last.leave()
         _last.leave = None
@@ -294,15 +298,15 @@ class ContextManager:
     def _finish_entry(self, taking: Taking, block: _BlockState) -> Any:
         """Finish entering a block: prepare its release, mark the grant as received, and return the acquire's result.
 
-        Raises CallTimeout if the result is no grant.
+        Raises CallTimeout if nothing was granted.
         """
         ending = block.acquire.ending
         assert ending is not None
         try:
             grant = unpack(ending)
         except Exception:
-            # An item that cannot be unpickled here stays delivered, so that the attempt counts. Cancelling the call
-            # would put the item at the front of its queue, again and again.
+            # Do not cancel the delivery of a work item that cannot be unpickled here, so that the attempt counts as
+            # failed. Cancelling would return the item to the front of its queue, to fail again forever.
             block.acquire.needs_no_cancel = taking.calls.reports_errors
             raise
         if not block_calls.is_grant(taking.calls, grant):
@@ -311,7 +315,7 @@ class ContextManager:
         release = PendingCall(taking.release(block.context.id, grant, _INTERRUPTED), flags=GIVES_BACK)
         release.about = block.acquire.about
         release.session = ending.session  # In a later session it could release another caller's grant.
-        if not taking.calls.leave:  # There is nothing to give back, so the block ends without a call.
+        if not taking.calls.leave:  # The grant is consumed, as with a rate limiter, so the block needs no release.
             release.end(NO_RESULT)
             block.acquire.needs_no_cancel = True
         block.release = release
@@ -327,8 +331,8 @@ class ContextManager:
     def _prepare_exit(self, block: _BlockState, error: BaseException | None) -> tuple[Client, _BlockState, PendingCall]:
         """Mark a block as left, and return its client, its state and its release call, which may have failed already.
 
-        If ``block`` was never entered, or was left already, then ``__exit__`` is being called by hand. The block
-        that was last entered by hand is then used instead.
+        If ``block`` was never entered, or was left already, then ``__exit__`` is being called explicitly. The block of
+        the last explicit ``__enter__`` is then used instead.
         """
         if block.taking is None:
             owner = current_owner()
@@ -350,12 +354,12 @@ class ContextManager:
         assert type(release.command) is Call
         _, _, ray_task = release.command.owner.partition(IN_TASK)
         if ray_task and ray_task not in client.tracker.tasks.idle_ticks and not block.context.id.is_detached:
-            block.acquire.needs_no_cancel = True  # The grant is back already.
+            block.acquire.needs_no_cancel = True  # The grant was released when the Ray task ended.
             release.fail(GrantLost("The Ray task that entered the block has ended, and its grant was released then."))
         elif taking.calls.reports_errors:
             release.command = taking.release(block.context.id, block.grant, error)
         block.context.leave()
-        if client.is_gone:  # So are all its grants.
+        if client.is_gone:  # The ensemble's grants are gone with it.
             block.release_each = None
         block.is_in_doubt = taking.may_have_expired()
         release.deadline_s = time.monotonic() + client.boot.config.quorum_timeout_s
@@ -374,7 +378,7 @@ class ContextManager:
             block_calls.note_failed_release(error, self, refusal)
 
     def _check_release(self, block: _BlockState, release: PendingCall) -> None:
-        """Raise the release's error; as GrantLost if it shows that the grant had ended, or may have."""
+        """Raise the release's error, as GrantLost if the grant had or may have ended early. Only log a late release."""
         try:
             release.result()
         except OutcomeUnknown as late:
@@ -390,9 +394,9 @@ class ContextManager:
 
 
 def _raise_if_lost(error: Exception, grant: BlockId, text: str, release_rest: Callable[[], None] | None) -> None:
-    """Raise GrantLost if a call's error shows that its grant is over.
+    """Raise GrantLost if a call's error shows that its grant has ended.
 
-    ``release_rest`` is given for a grant over several objects. It releases the others if one of them was deleted.
+    For a grant over several objects, ``release_remaining`` releases the remaining objects if one was deleted.
     """
     if isinstance(error, SessionExpired) and not grant.is_detached:
         raise LOST_BY[SessionExpired](text) from None
@@ -413,7 +417,7 @@ _INTERRUPTED = KeyboardInterrupt("the with block was interrupted")
 
 
 class Acquisition(ContextManager):
-    """The result of ``election.leading(...)`` and the like, for ``with``. It can be entered again and again."""
+    """The result of ``election.leading(...)`` and the like: a reusable context manager."""
 
     def __init__(self, target: object, taking: Callable[[], Taking]) -> None:
         super().__init__()
@@ -438,7 +442,7 @@ def _refuse_in_method() -> None:
 
 
 def _with_aio(blocking: Callable[..., Any], aio: Callable[..., Awaitable[Any]], *args: Any) -> property:
-    """Return a method that calls ``blocking``, and has ``aio`` as an attribute, as the method of a handle has."""
+    """Return a property for a method that calls ``blocking`` and has an ``aio`` attribute, like a handle's methods."""
 
     def bound(grant: GrantValue) -> Any:
         method = partial(blocking, grant, *args)
@@ -451,13 +455,13 @@ def _with_aio(blocking: Callable[..., Any], aio: Callable[..., Awaitable[Any]], 
 class GrantValue(Acquisition):
     """The result of ``lock.holding(...)`` and the like. ``runtime.methods.Grant`` describes it to users.
 
-    Its calls carry the ``BlockId`` of its acquire, and a lock's token. It can be entered again and again too, but then
-    names no single grant any more.
+    Its calls carry the ``BlockId`` of its acquire, and a lock's token. It can be entered repeatedly, but then no longer
+    identifies a single grant.
 
     A grant can be sent to a process of another release, and its pickle names this module and these attributes.
     """
 
-    #: The record of the acquire. A pickle lacks it.
+    #: The record of the acquire. It is not pickled.
     _block: _BlockState | None = None
     #: The grant's id, with its holder's session; and the result of the acquire.
     _id: BlockId | None = None
@@ -467,7 +471,7 @@ class GrantValue(Acquisition):
     _is_reused = False
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out the blocks. Another process may now release the grant, so the block's end must not be a signal."""
+        """Omit the blocks. Another process may now release the grant, so tie the block's release to this grant."""
         if self._block and self._id and not self._id.is_detached and (release := self._block.release):
             release.command = replace(release.command, block=replace(self._id, session=0))
         return vars(self) | {"_block": None, "_blocks": {}}
@@ -517,13 +521,14 @@ class GrantValue(Acquisition):
 
     @override
     def _finish_entry(self, taking: Taking, block: _BlockState) -> Any:
+        """Finish entering the block, and on the first entry record the grant's id and token for later calls."""
         result = super()._finish_entry(taking, block)
         self._is_reused = self._id is not None
         if block.release is not None and not self._is_reused:
             self._block = block
             self._result = result
             self._id = replace(block.context.id, is_exact=True, session=block.release.session)
-            if self._id.is_detached:  # It outlives this session, so the end of its block may come in the next.
+            if self._id.is_detached:  # The grant outlives this session, so the block may end in a later session.
                 block.release.command = taking.release(self._id, result, None)
                 block.release.session = 0
         return result
@@ -556,7 +561,10 @@ class GrantValue(Acquisition):
 
     @contextlib.contextmanager
     def _command_for(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[tuple[Taking, Call]]:
-        """Yield the command for a method. An error of the block that shows that the grant is over becomes GrantLost."""
+        """Yield the ``Taking`` and the command for ``release``, ``extend`` or ``lost`` on this grant.
+
+        The caller makes the call in its ``with`` body. An error that shows that the grant has ended becomes GrantLost.
+        """
         _refuse_in_method()
         if self._id is None:
             raise RuntimeError("Acquire this grant first.")
@@ -585,11 +593,15 @@ class GrantValue(Acquisition):
             raise
 
     def _name_grant_in(self, grant: BlockId, client: Client, command: Call, *, is_release: bool) -> Call:
-        """Return a command with the grant's id. In the holder's process, it is the holder's own call."""
+        """Return ``command`` tagged with the grant's id, so that the ensemble applies it to exactly this grant.
+
+        In the acquiring process, the command is sent as the holder's own call, whichever thread makes it. Elsewhere the
+        id includes the holder's session, and the ensemble finds the holder from that.
+        """
         block = self._block
         if block is None or block.taking is None or block.taking.client is not client:
             return replace(command, block=grant)
-        if is_release and block.release is not None:  # Leave nothing to do for the end of the block.
+        if is_release and block.release is not None:  # Stop the end of the block from releasing a second time.
             block.release.end(NO_RESULT)
             block.acquire.needs_no_cancel = self._is_released = True
             block.context.leave()

@@ -1,10 +1,11 @@
-"""Tell the ensemble where a call comes from, for an ``extend``, ``lost`` or ``release`` that names no grant.
+"""Track a call's context, so that an ``extend``, ``lost`` or ``release`` without a token finds the right grant.
 
-The ensemble chooses the grant (``objects.grant_selection``) from two facts, which context variables keep:
+A *grant* is an acquired lock or permit. The ensemble selects it (``objects.grant_selection``) from two facts, which are
+stored in context variables and sent with the call as a ``BlockId``:
 
-- The ``with`` blocks that the code is in. Python passes them on to tasks and to ``asyncio.to_thread``, not to threads.
-- The caller's *job*. A pool's thread works for one request after another, so a grant is a thread's own only within the
-  job that has acquired it. Any other thread, and a task, has one job for its whole life.
+- The enclosing ``with`` blocks. Python propagates them to asyncio tasks and ``asyncio.to_thread``, but not to threads.
+- The caller's *job*. A pool's thread serves one request after another, so the thread owns a grant only within the job
+  (request) that acquired it. Any other thread, and a task, has one job for its whole life.
 """
 
 from __future__ import annotations
@@ -36,10 +37,10 @@ class _KnownJob(NamedTuple):
     number: int
 
 
-#: Ended blocks pile up in a chain of tasks. Only the innermost so many stay.
+#: Ended blocks accumulate in a chain of tasks. Only this many of the innermost are retained.
 _MOST_ENDED = 64
 
-#: The numbers of blocks and jobs. They begin at the time, because a recovered ensemble may repeat a session's number.
+#: The numbers of blocks and jobs. They start at the current time, because a recovered ensemble may reuse a session id.
 _numbers = itertools.count(time.time_ns() // 1000)
 #: The blocks of the running code, the innermost last.
 _blocks: ContextVar[tuple[BlockContext, ...]] = ContextVar("concoord_blocks", default=())
@@ -66,7 +67,7 @@ class BlockContext:
         self.objects = {_key(client, info) for info in objects}
 
     def enter(self) -> None:
-        """Let the running code, and the tasks that it starts from now on, belong to this block."""
+        """Make the running code, and the tasks that it starts from now on, belong to this block."""
         outer = _blocks.get()
         if len(outer) > _MOST_ENDED:
             still_open = (block for block in outer[:-_MOST_ENDED] if block.id.is_open)
@@ -74,19 +75,18 @@ class BlockContext:
         _blocks.set((*outer, self))
 
     def leave(self) -> None:
-        """End the block. Safe to repeat, on any thread.
+        """End the block. Idempotent, and callable from any thread.
 
-        The tasks that were started in the block keep it in their contexts, so their calls refer to a grant that is
-        over.
+        Tasks that were started in the block retain it in their contexts, so their calls refer to an ended grant.
         """
         self.id = replace(self.id, is_open=False)
         _blocks.set(tuple(block for block in _blocks.get() if block is not self))
 
     def is_left_by(self, caller: str) -> bool:
-        """Return whether ``caller`` is past this block, although its context still has it.
+        """Return whether ``caller`` has left this block, although its context still contains the block.
 
-        That is so for the holder once the block was ended from elsewhere, and for the holder's thread in a later Ray
-        task. A task that was started in the block is never past it.
+        That is true of the holder once the block was ended from elsewhere, and of the holder's thread in a later Ray
+        task. An asyncio task that was started in the block never leaves it.
         """
         if caller == self.id.holder:
             return not self.id.is_open
@@ -94,9 +94,10 @@ class BlockContext:
 
 
 def origin_of(client: Client, info: ObjectInfo, caller: str, flags: int) -> BlockId | None:
-    """Return the ``block`` of a call that names no grant.
+    """Return the ``BlockId`` to send with a call that does not identify a grant explicitly.
 
-    That is its innermost block over the object; or else its caller's last job; or None if the caller has had no job.
+    It describes the innermost enclosing block over the object, or else the caller's last job. Return None if the caller
+    is in no such block and has had no job.
     """
     key = _key(client, info)
     job = job_of(caller, is_acquire=flags & TAKES != 0)
@@ -110,7 +111,7 @@ def origin_of(client: Client, info: ObjectInfo, caller: str, flags: int) -> Bloc
 
 
 def job_of(caller: str, *, is_acquire: bool) -> int:
-    """Return the number of the caller's job. It gets one with its first acquire, and until then has ``NO_JOB``."""
+    """Return the number of the caller's job. The first acquire allocates a number; until then it is ``NO_JOB``."""
     last_job = _job.get()
     if last_job.caller == caller and (last_job.future is None or last_job.future == _future_of_job()):
         return last_job.number
@@ -124,7 +125,8 @@ def job_of(caller: str, *, is_acquire: bool) -> int:
 def _future_of_job() -> object:
     """Return a weak reference to the future of the job that this thread runs for a ``ThreadPoolExecutor``, or None.
 
-    ``asyncio.to_thread`` and anyio give each job a context of its own, but ``submit`` and ``run_in_executor`` do not.
+    This identifies the job where the context cannot: ``asyncio.to_thread`` and anyio give each job a separate context,
+    but ``submit`` and ``run_in_executor`` do not.
     """
     frame: FrameType | None = sys._getframe()
     while frame is not None:

@@ -1,4 +1,4 @@
-"""Notice that a Ray task has ended, so that the ensemble can release its locks before its worker process ends."""
+"""Detect that a Ray task has ended, so that the ensemble can release its locks before its worker process exits."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 from concoord_ray.protocol.callers import IN_TASK
 
-#: A Ray task is taken to have ended when this many ticks in a row have found it not running.
+#: A Ray task is considered ended when this many consecutive ticks have found it not running.
 IDLE_TICKS = 3
 
 
@@ -20,22 +20,22 @@ class TasksWithGrants:
         self.idle_ticks: dict[str, int] = {}
 
     def note_caller(self, owner: str) -> None:
-        """Watch a caller's Ray task, if it has one, since its next command may acquire something. Any thread may."""
+        """Watch a caller's Ray task, if any, since its next command may acquire a grant. Any thread may call this."""
         if IN_TASK in owner:
             self.idle_ticks[owner.partition(IN_TASK)[2]] = 0
 
     def watch_again(self, owner: str) -> None:
-        """Watch the Ray task of a call that is sent late. Unlike ``note_caller``, this is no sign that it runs."""
+        """Watch the Ray task of a call that is sent late. Unlike ``watch_caller``, this does not mark it as running."""
         if IN_TASK in owner:
             self.idle_ticks.setdefault(owner.partition(IN_TASK)[2], 0)
 
     @property
     def is_any_running(self) -> bool:
-        """Whether any of the tasks was running when it was last looked at."""
+        """Whether any of the tasks was running at the last poll."""
         return 0 in self.idle_ticks.copy().values()
 
     def find_ended(self) -> Iterator[str]:
-        """Look at each task once, and yield those that have ended. They are yielded at every tick until ``forget``."""
+        """Poll each task once, and yield the ended tasks. They are yielded at every tick until ``forget``."""
         for task, idle_ticks in self.idle_ticks.copy().items():
             self.idle_ticks[task] = 0 if self._is_running(task) else idle_ticks + 1
             if self.idle_ticks[task] >= IDLE_TICKS:

@@ -1,8 +1,9 @@
 """The fast path: a thread that blocks for a call sends it and reads the reply itself, so no other thread has to wake.
 
-It is only a shortcut. If the reply is late, or anything unexpected happens, the client's event loop takes over
-the ``PendingCall`` and sends the same entry again, which is safe because the log executes a session's seq only
-once (Rule R2). The fast path is not used with TLS, nor through Ray Client.
+It is only an optimization. If the reply is late, or anything unexpected happens, the client's event loop (the *loop*)
+takes over the ``PendingCall`` and resends the same entry, which is safe because the replicas deduplicate by session and
+seq (Rule R2). A call that may *park* (wait in the ensemble, as for a lock) is expected to be late at times. The fast
+path has one dedicated connection to the leader, and is not used with TLS, nor through Ray Client.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class FastConnection(BlockingConnection):
         self._late_at_s = math.inf
         handshake = ConnectorHandshake(identity, secret, leader)
         super().__init__(address, handshake, config.max_frame_bytes, HANDSHAKE_TIMEOUT_S)
-        # From now on the kernel times the reads. Python's own timeout would cost another system call for each.
+        # From now on the kernel times out the reads. Python's socket timeout would cost an extra system call per read.
         self._sock.settimeout(None)
         read_s = PATIENCE_S if is_resident() else KEEP_CPU_S  # A Ray task that blocks here still occupies its CPU.
         self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 0, int(read_s * 1e6)))
@@ -72,8 +73,8 @@ class FastConnection(BlockingConnection):
     ) -> Reply | Busy | None:
         """Send an entry and return its reply; ``Busy`` if the replica refused the entry, None if the reply is late.
 
-        The reply is late after ``PATIENCE_S``. If ``may_park`` is set and the caller is a Ray task, it is late after
-        only ``KEEP_CPU_S``. A shorter ``wait_s`` replaces both.
+        The reply is late after ``REPLY_TIMEOUT_S``. If ``may_park`` is set and the caller is a Ray task, it is late
+        after only ``HOLD_CPU_S``, so that the task can release its CPU. A shorter ``wait_s`` replaces both.
 
         Raises OSError if the connection fails, or if the replica says that it does not lead. The entry may still be
         executed then, since the replica may have accepted it while it was the leader.
@@ -85,8 +86,8 @@ class FastConnection(BlockingConnection):
         while True:
             try:
                 payloads = self._read() if wait_s is None else self._read_until(began_s + wait_s)
-            except BlockingIOError:  # The time is over.
-                # In a Ray task the socket's timeout is only ``KEEP_CPU_S``, so a call that cannot park reads again.
+            except BlockingIOError:  # The read timed out.
+                # In a Ray task the socket's timeout is only ``HOLD_CPU_S``, so a call that cannot park reads again.
                 if may_park or wait_s is not None or time.monotonic() - began_s > PATIENCE_S - KEEP_CPU_S:
                     return None
                 continue
@@ -95,16 +96,16 @@ class FastConnection(BlockingConnection):
                 if type(message) is Burst:
                     message = next((part for part in message.messages if _is_reply_to(part, entry)), message)
                 if type(message) is Reply or type(message) is Busy:
-                    # Any other answer is a late one, to a call that the loop has taken over.
+                    # Any other reply is stale: it is for an earlier call that the loop has taken over.
                     if message.seq == entry.seq and message.session == entry.session:
                         return message
                 elif isinstance(message, NotLeader):
                     raise ConnectionAbortedError("the replica does not lead")
 
     def _read_until(self, until_s: float) -> list[bytes]:
-        """Read at least one payload. Raises BlockingIOError if none has begun to arrive by ``until_s``.
+        """Read at least one payload. At ``until_s``, raise BlockingIOError, or ConnectionAbortedError in mid-reply.
 
-        The socket's own timeout is too coarse for this: the kernel rounds it up by several milliseconds.
+        This polls because the socket's timeout is too coarse: the kernel rounds it up by several milliseconds.
         """
         error: type[OSError] = BlockingIOError
         while (left_s := until_s - time.monotonic()) > 0 and self._readable.poll(left_s * 1e3):
@@ -119,7 +120,7 @@ class FastConnection(BlockingConnection):
         The socket's own timeout is not enough, because every signal restarts that timeout.
         """
         if time.monotonic() > self._late_at_s:
-            with contextlib.suppress(OSError):  # It is closed.
+            with contextlib.suppress(OSError):  # The socket is already closed.
                 self._sock.shutdown(socket.SHUT_RDWR)
 
 
@@ -146,7 +147,7 @@ class FastPath:
     def attempt(self, call: PendingCall, wait_s: float | None = None) -> None:
         """Try to send a ``NEW`` call and read its reply on the calling thread, waiting for at most ``wait_s``.
 
-        If ``call.ending`` is still None afterwards, the call has to be passed to the client's event loop.
+        If ``call.outcome`` is still None afterwards, the call has to be passed to the client's event loop.
         """
         tracker = self._tracker
         if call.deadline_s is not None and call.deadline_s - time.monotonic() < PATIENCE_S:
@@ -172,7 +173,10 @@ class FastPath:
             self._open_at_s = time.monotonic() + _OPEN_AGAIN_S
 
     def _exchange(self, connection: FastConnection, call: PendingCall, wait_s: float | None) -> bool:
-        """Send a call and read its reply. Return whether the connection can be used for the next call."""
+        """Send a call and read its reply. Return whether the connection can be used for the next call.
+
+        The call ends only if it was executed and its reply came in time. In any other case it is left to the loop.
+        """
         requests = self._tracker.requests
         if requests.is_other_release and requests.refusal_of(call.command) is not None:
             return True
@@ -181,19 +185,19 @@ class FastPath:
             return True
         if not call.readonly:
             call.may_be_sent = True
-        elif call.flags & MAY_SAVE:  # If its reply came just as the loop took over, it would run again.
+        elif call.flags & MAY_SAVE:  # This read may write a file, so it must not run again if the loop takes over.
             return True
         may_park = call.flags & PARKS != 0
         try:
             reply = connection.exchange(entry, readonly=call.readonly, may_park=may_park, wait_s=wait_s)
-        except (OSError, ConcoordError, ValueError):  # The connection failed. The loop sends the call again.
+        except (OSError, ConcoordError, ValueError):  # The connection failed. The loop retries the call.
             return False
-        if reply is None:  # Only after the full patience is that a sign of a bad connection.
+        if reply is None:  # A late reply indicates a bad connection only if the full timeout has elapsed.
             return may_park or wait_s is not None
-        if not isinstance(reply, Reply):  # The leader is ``Busy``, and has not taken the entry.
+        if not isinstance(reply, Reply):  # The leader is ``Busy``, and has not accepted the entry.
             call.may_be_sent = False
             return False
-        if reply.outcome is not REFUSED:  # The loop sends a refused call again, and handles the same refusal.
+        if reply.outcome is not REFUSED:  # Leave refusals to the loop, which resends the call and gets the same reply.
             self._tracker.answered(call, reply)
         return True
 
@@ -222,6 +226,7 @@ class FastPath:
             in_background(self._connect, *leader)
 
     def _connect(self, leader: Member, address: Address) -> None:
+        """Open the fast path's connection to the leader. This blocks, so it runs on a background thread."""
         boot = self._tracker.messenger.boot
         identity = PeerIdentity(boot.ensemble, Member(boot.role, boot.index, secrets.randbits(63)))
         try:
@@ -243,7 +248,7 @@ def in_background(function: Callable[..., object], *arguments: object) -> None:
     ``Thread.start`` would wait. That can deadlock: the garbage collector may run a finalizer on the new thread, and the
     finalizer may make a call that needs the waiting thread.
 
-    While Python 3.12 exits it starts no threads, and the function does not run. Calls that have begun do not need it.
+    Python 3.12 starts no threads during exit, so the function then does not run. Calls in flight do not need it.
     """
     try:
         _thread.start_new_thread(function, arguments)

@@ -3,14 +3,15 @@
 No call passes through the gateway: ``.remote()`` sends its call to the leader like any other call. But Ray resolves a
 ref, and lets it be cancelled, only if the ref belongs to a task. So unless the reply comes at once, ``.remote()``
 starts a task on the gateway that only waits (``GatewayRole.collect``), and returns that task's ref. When the reply
-arrives, the client posts it to the task (``gateway_connection``). The client stores the result until the ref has
-resolved. If the gateway dies, Ray runs the tasks again, and the clients post again.
+arrives, the client posts it to the task's *mailbox* (``gateway_connection``), and retains it until the ref has
+resolved. If the gateway dies, Ray retries the tasks, and the clients post again.
 
-The gateway is connected to the leader already. So it opens the session of a new client, while that is still connecting
-to the replicas, which saves two round trips. The client repeats the request itself, and so does not depend on this.
+The gateway is connected to the leader already. So it opens a new client's session while that client is still connecting
+to the replicas, which saves two round trips. The client also sends the request itself, and so does not depend on this.
+When a client process dies, the gateway expires its session at once, which releases its locks.
 
-An actor keeps its node from scaling down. So a gateway on a node without members retires when no client is connected,
-and a Ray worker disconnects from the gateway when it runs no task that uses the ensemble.
+An actor prevents its node from scaling down. So a gateway on a node without ensemble members retires when no client is
+connected, and a Ray worker disconnects from the gateway when it runs no task that uses the ensemble.
 """
 
 from __future__ import annotations
@@ -72,9 +73,9 @@ class _RefMailbox(msgspec.Struct):
 
 
 class GatewayRole(LeaderConnection):
-    """The gateway of one node. It sends requests to the leader only to open sessions, and to end those of the dead."""
+    """The gateway of one node. It sends requests to the leader only to open sessions and to expire dead clients'."""
 
-    #: What ``collect`` raises for a call that has failed. The actors' module may not import it: members load that too.
+    #: What ``collect`` raises for a failed call. The actors' module must not import it, since members load that too.
     error_of_call = EncodedError
 
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
@@ -100,7 +101,7 @@ class GatewayRole(LeaderConnection):
         self.has_retired = asyncio.Event()
 
     async def collect(self, key: str) -> Any:
-        """Wait for the result that is posted under a key. Safe to repeat until the client has seen the ref resolve."""
+        """Wait for the result that is posted under a key. Ray may retry this until the client sees the ref resolve."""
         mailbox = self._mailbox(key)
         self._collecting += 1
         try:
@@ -118,8 +119,8 @@ class GatewayRole(LeaderConnection):
         ``token`` is an ObjectRef that keeps the result's unnamed objects alive. Ray counts a reference only if it is
         passed in a Ray call, so such a result cannot come over the client's connection.
 
-        Returns only when the ``collect`` task's ref has resolved. If the gateway dies before that, Ray therefore runs
-        this call again, together with ``collect``.
+        Returns only when the ``collect`` task's ref has resolved, so that Ray retries this call together with
+        ``collect`` if the gateway dies before then.
         """
         mailbox = self._mailbox(key)
         mailbox.result = result
@@ -129,7 +130,7 @@ class GatewayRole(LeaderConnection):
         await mailbox.is_discarded.wait()
 
     async def leave(self, following: str = "") -> None:
-        """Have the clients end their calls, since the ensemble is being shut down, and resolve all refs.
+        """Notify the clients that the ensemble is shutting down, so that they end their calls, and resolve all refs.
 
         Without this the callers would get Ray's error for a dead actor, which does not say whether a call was executed.
         ``following`` is the id of the ensemble that takes the name, if any.
@@ -139,7 +140,7 @@ class GatewayRole(LeaderConnection):
             self.messenger.send(client, self._greeting)
         await self.alone()
         self._has_left = True
-        for mailbox in self._mailboxes.values():  # Results stay, for tasks that are still on their way.
+        for mailbox in self._mailboxes.values():  # Retain the results, for ``collect`` tasks that have not started yet.
             mailbox.is_ready.set()
 
     async def alone(self) -> None:
@@ -168,6 +169,7 @@ class GatewayRole(LeaderConnection):
 
     @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
+        """Handle a client's posted results, ref updates, watch request and session request. Delegate other sources."""
         if source not in self._clients:
             super().receive(source, messages)
             return
@@ -192,6 +194,7 @@ class GatewayRole(LeaderConnection):
 
     @override
     def tick(self, now_s: float) -> None:
+        """Discard orphaned mailboxes, and retire the gateway if it has been unneeded for ``_RETIRE_AFTER_S``."""
         if now_s >= self._sweep_at_s:
             self._sweep_at_s = now_s + _SWEEP_INTERVAL_S
             self._discard_orphans(now_s)
@@ -242,7 +245,7 @@ class GatewayRole(LeaderConnection):
                 self._discard(key)
 
     def _is_beside_members(self) -> bool:
-        """Return whether the gateway runs on the node that it serves, and members keep that node from scaling down."""
+        """Return whether the gateway runs on the node that it serves, and members pin that node anyway."""
         nodes = (
             listed.node_id for listed in self.messenger.directory.members if listed.member.role is not Role.GATEWAY
         )

@@ -1,4 +1,8 @@
-"""A process's side of its node's gateway: post the results of its ``ObjectRef``s, and ask to be watched."""
+"""A client's connection to its node's gateway, the actor that resolves ``ObjectRef``s and detects process deaths.
+
+The ref of a slow call belongs to a ``collect`` task on the gateway, whose task id is the call's *key*. The client posts
+the result under that key, and retains it until the ref has resolved, in case the gateway restarts.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +65,7 @@ class GatewayConnection:
     def dial(self) -> None:
         """Connect to the gateway that the directory lists, unless this process is idle.
 
-        A gateway of an earlier secret is no longer listed, but has this process's refs. So the connection to it stays.
+        After a secret rotation the old gateway is no longer listed, but still has this process's refs. Stay connected.
         """
         if self.member is not None and self.boot.secret != self._messenger.boot.secret:
             return
@@ -84,7 +88,7 @@ class GatewayConnection:
         self._send_posts()
 
     def watch(self, session: int) -> None:
-        """Have the gateway end this session if the process dies. A gateway on another machine cannot do that."""
+        """Ask the gateway to end this session if the process dies. A gateway on another machine cannot do that."""
         self._session = session
         if self.member is None or not session:
             return
@@ -98,7 +102,7 @@ class GatewayConnection:
         """When the call ends, send its result to the gateway's ``collect`` task whose task id is ``key``.
 
         If the result contains handles, ``send_by_ray`` is called instead. It must deliver the result by a Ray call of
-        ``GatewayRole.post``.
+        ``GatewayRole.post``, since Ray counts only the references that are passed in Ray calls.
         """
 
         def ended(call: PendingCall) -> None:
@@ -117,10 +121,7 @@ class GatewayConnection:
             ended(call)
 
     def tick(self, now_s: float, *, is_busy: bool) -> None:
-        """Tell the gateway which refs are new and which have resolved.
-
-        Disconnect if this process has been idle for a while.
-        """
+        """Report new and resolved refs to the gateway, and disconnect if this process has been idle for a while."""
         if is_busy or self.calls:
             self.use()
         elif self._idle_at_s is not None and now_s >= self._idle_at_s:
@@ -129,7 +130,7 @@ class GatewayConnection:
         self._send_update(now_s)
 
     def _send_update(self, now_s: float) -> None:
-        """Forget the calls whose refs have resolved, and send a ``RefUpdate`` if there is news or one is due."""
+        """Discard the calls whose refs have resolved, and send a ``RefUpdate`` if anything changed or one is due."""
         resolved = [self.resolved.popleft() for _ in range(len(self.resolved))]
         self._sent_by_ray.difference_update(resolved)
         for key in resolved:
@@ -145,7 +146,7 @@ class GatewayConnection:
                 self._messenger.send(self.member, RefUpdate(pending[part], resolved[part]))
 
     def _send_posts(self) -> None:
-        """Send queued results to the gateway until the send buffer is full, and continue when the buffer has room."""
+        """Send queued results to the gateway until the send buffer is full, and resume when it has drained."""
         while self._to_post and self.member is not None:
             if not self._messenger.peers.has_room(self.member):
                 self._messenger.peers.when_room(self.member, self._send_posts)

@@ -41,7 +41,7 @@ class HandleBase(ContextManager):
     def concoord_in_caller(self, name: str) -> Any:
         """Return a method that runs in this process, as the object's class has declared it."""
         declared = self.concoord_info().about.in_caller.get(name)
-        if declared is None:  # The object is of an earlier release, and frozen since then.
+        if declared is None:  # The object was saved by an earlier release, and has been frozen since then.
             raise Quarantined(f"{self!r} is quarantined. Resume it, and then get it again with concoord.get(...).")
         if isinstance(declared, BlockCalls):
             return ForWith(self, name, declared)

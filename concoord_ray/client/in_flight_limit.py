@@ -1,4 +1,8 @@
-"""Limit the calls that a process has in flight: ``max_calls_per_process`` and ``max_bytes_per_process``."""
+"""Backpressure on a process's non-blocking calls: ``max_calls_per_process`` and ``max_bytes_per_process``.
+
+A client has two *windows* of calls in flight: one for calls that may *park* (wait in the ensemble, as for a lock), and
+one for all other calls. A full window is *stuck* if it has made no progress for ``quorum_timeout_s``.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +20,17 @@ from concoord_ray.config import Config
 from concoord_ray.errors import Overloaded
 from concoord_ray.protocol.commands import Call
 
-#: How often a waiting call checks whether a full ``Window`` has room again.
+#: How often a waiting call checks whether a full ``Window`` has capacity again.
 _POLL_S = 0.002
 #: Calls with arguments up to this size are limited only in number. A ``get`` may be what the large ``put``s wait for.
 _SMALL_BYTES = 1 << 10
 
 
 class CoroutineLine:
-    """The coroutines that wait for room. A client's windows share it, so that a caller's calls stay in order."""
+    """The coroutines that wait for capacity. A client's windows share it, so that a caller's calls stay in order."""
 
     def __init__(self) -> None:
-        #: How many calls each caller has in the line. Empty if nobody waits.
+        #: How many calls each caller has in the queue. Empty if no coroutine waits.
         self.callers: dict[str, int] = {}
         self._queues: WeakValueDictionary[asyncio.AbstractEventLoop, deque[asyncio.Future[None]]] = (
             WeakValueDictionary()
@@ -34,7 +38,7 @@ class CoroutineLine:
 
     @contextlib.contextmanager
     def place(self, caller: str) -> Iterator[asyncio.Future[None]]:
-        """Keep a place during the block. Yield a future that is done when it is the first of its event loop."""
+        """Join this event loop's FIFO queue for the ``with`` block. Yield a future that resolves at the head."""
         loop = asyncio.get_running_loop()
         queue = self._queues.setdefault(loop, deque())
         is_first: asyncio.Future[None] = loop.create_future()
@@ -55,9 +59,9 @@ class CoroutineLine:
 class Window:
     """A limit on the number of non-blocking calls in flight, and on the bytes of their arguments.
 
-    A client has one window for calls that may park and one for the others, because a thousand calls that wait for a
-    lock must not keep out the call that releases it. A call that finds its window full waits as long as the calls that
-    fill it get answered. If none is for ``quorum_timeout_s``, not counting a hand-over, the window is *stuck*.
+    A client has two windows, because a thousand calls that wait for a lock must not lock out the call that releases it.
+    A call that finds its window full waits as long as the calls in the window get answered. If none is answered for
+    ``quorum_timeout_s``, not counting a hand-over, the window is stuck.
 
     A window is thread-safe but has no lock, so each thread may exceed the limit by one call. The docstring of the
     module ``client_thread`` says why there is no lock.
@@ -69,15 +73,15 @@ class Window:
         self._config = config
         self._is_handing_over = is_handing_over
         self._is_for_parking = is_for_parking
-        #: The calls in flight, with the bytes of their arguments; and the sum of those.
+        #: The calls in flight, with the bytes of their arguments; and the sum of those bytes.
         self._sizes: dict[PendingCall, int] = {}
         self._bytes = 0
-        #: When a call has last left that others may have been waiting for.
+        #: When a call last freed capacity that other calls may have been waiting for.
         self._moved_at_s = -math.inf
         #: When a call has last found the window stuck.
         self._stuck_at_s = -math.inf
         self.line = line
-        #: The coroutines in the line that have found no room in this window.
+        #: The queued coroutines that found this window full.
         self._waiters: set[object] = set()
 
     @property
@@ -111,7 +115,7 @@ class Window:
         was_at_limit = len(self._sizes) >= self._config.max_calls_per_process
         size_bytes = self._sizes.pop(call, 0)
         self._bytes -= size_bytes
-        # Small calls may come and go for ever beside large ones that are stuck.
+        # Small calls alone are no progress: they may come and go forever while the large calls are stuck.
         if was_at_limit or size_bytes > _SMALL_BYTES:
             self._moved_at_s = time.monotonic()
 
@@ -127,7 +131,7 @@ class Window:
         sleeper = Sleeper()
         blocks_loop = asyncio._get_running_loop() is not None
         while not self._has_room(is_small=is_small):
-            # An event loop is not blocked again and again: one of its coroutines may be what the calls wait for.
+            # Do not block an event loop repeatedly: the calls in flight may be waiting for one of its coroutines.
             if not may_block() or (blocks_loop and self._stuck_at_s > self._moved_at_s):
                 raise self._refusal()
             if self._is_stuck(since_s) or time.monotonic() > (call.deadline_s or math.inf):
@@ -137,11 +141,11 @@ class Window:
                 self._drop_ended()
 
     async def turn(self, caller: str, *, is_small: bool = False, timeout_s: float | None = None) -> None:
-        """Wait until the limit allows another call, and the caller's earlier ones have got into either window.
+        """Wait until the window has capacity, and the caller's earlier calls have been admitted to either window.
 
-        The coroutines of one event loop proceed in order of arrival, and only the first of them polls. Calls that
-        cannot park end by themselves, so that is all for their window. The other window lets a call that ``is_small``
-        pass those of other callers, and raises Overloaded if it is stuck, or after ``timeout_s``.
+        The coroutines of one event loop proceed in FIFO order, and only the first polls. Calls that cannot park always
+        end, so their window needs nothing more. The window for parking calls lets a call that ``is_small`` overtake
+        other callers' calls, and raises Overloaded if it is stuck, or after ``timeout_s``.
         """
         if not self._is_for_parking:
             is_small = False
@@ -167,7 +171,7 @@ class Window:
         return len(self._sizes) < self._config.max_calls_per_process if is_small else not self.is_full
 
     def _is_stuck(self, since_s: float) -> bool:
-        """Return whether a call that waits since then has seen no progress for ``quorum_timeout_s``."""
+        """Return whether a call that has waited since ``since_s`` has seen no progress for ``quorum_timeout_s``."""
         now_s = time.monotonic()
         if self._is_handing_over():
             self._moved_at_s = now_s

@@ -1,4 +1,4 @@
-"""The connections from a client or a gateway to all replicas. They carry the messages of a ``RequestSender``."""
+"""The connections from a client or a gateway to all replicas: the I/O layer under the I/O-free ``RequestSender``."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class LeaderConnection(MessageHandler):
         self.show_output: Callable[[bytes], None] = write_output
         #: The connected replicas, by index.
         self._replicas: dict[int, Member] = {}
-        #: Messages of the request sender that wait until the connection has room.
+        #: Messages of the request sender that wait for the connection's send buffer to drain.
         self._held: deque[ToReplica] = deque()
 
     @property
@@ -64,7 +64,7 @@ class LeaderConnection(MessageHandler):
         raise TypeError(f"{type(self).__name__} does not say what to do with {ending!r}")
 
     def explain_unreachable(self) -> Absence:
-        """Return why no replica is connected."""
+        """Return why no replica is connected, with advice, for use in an error message."""
         name = self.messenger.boot.name
         directory = self.messenger.directory
         if (refusal := self._find_version_error()) is not None:
@@ -103,7 +103,7 @@ class LeaderConnection(MessageHandler):
         self.requests.leadership.handing_over(as_of_s)
 
     def perform(self) -> None:
-        """Send what the request sender has queued, and report the calls that ended."""
+        """Send the request sender's outbox and pass its outcomes to ``ended``, until neither has anything left."""
         requests = self.requests
         while requests.outbox or requests.endings:
             outbox = requests.outbox
@@ -121,10 +121,9 @@ class LeaderConnection(MessageHandler):
                 self.ended(ending)
 
     def _send_held(self) -> None:
-        """Send queued messages to the leader until the send buffer is full, and continue when the buffer has room.
+        """Send queued messages to the leader until the send buffer is full, and resume when it has drained.
 
-        Messages for an earlier leader are dropped, since the request sender has queued them again for the present
-        leader.
+        Messages for a previous leader are dropped, since the request sender has requeued them for the current leader.
         """
         held = self._held
         peers = self.messenger.peers
@@ -140,6 +139,7 @@ class LeaderConnection(MessageHandler):
 
     @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
+        """Dispatch the messages of a connected replica, and then send whatever they have caused to be queued."""
         if source.role is not Role.REPLICA or self._replicas.get(source.index) != source:
             return
         now_s = time.monotonic()

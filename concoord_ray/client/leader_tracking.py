@@ -1,4 +1,7 @@
-"""Track which replica leads, as a client or a gateway sees it, and say why if none does. This module does no I/O."""
+"""Leader discovery and failure detection for a client or gateway, and diagnostics if no replica leads. No I/O.
+
+Replicas announce whether they lead, and a *probe* is a ``KeepAlive`` that asks a quiet replica for a reply.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ class Absence(NamedTuple):
 
 
 class _Follower(NamedTuple):
-    """The last news from a replica that does not lead."""
+    """The last announcement from a replica that does not lead."""
 
     #: The replica that it follows.
     leader: int | None
@@ -34,26 +37,26 @@ class _Follower(NamedTuple):
 class Leadership:
     """The leading replica, as far as a client or gateway can tell. ``leader`` is its index, None if there is none.
 
-    A replica leads if it says so itself. If several say so, the one that said it last leads.
+    A replica leads if it announces that it does. If several do, the latest announcement wins.
 
-    A leader that is silent for ``quorum_timeout_s`` on an open connection, while a call waits for its answer, counts as
-    gone: its process or machine hangs. A healthy leader is silent too while all calls are parked, so the leader is
-    first probed: it is sent a ``KeepAlive`` to answer. When a silent leader sends a message it leads again, unless the
-    message says otherwise. If ``election_timeout_s`` is the longer timeout, it limits the silence instead.
+    A leader that is silent for ``quorum_timeout_s`` on an open connection, while a call waits for its reply, is
+    considered failed: its process or machine hangs. If ``election_timeout_s`` is longer, that timeout applies instead.
+    A healthy leader is silent too while all calls are parked, so the leader is first probed. When a silent leader sends
+    a message it leads again, unless the message says otherwise.
 
     While no replica leads, all replicas are probed, since an announcement may have been lost. If the leader has left a
     probe unanswered, the followers are probed too, which makes one of them take over.
     """
 
     def __init__(self, config: Config, now_s: float, unreachable: Callable[[], Absence], name: str) -> None:
-        """``unreachable`` returns why no replica is connected."""
+        """``unreachable`` returns the explanation to use when no replica is connected."""
         self._name = name
         self.leader: int | None = None
         self._config = config
         self._unreachable = unreachable
         #: Replicas that say that they lead, the latest last.
         self._leading: dict[int, None] = {}
-        #: Former leaders that fell silent.
+        #: Previous leaders that fell silent.
         self._silent: dict[int, None] = {}
         #: Connected replicas that have not said yet whether they lead.
         self._unheard: dict[int, None] = {}
@@ -66,7 +69,7 @@ class Leadership:
         self._progress_at_s: float | None = None
         self._probed_at_s = now_s
         self._ticked_at_s = now_s
-        # A client must not give up on a silent leader sooner than the followers would.
+        # A client must not suspect a silent leader sooner than the followers would.
         self._silent_after_s = max(config.quorum_timeout_s, config.election_timeout_s)
 
     def leaderless_s(self, now_s: float) -> float:
@@ -82,23 +85,23 @@ class Leadership:
         return progress_at_s is not None and now_s - progress_at_s <= self._config.quorum_timeout_s
 
     def handing_over(self, as_of_s: float) -> None:
-        """Note that a hand-over was making progress at ``as_of_s``."""
+        """Record that a hand-over was making progress at ``as_of_s``."""
         if self.leader is None:
             self._progress_at_s = max(as_of_s, self._progress_at_s or as_of_s)
 
     def note_connection(self, index: int, now_s: float) -> None:
-        """Record a new connection to a replica. Forget what the replica said before: it may be a new incarnation."""
+        """Record a new connection to a replica, and discard its earlier announcements: it may be a new incarnation."""
         self.forget(index, now_s)
         self._unheard[index] = None
 
     def note_leader(self, index: int, now_s: float) -> None:
-        """Note that a replica says that it leads."""
+        """Record that a replica has announced itself as leader."""
         self.forget(index, now_s)
         self._leading[index] = None
         self._choose_leader(now_s)
 
     def note_follower(self, index: int, leader: int | None, now_s: float, *, has_quorum: bool) -> None:
-        """Note that the replica at ``index`` is a follower.
+        """Record that the replica at ``index`` is a follower.
 
         ``leader`` is the replica that it follows, and ``has_quorum`` says whether it reaches a majority of acceptors.
         """
@@ -106,7 +109,7 @@ class Leadership:
         self._following[index] = _Follower(leader, has_quorum)
 
     def forget(self, index: int, now_s: float) -> None:
-        """Forget all that a replica has said, as when its connection is closed."""
+        """Discard all announcements of a replica, as when its connection is closed."""
         self._silent.pop(index, None)
         self._unheard.pop(index, None)
         self._following.pop(index, None)
@@ -114,7 +117,7 @@ class Leadership:
         self._choose_leader(now_s)
 
     def note_message(self, index: int, now_s: float) -> None:
-        """Note that a replica has sent a message, and so is alive.
+        """Record that a replica has sent a message, and so is alive.
 
         If the replica was dropped as leader because it was silent, it counts as the leader again, unless a different
         replica leads by now.
@@ -146,8 +149,9 @@ class Leadership:
         return self._take_due_probes(now_s) if is_awaited else []
 
     def _take_due_probes(self, now_s: float) -> list[int]:
+        """Return the replicas to probe: a quiet leader, its followers too if it seems dead, or all if none leads."""
         interval_s = min(self._silent_after_s / _PROBES, self._config.election_timeout_s)
-        if self._progress_at_s is not None:  # The answers take the place of a leader's renewals of the lease.
+        if self._progress_at_s is not None:  # In a hand-over, the replies to probes stand in for lease renewals.
             interval_s = min(interval_s, self._config.session_ttl_s / _PROBES)
         quiet_since_s = self._probed_at_s if self.leader is None else max(self._probed_at_s, self._heard_at_s)
         if now_s - quiet_since_s < interval_s:
@@ -167,7 +171,7 @@ class Leadership:
             self._leaderless_since_s = since_s
 
     def absence(self) -> Absence:
-        """Return why there is no leader, and what to do."""
+        """Diagnose why there is no leader from the replicas' last announcements, for use in an error message."""
         following = tuple(self._following.values())
         leaders = {follower.leader for follower in following if follower.leader is not None}
         if self._progress_at_s is not None:

@@ -1,4 +1,7 @@
-"""Tell callers that what they held is lost: their session has expired, or their ensemble was stopped or replaced."""
+"""Report lost locks and permits to callers, after a session expiry or after the ensemble was stopped or replaced.
+
+After a recovery from saved state, or a restart while it held a lock, a process gets exactly one SessionExpired.
+"""
 
 from __future__ import annotations
 
@@ -33,12 +36,12 @@ _RESTARTED = (
 
 
 class _LossStage(enum.Enum):
-    """The stages of telling a caller what a recovery or a restart of the ensemble has taken from it.
+    """The stages of reporting to a caller what it has lost in a recovery or a restart of the ensemble.
 
     Exactly one call gets a SessionExpired for that::
 
                  restart              it held something           a method is called
-        NONE ───────────▶ POSSIBLE ─────────────────────▶ UNTOLD ───────────────────▶ TELLING ──▶ NONE
+        NONE ───────────▶ POSSIBLE ─────────────────▶ UNREPORTED ─────────────────▶ REPORTING ──▶ NONE
          │ ▲                 │                             ▲  ▲                          │
          │ └─────────────────┘ it held nothing             │  └──────────────────────────┘
          └─────────────────────────────────────────────────┘      that caller has stopped waiting
@@ -46,11 +49,11 @@ class _LossStage(enum.Enum):
     """
 
     NONE = enum.auto()
-    #: The ensemble is being asked whether the former session held anything. All calls wait for the answer.
+    #: A query whether the previous session held a grant is in flight. All calls wait for the reply.
     POSSIBLE = enum.auto()
     #: The next call of a method is not sent, and gets the error.
     UNTOLD = enum.auto()
-    #: That call waits, while the ensemble is being asked up to when its state was kept. Other calls go on.
+    #: That call waits for a query of the time up to which the state was recovered. Other calls continue.
     TELLING = enum.auto()
 
 
@@ -58,9 +61,9 @@ NO_LOSS = _LossStage.NONE  # Every call checks for it, and a global is quicker t
 
 
 class LossNotice:
-    """The one SessionExpired that a process gets when it goes on after a recovery or a restart of its ensemble.
+    """The one SessionExpired that a process gets when it continues after a recovery or a restart of its ensemble.
 
-    This class makes the reads that find out what was lost, and handles their answers. The ``CallTracker`` sends them.
+    This class builds the reads that find out what was lost, and handles their replies. The ``CallTracker`` sends them.
     """
 
     def __init__(self) -> None:
@@ -71,7 +74,7 @@ class LossNotice:
         self.former_session = OWN
 
     def expect(self, former: str, left_session: int, *, ensemble: str) -> None:
-        """Note that this process has used the ensemble ``former``, and now uses ``ensemble``. Both are ids."""
+        """Record that this process has moved from the ensemble with id ``previous`` to ``ensemble``, and any loss."""
         if self.stage is not _LossStage.NONE:  # The first loss is the one to report.
             return
         if is_recovery(former, ensemble):
@@ -83,32 +86,32 @@ class LossNotice:
             self.stage = _LossStage.POSSIBLE
 
     def leave_behind(self, session: int) -> None:
-        """Keep the session that this process had when its ensemble went away, for the process's next client."""
+        """Record the session that this process had when its ensemble went away, for the process's next client."""
         if self.former_session == OWN:
             self.former_session = session
 
     @property
     def is_possible(self) -> bool:
-        """Whether it depends on ``ask_about_former_session`` if there is a loss."""
+        """Whether ``query_previous_session`` has yet to determine if there is a loss."""
         return self.stage is _LossStage.POSSIBLE
 
     def is_for(self, call: PendingCall) -> bool:
-        """Return whether this call gets the error. A proxy's ``repr`` would hide it from its caller."""
+        """Return whether this call gets the error. ``repr`` and ``str`` never do, since a proxy would swallow it."""
         is_method = type(call.command) is Call and call.command.method not in ("__repr__", "__str__")
         return self.stage is _LossStage.UNTOLD and is_method
 
     def holds_back(self, call: PendingCall) -> bool:
-        """Return whether a call must not be sent, since it gets the error or may yet."""
-        # The tracker's own commands name their session. They go on, since the question is one of them.
+        """Return whether a call must not be sent, because it gets the error or may still get it."""
+        # Internal commands are bound to a session. They are not held back, since the query is one of them.
         return self.is_for(call) or (self.stage is _LossStage.POSSIBLE and not call.session)
 
     def ask_about_former_session(self, session: int) -> PendingCall:
-        """Return the read, to be sent in ``session``, whose answer says whether the former session held anything."""
+        """Return a read, to be sent in ``session``, that determines whether the previous session held a grant."""
 
         def answered(question: PendingCall) -> None:
             assert question.ending is not None
             self.stage = _LossStage.UNTOLD
-            with contextlib.suppress(ConcoordError):  # Without an answer, it may have held something.
+            with contextlib.suppress(ConcoordError):  # If the query fails, assume that a grant was lost.
                 if not unpack(question.ending):
                     self._forget()
 
@@ -118,15 +121,16 @@ class LossNotice:
         return question
 
     def ask_and_tell(self, call: PendingCall, *, name: str, ensemble: str) -> PendingCall:
-        """Return the read that asks up to when the state was kept. Its answer makes ``call`` fail with the error.
+        """Return a read of the time up to which the state was recovered. Its reply fails ``call`` with the loss error.
 
-        ``name`` and ``ensemble`` are the name and the id of the present ensemble.
+        The error's message quotes that time. ``name`` and ``ensemble`` are the current ensemble's name and id.
         """
         former = self.former_ensemble
 
         def answered(question: PendingCall) -> None:
+            """Fail ``call`` with the loss error, unless the query has failed or the call has already ended."""
             assert question.ending is not None
-            self.stage = _LossStage.UNTOLD  # If this caller is not told below, the next one is.
+            self.stage = _LossStage.UNTOLD  # If this call does not get the error below, the next call will.
             try:
                 kept_until_ns = unpack(question.ending)
             except ConcoordError as error:
@@ -134,7 +138,7 @@ class LossNotice:
                 return
             if call.ending is None:
                 text = _RESTARTED if former == ensemble else _recovery_text(name, kept_until_ns)
-                logger.warning("%s", text)  # Nobody may read the call's ObjectRef.
+                logger.warning("%s", text)  # The call's ObjectRef might never be read.
                 self._forget()
                 call.fail(expiry_error(call, text))
 

@@ -1,7 +1,7 @@
 """Read listings page by page, so that other calls run between the pages.
 
-The pages go by object id. So an object that exists all the time is listed once, even if the leader changes meanwhile.
-``read`` sends one read, and returns its result.
+The cursor is an object id, so an object that exists throughout is listed exactly once, even across a failover. The
+``read`` parameters send one read and return its result.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ def _decode_page(command: ListObjects, result: bytes) -> tuple[list[tuple[int, s
 
 
 class KeyIterator(Keys):
-    """The result of a family's ``keys()``. If an ensemble cannot be reached, it raises after the keys of the others."""
+    """The result of a family's ``keys()``. An unreachable ensemble's error is raised after all other keys."""
 
     def __init__(self, operation: str, families: dict[str, int], client_of: Callable[[str], Client]) -> None:
-        """``families`` has the family's id in each ensemble, by the name that ``client_of`` takes."""
+        """``families`` maps each ensemble's name, as passed to ``client_of``, to the family's id in that ensemble."""
         #: The reads that are still to be made, each with the name of its ensemble.
         self._pages = deque((name, ListObjects(family=family)) for name, family in families.items())
         self._client_of = client_of
@@ -67,7 +67,7 @@ class KeyIterator(Keys):
         return self._take(StopAsyncIteration)
 
     def _add(self, result: bytes) -> None:
-        """Keep the result of the first of ``_pages``, and let the same ensemble's next page follow it."""
+        """Buffer the result of the first read in ``_pages``, and queue the same ensemble's next page behind it."""
         name, command = self._pages[0]
         objects, following = _decode_page(command, result)
         self._fetched += objects
@@ -84,7 +84,7 @@ class KeyIterator(Keys):
 
 
 def all_uses(read: Callable[[ListUses], Any], command: ListUses, decode: Callable[[bytes], _Report]) -> _Report:
-    """Read all pages, and return one report. Of the used objects it has the ``limit`` with the most waiting calls."""
+    """Read all pages of holders and waiters, and merge them into a report of the ``limit`` most contended objects."""
     page, after = read(command)
     report: _Report = decode(page)
     while after:

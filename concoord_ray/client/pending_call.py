@@ -1,4 +1,9 @@
-"""The record that a process has of one of its calls, and the states that the call goes through."""
+"""The client-side record of one call, and the states that the call goes through.
+
+A call is *pipelined* if its caller continues without the reply. A *grant* is a lock, permit or item that a call
+acquires, and a *release* is a call that releases a grant. A call's *site* is the user's source line, for
+``concoord ps``.
+"""
 
 from __future__ import annotations
 
@@ -42,19 +47,18 @@ AWAITS_LOSS = int(MethodFlag.AWAITS_LOSS)
 GIVES_BACK = int(MethodFlag.GIVES_BACK)
 TAKES = int(MethodFlag.TAKES)
 MAY_SAVE = int(MethodFlag.MAY_SAVE)
-#: A further flag, which only this process has: the call is a condition's wait, whose caller expects to hold the lock
-#: again even if it is cancelled.
+#: A client-only flag: the call is a condition's wait, whose caller expects to hold the lock again even if cancelled.
 REGAINS_LOCK = 1 << 28
 #: The calls that are sent with their ``CallSite``.
 HAS_SITE = int(MethodFlag.PARKS | MethodFlag.AUDITED)
 
 
 def own_reply(result: object) -> Reply:
-    """Return a reply by which this process ends a call itself. The result must be a plain value."""
+    """Return a synthetic reply, with which this process ends a call locally. The result must be a plain value."""
     return Reply(0, 0, PLAIN, encode_plain(result))
 
 
-#: The ending of a call whose result nobody reads.
+#: The outcome of a call whose result is never read.
 NO_RESULT = own_reply(result=None)
 
 
@@ -71,17 +75,17 @@ class CallState(Enum):
                               │  └─────────────────────────▶ CANCELLING ──────────────────────────┘  │
                               └────────────────────────────── any other reply ───────────────────────┘
 
-    A call that is cancelled before it has a number is ``DONE`` at once. One that times out stays ``SENT`` while the log
+    A call that is cancelled before it has a seq is ``DONE`` at once. A call that times out stays ``SENT`` while the log
     decides between its result and CallTimeout. A release is never cancelled.
     """
 
     #: The call has not been handed to the client's loop yet.
     NEW = auto()
-    #: The call waits for its arguments, its turn, a session, or a retry after a refusal. It has had no effect.
+    #: The call waits for its arguments, earlier calls, a session, or a retry after a refusal. It has had no effect.
     QUEUED = auto()
-    #: The call has its number, and is sent to each new leader until it is answered.
+    #: The call has its seq, and is sent to each new leader until it is answered.
     SENT = auto()
-    #: The reply has arrived and may carry a grant. The grant can be taken back until the caller has the result.
+    #: The reply has arrived and may carry a grant. The grant can be revoked until the caller has received the result.
     ANSWERED = auto()
     #: The result is no longer wanted, and a ``Cancel`` is in flight.
     CANCELLING = auto()
@@ -99,7 +103,7 @@ class PendingCall:
     state = NEW
     #: The only session in which the call may execute. 0 means any session of this process.
     session = 0
-    #: The command with its number, once the call has a number.
+    #: The command with its seq, once one is assigned.
     entry: Entry | None = None
     #: Whether a replica may have received the entry over the fast path.
     may_be_sent = False
@@ -108,33 +112,32 @@ class PendingCall:
     ending: Ending | None = None
     #: This function wakes the caller. It is called once, on the client's loop, so it must not block or take a lock.
     on_end: Callable[[PendingCall], object] | None = None
-    #: Whether the caller has the result, and with it any grant.
+    #: Whether the caller has received the result, and with it any grant.
     is_taken = False
-    #: Whether a ``Cancel`` would be useless, since the caller has got an error; or wrong, since the grant has to stay
-    #: as it is.
+    #: Whether to skip the ``Cancel``, because the caller got an error or because the grant must not be revoked.
     needs_no_cancel = False
     #: The caller's timeout, the time at which it ends by ``time.monotonic``, and the timer that is set for that time.
     timeout_s: float | None = None
     deadline_s: float | None = None
     timer: asyncio.TimerHandle | None = None
-    #: The method's own timeout, as in ``acquire(timeout=1)``, and the timer for the next check whether its reply is
-    #: overdue. A ``__ray_terminate__`` has that timer too.
+    #: The method's timeout argument, as in ``acquire(timeout=1)``, and the timer for the next check whether the reply
+    #: is overdue. A ``__ray_terminate__`` uses that timer for its warning.
     wait_s: float | None = None
     wait_timer: asyncio.TimerHandle | None = None
     #: The time until which the call is retried while the ensemble is overloaded. It is set at the first refusal.
     retry_until_s: float | None = None
-    #: The call's rank in the order of its process (``call_order``), and since when it has waited for its turn there.
+    #: The call's position in its process's FIFO order (``call_order``), and when it was queued there.
     place = 0
     queued_at_s = 0.0
-    #: Whether it is a read that the leader came to before an earlier call, and so is sent again.
+    #: Whether this is a read that was handled before an earlier call, and so has to be retried.
     was_early = False
-    #: Whether ``ObjectRef``s among its arguments are not ready yet (``calls_awaiting_refs``).
+    #: Whether the call waits for ``ObjectRef`` arguments, or for earlier calls if it ``is_terminate``.
     lacks_arguments = False
     #: Whether it is a ``__ray_terminate__`` that has to wait until its caller's earlier calls have ended.
     is_last = False
-    #: The functions by which such calls learn that this one has ended.
+    #: Callbacks that notify a waiting ``__ray_terminate__`` when this call ends.
     followers: tuple[Callable[[PendingCall], None], ...] = ()
-    #: The caller of a command that is for an object, and is no ``Call``.
+    #: The caller of a command that targets an object but is not a ``Call``, and so has no ``owner`` field.
     _caller = ""
 
     def __init__(
@@ -149,20 +152,20 @@ class PendingCall:
         line: SourceLine | None = None,
         about: ObjectInfo | None = None,
     ) -> None:
-        """``flags`` are those of ``MethodFlag``. A call with ``GIVES_BACK`` is never cancelled or given up.
+        """Create the record. ``flags`` are those of ``MethodFlag``; a call with ``RELEASES`` is never cancelled.
 
-        A call with ``HAS_SITE`` gets its site here. ``is_blocked`` is False if this thread or task may do other
-        things meanwhile. ``line`` is needed only if the user's line is no longer on the stack. ``about`` is the
+        A call with ``HAS_SITE`` gets its site here. ``is_blocked`` is False if the calling thread or task continues
+        without the reply. ``line`` is needed only if the user's line is no longer on the stack. ``about`` describes the
         called object.
         """
-        #: Whether later calls have to be kept behind this one. A release goes on after its caller has stopped waiting.
+        #: Whether later calls must be ordered after this one. A release continues after its caller has stopped waiting.
         self.is_pipelined = not is_blocked or flags & GIVES_BACK != 0
         if about is not None and type(command) is not Call:
             self._caller = current_owner()
         if flags & HAS_SITE and type(command) is Call:
             ray_tasks = caller_names.ray_tasks
             task, actor = ("", "") if ray_tasks is None else ray_tasks.names_of(command.owner)
-            # The caller is free to go on if another task waits for it, as in ``asyncio.gather``.
+            # The caller is not blocked if another asyncio task awaits the call for it, as in ``asyncio.gather``.
             is_blocked = is_blocked and command.owner.partition(IN_TASK)[0] == current_owner(with_ray_task=False)
             site = call_site(
                 line or calling_line(), task, actor, is_blocked=is_blocked, has_timeout=timeout_s is not None
@@ -184,7 +187,7 @@ class PendingCall:
         return self.command.owner if type(self.command) is Call else self._caller
 
     def may_have_run(self, requests: RequestSender) -> bool:
-        """Return whether a leader may have executed the call: the copy of the fast path, or one from ``requests``."""
+        """Return whether a leader may have executed the call, as sent by the fast path or by ``requests``."""
         entry = self.entry
         return self.may_be_sent or (entry is not None and requests.may_have_run(entry.session, entry.seq))
 
@@ -208,7 +211,7 @@ class PendingCall:
         return CallSpan(command, command) if type(command) is Create else None
 
     def end(self, ending: Ending) -> None:
-        """Record how the call ended, and wake its caller. Only the first ending counts."""
+        """Record the call's outcome, cancel its timers, and wake its caller. Only the first outcome counts."""
         if self.ending is None:
             self.ending = ending
             if self.timer is not None:
@@ -229,7 +232,7 @@ class PendingCall:
     def wait(self, timeout_s: float = -1) -> bool:
         """Block until the call has ended, or return False on timeout. Only one thread may wait at a time."""
         sleeper = Sleeper(has_waited=self.may_be_sent)
-        self.on_end = sleeper.wake  # Before reading ``ending``: ``end`` sets ``ending``, then reads ``on_end``.
+        self.on_end = sleeper.wake  # Before reading ``outcome``: ``end`` sets ``outcome``, then reads ``on_end``.
         return self.ending is not None or sleeper.sleep(timeout_s)
 
     def awaitable(self) -> asyncio.Future[None]:
@@ -244,7 +247,7 @@ class PendingCall:
     def result(self) -> Any:
         """Return the result of a call that has ended, or raise its error.
 
-        This sets ``is_taken``: the caller now holds any grant in the reply, so the client may acknowledge the reply.
+        This sets ``is_received``: the caller now holds any grant in the reply, so the client may acknowledge the reply.
         """
         if self.ending is None:
             raise RuntimeError("the call has not ended")

@@ -1,4 +1,4 @@
-"""Write what replicated methods have printed to this process's own streams (``protocol.printed_text``)."""
+"""Write the output of replicated methods to the calling process's stdout and stderr (``protocol.printed_text``)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.printed_text import Printed
 from concoord_ray.roles.process.stream_writer import write_output
 
-#: At most this much output waits for a stream that takes nothing, such as a pipe to ``less``.
+#: At most this much output is buffered for a blocked stream, such as a pipe to ``less``.
 _QUEUE_BYTES = 16 << 20
 
 
@@ -29,11 +29,11 @@ class Printer:
         # The holder of ``_writing`` changes these two.
         self._written_bytes = 0
         self._reported_bytes = 0
-        # It is reentrant, because the garbage collector may run a finalizer that makes a call.
+        # Reentrant, because the garbage collector may run a finalizer that makes a call.
         self._writing = threading.RLock()
 
     def queue(self, output: bytes) -> None:
-        """Keep output for the next ``flush``, or drop and count it if the queue is full. Only the loop calls this."""
+        """Buffer output for the next ``flush``, or drop and count it if the queue is full. Only the loop calls this."""
         if self._queued_bytes - self._written_bytes >= _QUEUE_BYTES:
             self._dropped_bytes += len(output)
         else:
@@ -47,7 +47,7 @@ class Printer:
             self._write(output)
 
     def flush(self) -> None:
-        """Write the queued output on this thread, or wait until another thread has."""
+        """Write the queued output, or wait until another thread has written it. Report any dropped output."""
         with self._writing:
             while self._queue:
                 output = self._queue.popleft()

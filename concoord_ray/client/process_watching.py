@@ -1,4 +1,7 @@
-"""Notice at once that a process on this node has died, so that its locks need not wait for its lease to end."""
+"""Detect a client process's death at once by its pidfd, so that its locks need not wait for its lease to expire.
+
+This runs in the gateway, an actor on the client's node. A process's start time guards against reused pids.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ def start_time(pid: int) -> int | None:
 
 
 def _open_pidfd(pid: int) -> int:
-    """Return a descriptor that becomes readable when a process ends. Raises OSError if the kernel gives none."""
+    """Return a descriptor that becomes readable when a process exits. Raises OSError if pidfds are unavailable."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
     if sys.platform != "linux":
@@ -82,10 +85,10 @@ class Watches:
         except OSError as error:
             logger.info("process %d cannot be watched (%s); its session ends with its TTL", watch.pid, error)
             return
-        if start_time(watch.pid) != watch.started:  # Only now: the pid could have been reused before it was opened.
+        if start_time(watch.pid) != watch.started:  # Check after opening: the pid may have been reused just before.
             os.close(descriptor)
             return
-        if known is not None:  # That process has died, and its pid is already used again.
+        if known is not None:  # The previously watched process has died, and its pid was reused.
             self._ended(watch.pid)
         self._watched[watch.pid] = _Watched(descriptor, watch)
         asyncio.get_running_loop().add_reader(descriptor, self._ended, watch.pid)

@@ -1,34 +1,34 @@
-"""Send each request to the leader until it is answered: again after a failover, and with back-off while it is busy.
+"""Retry each request until the leader answers it: immediately after a failover, and with backoff while it is busy.
 
-This module does no I/O: ``call_lifecycle`` and ``gateway`` give it events and send its messages. A request is sent
-again here until it is answered or fails. After a failure, those two modules decide whether to submit it anew.
+This module does no I/O: ``call_lifecycle`` and ``gateway`` feed it events and send its messages. A request is retried
+here until it is answered or fails. After a failure, those two modules decide whether to resubmit it.
 
-Acknowledgements of replies travel with later requests, and are retried with them. If a request is given up, its
-acknowledgements are attached to another request, so none is lost.
+Acknowledgements of replies are piggybacked on later requests, and retried with them. If a request is abandoned, its
+acknowledgements move to another request, so none is lost.
 
-When a leader is lost there is no retry delay: the next replica that says that it leads is sent all unanswered requests
-at once (``RequestSender._follow_leader``). How soon this process hears of it depends on ``election_timeout_s``, and on
-the delays of ``net.dialer`` between attempts to connect.
+When the leader is lost there is no retry delay: all unanswered requests go to the next replica that announces itself as
+leader (``RequestSender._follow_leader``). How soon that happens depends on ``election_timeout_s``, and on the reconnect
+backoff of ``net.dialer``.
 
-After ``quorum_timeout_s`` without a leader a request fails: with ``QuorumLost`` if no leader was ever sent it (a retry
-is safe), else with ``OutcomeUnknown``. In a hand-over to another cluster, that time counts from the last sign of
-progress (``HandingOver``), which replicas give in answer to probes.
+After ``quorum_timeout_s`` without a leader a request fails: with ``QuorumLost`` if it was never sent to a leader (a
+retry is safe), else with ``OutcomeUnknown``. In a hand-over to another cluster, that time counts from the last sign of
+progress (``HandingOver``), which replicas send in reply to probes.
 
-Requests are executed in the order of their submission. Each names, in ``Entry.after``, the *pipelined* request that was
-sent before it (see ``call_order``), so these form a chain. The chain is never broken: if one of its requests is given
-up, a no-op with the same seq takes its place. That also keeps a late copy of the request from running after the others.
+Requests are executed in submission order. Each names its predecessor in ``Entry.after``: the last *pipelined* request,
+whose caller did not wait for the reply (``call_order``). These links form the *chain*, which is never broken: an
+abandoned request is replaced by a no-op with the same seq. That also stops a delayed copy from running out of order.
 
-A request that the leader's release would not understand is held back, and fails with ``OtherVersion``. That is decided
-anew for each leader, since a restart or a hand-over may change the release.
+A request that the leader's release (its package version) would not understand is not sent, and fails with
+``OtherVersion``. That is checked again for each leader, since a restart or a hand-over may change the release.
 
-A leader with too much to do answers ``Busy``. The refused requests, and later ones, wait here in order of submission.
-One of them is sent for each reply that arrives. In addition, a round of several is sent every
-``retransmit_interval_s``. A round is twice as large as the last if the leader has refused no request since then, and
-half as large otherwise. While there is a leader, waiting requests fail only if it answers nothing but ``Busy`` for
-``quorum_timeout_s``: with ``Overloaded``, or with ``OutcomeUnknown`` if an earlier leader may have executed them.
+An overloaded leader replies ``Busy``. The refused requests, and all later requests, then wait in a retry queue in
+submission order. One is sent for each reply that arrives, and a *round* of several every ``retransmit_interval_s``. The
+round size doubles if the leader has refused nothing since the last round, and halves otherwise. While there is a
+leader, waiting requests fail only if it replies nothing but ``Busy`` for ``quorum_timeout_s``: with ``Overloaded``, or
+with ``OutcomeUnknown`` if an earlier leader may have executed them.
 
-A pipelined call that meets a limit of the state machine is ``DEFERRED``, and waits in the same way. After
-``quorum_timeout_s`` it is sent once more, to be refused for good.
+A pipelined call that hits a limit of the state machine is ``DEFERRED``, and waits in the same queue. After
+``quorum_timeout_s`` it is sent once more, to get a final refusal.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ ToReplica = tuple[int, ServiceMessage]
 
 
 class Failed(NamedTuple):
-    """A call that was given up without a reply."""
+    """A call that was abandoned without a reply."""
 
     session: int
     seq: int
@@ -93,25 +93,25 @@ class _Pending(msgspec.Struct, gc=False):
     """A request that is not answered yet."""
 
     message: Request | Read
-    #: When it was submitted; for one that ``persists``, when it was last reported as ``Failed``.
+    #: When it was submitted; or, if it ``persists``, when it was last reported as ``Failed``.
     since_s: float
     #: The request's rank in the order of submission.
     order: int
     #: How often the request was sent, not counting the times that the leader answered ``Busy``.
     sent: int = 0
-    #: Whether it waits for a busy leader to have room.
+    #: Whether it is in the retry queue for a busy leader.
     is_waiting: bool = False
     #: The entry's command, unless every release knows it.
     command: Command | None = None
-    #: Whether it stays after it has failed for lack of a leader or of room, as a release does.
+    #: Whether it is still retried after it has failed for a missing or busy leader, as a lock's release is.
     persists: bool = False
     #: Whether ``Entry.after`` is final. It is set when the request is first sent.
     has_place: bool = False
     #: Whether it joins the chain when it is first sent.
     is_pipelined: bool = False
-    #: Whether it has joined, so that later requests may name it in ``Entry.after``.
+    #: Whether it has joined the chain, so that later requests may name it in ``Entry.after``.
     is_in_chain: bool = False
-    #: Whether it was given up, and is only the no-op that keeps the chain whole.
+    #: Whether it was abandoned, and remains only as the no-op that keeps the chain intact.
     is_void: bool = False
     #: When it was first ``DEFERRED``.
     deferred_at_s: float = math.inf
@@ -130,13 +130,13 @@ class RequestSender:
     """Sends requests to the leader until they are answered.
 
     This class does no I/O. After calling any method, send the messages in ``outbox``, and handle the replies and
-    failures in ``endings``.
+    failures in ``outcomes``.
     """
 
     def __init__(
         self, config: Config, now_s: float, unreachable: Callable[[], Absence], *, name: str = "default"
     ) -> None:
-        """``unreachable`` returns why no replica is connected."""
+        """``unreachable`` returns the explanation to use when no replica is connected."""
         self.outbox: list[ToReplica] = []
         self.endings: list[Ending] = []
         #: The replica that requests are sent to, None without a leader.
@@ -145,7 +145,7 @@ class RequestSender:
         self.on_new_leader: Callable[[], None] = lambda: None
         #: The last announcement of a leader, which names its release; None before the first.
         self.leading: Leading | None = None
-        #: Whether that leader has another release than this process.
+        #: Whether that leader runs a different release from this process.
         self.is_other_release = False
         #: Set by the session while keepalives go unanswered. The leader is then probed as if a call waited.
         self.is_renewal_late = False
@@ -162,30 +162,30 @@ class RequestSender:
         self._pending: dict[Key, _Pending] = {}
         #: The ``order`` of the latest request.
         self._last_order = 0
-        #: By session, the seqs that the next request has to follow. They stand for all earlier ones in the chain.
+        #: By session, the seqs that the next request must follow. They imply all earlier requests in the chain.
         self._chain_ends: dict[int, tuple[int, ...]] = {}
         #: Whether a call was ``DEFERRED``, perhaps for the results that this process has not acknowledged yet.
         self.wants_acks = False
         #: Requests that a busy leader refused, and later ones, as a heap of (order, key).
         self._waiting: list[tuple[int, Key]] = []
-        #: How many of them the last round has sent, when the next round is due, and whether any was refused since.
+        #: The size of the last retry round, when the next round is due, and whether a request was refused since.
         self._offer = _FIRST_OFFER
         self._offer_at_s = now_s
         self._was_refused = False
-        #: Acknowledgements of entries that were given up, with their sessions.
+        #: Acknowledgements that were piggybacked on abandoned or delayed entries, with their sessions.
         self._lost_acks: list[tuple[int, Acks]] = []
         #: The time since which the leader has answered nothing but ``Busy``; None if it has sent a reply since.
         self._busy_since_s: float | None = None
 
     @property
     def in_the_way(self) -> str:
-        """The slow method that holds up other calls, as last reported by the leader; empty if there is none."""
+        """The slow method that blocks other calls, as last reported by the leader; empty if there is none."""
         return self._in_the_way.get(self.leader, "")
 
     def refusal_of(self, command: Command | None) -> OtherVersion | None:
-        """Return the error for a command that must not go to the leader, because of its release. Any thread may ask.
+        """Return the error for a command that is incompatible with the leader's release, or None. Thread-safe.
 
-        None stands for a command that every release knows. Even that is refused if this process is too old.
+        ``command=None`` stands for a command that every release knows. Even that is refused if this process is too old.
         """
         leading = self.leading
         if leading is None or not self.is_other_release:
@@ -209,11 +209,11 @@ class RequestSender:
         persists: bool = False,
         follows: bool = False,
     ) -> None:
-        """Send a request until it is answered. ``was_sent`` says that it may have been sent before, over the fast path.
+        """Send a request, and retry it until it is answered. ``was_sent`` means that the fast path may have sent it.
 
-        ``command`` is what the entry has encoded. It is needed unless every release knows it. A request that
-        ``persists`` keeps its place after it was reported as ``Failed`` for lack of a leader or of room. A read
-        goes behind the chain only if it ``follows``.
+        ``command`` is the entry's decoded command, for the version check. A request that ``persists`` is still retried
+        after it was reported as ``Failed`` for a missing or busy leader. A read names the chain's tail as its
+        predecessor only if it ``follows``.
         """
         size_bytes = len(message.entry.command)
         if size_bytes > self.max_payload_bytes:
@@ -244,7 +244,7 @@ class RequestSender:
             self._send(pending)
 
     def submit_acks(self, entry: Entry, now_s: float) -> None:
-        """Send an ``Acknowledge``. It follows no other request, since those may be waiting for it."""
+        """Send an ``Acknowledge`` outside the chain and the retry queue, since earlier requests may depend on it."""
         self._last_order += 1
         pending = self._pending[entry.session, entry.seq] = _Pending(
             Request(entry), since_s=now_s, order=self._last_order, has_place=True
@@ -258,7 +258,7 @@ class RequestSender:
         return pending is not None and pending.may_have_run
 
     def is_in_chain(self, session: int, seq: int) -> bool:
-        """Return whether later requests wait for this one. An acknowledgement of it would let them go too early."""
+        """Return whether later requests may wait for this request. Acknowledging it would unblock them too early."""
         pending = self._pending.get((session, seq))
         return pending is not None and pending.is_in_chain
 
@@ -271,7 +271,7 @@ class RequestSender:
         return self.replied_at_s >= since_s and self._replied_seq < seq and not self.in_the_way
 
     def forget(self, session: int, seq: int) -> None:
-        """Drop a request whose reply nobody waits for any more."""
+        """Abandon a request. If it is in the chain, replace it with a no-op, so that its successors can execute."""
         pending = self._pending.get((session, seq))
         if pending is None or pending.is_void:
             return
@@ -285,7 +285,7 @@ class RequestSender:
             del self._pending[session, seq]
 
     def take_lost_acks(self, session: int) -> list[Acks]:
-        """Remove and return the acknowledgements that ``save_acks`` has saved for ``session``, to be sent again."""
+        """Remove and return the acknowledgements that ``save_acks`` has saved for ``session``, to be resent."""
         lost = self._lost_acks
         self._lost_acks = []
         return [acks for lost_by, acks in lost if lost_by == session]
@@ -296,7 +296,10 @@ class RequestSender:
             self._lost_acks.append((entry.session, entry.acks))
 
     def answered(self, reply: Reply, now_s: float) -> None:
-        """Handle a reply, whoever has brought it."""
+        """Complete the request that a reply is for, or retry it if it got a transient refusal.
+
+        The reply may come from a replica or from the gateway. It frees capacity, so one waiting request is sent too.
+        """
         key = reply.session, reply.seq
         pending = self._pending.get(key)
         if pending is None:
@@ -304,7 +307,7 @@ class RequestSender:
         if reply.outcome is REFUSED and self._retry_if_unrecorded(pending, reply, now_s):
             return
         del self._pending[key]
-        if pending.is_in_chain:  # It has been executed, so the next request need not name it.
+        if pending.is_in_chain:  # The request has been executed, so the next request need not name it.
             ends = self._chain_ends.get(reply.session, ())
             if ends == (reply.seq,):
                 del self._chain_ends[reply.session]
@@ -320,29 +323,29 @@ class RequestSender:
             self._send_waiting(1)
 
     def _retry_if_unrecorded(self, pending: _Pending, refusal: Reply, now_s: float) -> bool:
-        """Send a request again if the session keeps no record of its refusal. Return whether that is so.
+        """Retry a request whose refusal the replicas did not record under its seq. Return whether it is retried.
 
-        The requests behind it in the chain cannot be executed until the log has something with its seq.
+        Its successors in the chain cannot execute until something with that seq has been executed.
         """
         key = refusal.session, refusal.seq
         error = decode_refusal(refusal.payload).error
         if error == DEFERRED:
             self._handle_deferred(key, pending, now_s)
             return True
-        if error == FrameTooLarge.__name__ and pending.is_in_chain:  # The leader has kept it out of the log.
+        if error == FrameTooLarge.__name__ and pending.is_in_chain:  # The leader did not propose the entry.
             if not pending.is_void:
                 self.endings.append(refusal)
-            self.forget(*key)  # A no-op takes its place, and is sent below.
+            self.forget(*key)  # This replaces the request with a no-op, which is sent below.
         elif error != OUT_OF_ORDER or type(pending.message) is Read:  # ``call_order`` says when to repeat a read.
             return False
         if self._waiting:
             self._make_wait(key, pending)
-        else:  # All that it has to follow has been sent to this leader.
+        else:  # All its predecessors have been sent to this leader.
             self._send(pending)
         return True
 
     def receive(self, index: int, message: ServiceMessage, now_s: float) -> None:
-        """Handle a message from the replica at ``index``."""
+        """Handle a message from the replica at ``index``, and switch leaders if the message reveals a change."""
         if isinstance(message, Reply):
             self.answered(message, now_s)
             if index == self.leader:  # Nothing changes about who leads.
@@ -366,12 +369,12 @@ class RequestSender:
         self._follow_leader()
 
     def connected(self, index: int, now_s: float) -> None:
-        """Note a new connection to the replica at ``index``, which says at once whether it leads."""
+        """Record a new connection to the replica at ``index``, whose first message will say whether it leads."""
         self.leadership.note_connection(index, now_s)
         self._follow_leader()
 
     def disconnected(self, index: int, now_s: float) -> None:
-        """Note that the connection to the replica at ``index`` was closed."""
+        """Record that the connection to the replica at ``index`` was closed."""
         self.leadership.forget(index, now_s)
         self._follow_leader()
 
@@ -391,7 +394,7 @@ class RequestSender:
                     self._time_out(key, pending, self._no_leader_error(may_have_run=pending.may_have_run), now_s)
 
     def error_for_unsent(self, now_s: float) -> ConcoordError | None:
-        """Return the error for a call that has waited ``quorum_timeout_s`` to be submitted; None if it may wait on."""
+        """Return the error for a call that has been queued for ``quorum_timeout_s``; None if it may keep waiting."""
         timeout_s = self._config.quorum_timeout_s
         if self.leadership.leaderless_s(now_s) > timeout_s and not self.leadership.is_handing_over(now_s):
             return self._no_leader_error(may_have_run=False)
@@ -407,7 +410,7 @@ class RequestSender:
                 self.endings.append(Failed(*key, error))
 
     def _time_out(self, key: Key, pending: _Pending, error: ConcoordError, now_s: float) -> None:
-        """Report a request as ``Failed``, and forget it unless it ``persists``."""
+        """Report a request as ``Failed``, and abandon it unless it ``persists``."""
         if pending.is_void:
             return
         self.endings.append(Failed(*key, error))
@@ -432,7 +435,7 @@ class RequestSender:
         self.wants_acks = True
         pending.deferred_at_s = min(pending.deferred_at_s, now_s)
         if now_s - pending.deferred_at_s >= self._config.quorum_timeout_s:
-            # The requests behind it have waited too. If each waited as long again, a burst could take hours to fail.
+            # Stop deferring all pipelined requests: if each waited a full timeout, a burst could take hours to fail.
             for other in self._pending.values():
                 if other.is_pipelined:
                     other.message = Request(replace(other.message.entry, may_defer=False))
@@ -450,7 +453,7 @@ class RequestSender:
             heapq.heappush(self._waiting, (pending.order, key))
 
     def _offer_again(self, now_s: float) -> None:
-        """Send the next round of waiting requests, if it is due."""
+        """Send the next round of retries to a busy leader if it is due, and fail requests that have waited too long."""
         if not self._waiting:
             return
         cutoff_s = now_s - self._config.quorum_timeout_s
@@ -476,7 +479,7 @@ class RequestSender:
     def _give_up(self, now_s: float) -> None:
         """Fail the requests that have waited for ``quorum_timeout_s``, because the leader keeps answering ``Busy``.
 
-        A slow replica may be holding up the log, or user code may be holding up the leader.
+        A slow replica may be stalling the log, or user code may be stalling the leader.
         """
         cutoff_s = now_s - self._config.quorum_timeout_s
         for _, key in sorted(self._waiting):
@@ -498,12 +501,15 @@ class RequestSender:
     # Sending to the leader.
 
     def _send(self, pending: _Pending) -> None:
-        """Put a request into the outbox. Without a leader it stays pending, and ``_follow_leader`` sends it later."""
+        """Put a request into the outbox, or fail it if the leader's release is incompatible.
+
+        Without a leader the request stays pending, and ``_follow_leader`` sends it later.
+        """
         if self.leader is None:
             return
         if self.is_other_release and (refusal := self.refusal_of(pending.command)) is not None:
             self._hold_back(pending, refusal)
-            # If the request was in the chain, it is a no-op now. That is sent, unless the leader takes nothing at all.
+            # A request in the chain is now a no-op. Send that, unless the leader refuses this process altogether.
             if not pending.is_void or self.refusal_of(None) is not None:
                 return
         if not pending.has_place:
@@ -521,9 +527,9 @@ class RequestSender:
         self.forget(entry.session, entry.seq)
 
     def _give_place(self, pending: _Pending) -> None:
-        """Put a request behind the chain, and at its end if it is pipelined.
+        """Set a request's predecessors to the chain's tail, and make the request the new tail if it is pipelined.
 
-        This happens only when it is first sent. So the requests that fail while there is no leader leave no no-ops.
+        This is delayed until the first send, so that requests which fail while there is no leader leave no no-ops.
         """
         pending.has_place = True
         entry = pending.message.entry
@@ -532,11 +538,11 @@ class RequestSender:
             pending.message = type(pending.message)(replace(entry, after=ends))
         if pending.is_pipelined:
             pending.is_in_chain = True
-            # The copy that the fast path has sent follows nothing, so its execution says nothing about the others.
+            # A copy sent by the fast path has no predecessors and may execute first, so keep the old tail as well.
             self._chain_ends[entry.session] = (*ends, entry.seq) if pending.sent else (entry.seq,)
 
     def _follow_leader(self) -> None:
-        """Send all unanswered requests to the leader if it has changed."""
+        """If the leader has changed, reset the backoff and resend all unanswered requests to the new leader."""
         if self.leadership.leader == self.leader:
             return
         self.leader = self.leadership.leader

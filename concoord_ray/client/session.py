@@ -1,6 +1,8 @@
-"""A process's session in an ensemble: the numbers of its requests, its acknowledgements, and its lease.
+"""A process's session in an ensemble: its sequence numbers (seqs), its acknowledgements, and its lease.
 
-This is the client's side of exactly-once execution. It does no I/O: its messages go into a ``RequestSender``.
+This is the client side of exactly-once execution. The replicas cache each reply until the client acknowledges it, and
+acknowledgements are piggybacked on later requests. Keepalives renew the lease; if it expires, the process loses its
+grants (locks and permits). This module does no I/O: its messages go into a ``RequestSender``.
 """
 
 from __future__ import annotations
@@ -35,8 +37,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.intervals import Intervals
 from concoord_ray.protocol.version_compatibility import RELEASE
 
-#: The time after which a reply is acknowledged by a command of its own, if no later call has carried the
-#: acknowledgement.
+#: The delay before an explicit ``Acknowledge`` is sent, if no later call has carried the acknowledgement.
 ACKNOWLEDGE_INTERVAL_S = 0.5
 #: The interval is longer with ``storage=``, where each such command costs every acceptor a synced write of several
 #: pages.
@@ -48,9 +49,9 @@ _CHANGES = frozenset({Call, Create, Delete, Upgrade})
 class ClientSession:
     """This process's session in one ensemble. ``id`` is None until the log has opened it.
 
-    Any thread may call ``entry`` and ``acknowledge``. These use no lock, only steps that are atomic by themselves: the
-    garbage collector may run a user's finalizer between any two steps, and a finalizer that makes a call would deadlock
-    on a lock.
+    Any thread may call ``entry`` and ``acknowledge``. These are lock-free, and use only atomic steps: the garbage
+    collector may run a user's finalizer between any two steps, and a finalizer that makes a call would deadlock on a
+    lock.
     """
 
     def __init__(self, requests: RequestSender, config: Config, *, nonce: int, description: str, now_s: float) -> None:
@@ -70,7 +71,7 @@ class ClientSession:
         self._keep_alive_interval_s = config.session_ttl_s / 10
         #: The lease is one heartbeat shorter than the TTL. The leader needs that time to notice the expiry and log it.
         self.lease_s = config.session_ttl_s - config.heartbeat_interval_s
-        #: The lease was renewed at this moment or later.
+        #: A lower bound for the time of the last lease renewal.
         self._kept_at_s = now_s
 
     def open(self, now_s: float, log_level: int = 0) -> None:
@@ -95,14 +96,14 @@ class ClientSession:
         return ending.session == 0 and ending.seq == self._nonce
 
     def entry(self, command: Command, *, readonly: bool = False, is_pipelined: bool = False) -> Entry:
-        """Give a command the session's next seq, and return the entry, which is then to be given to ``RequestSender``.
+        """Assign the session's next seq to a command, and return an entry that also carries pending acknowledgements.
 
         The entry's reply must be acknowledged. Reads have separate, negative numbers: they never enter the log, and
         would otherwise leave gaps in the acknowledged ranges.
         """
         if self.id is None:
             raise RuntimeError("the session is not open yet")
-        encoded = encode_message(command)  # First, so that a failure uses up no seq and loses no acknowledgements.
+        encoded = encode_message(command)  # First, so that a failure consumes no seq and loses no acknowledgements.
         if readonly:
             return Entry(self.id, next(self._reads), (), encoded)
         if type(command) in _CHANGES:
@@ -110,14 +111,14 @@ class ClientSession:
         return Entry(self.id, next(self._seqs), self._take_acknowledgements(), encoded, (), is_pipelined)
 
     def _take_acknowledgements(self) -> Acks:
-        """Remove the acknowledgements that are still to be sent, and return them merged into ranges."""
+        """Remove the unsent acknowledgements, and return them merged into ranges. Lock-free, for use by any thread."""
         self._acknowledge_at_s = None  # First, or this could erase a time that another thread has just set.
         if not self._unacknowledged:
             return ()
         taken = []
         try:
             taken.append(self._unacknowledged.popleft())
-            if not self._unacknowledged:  # The usual case: each call acknowledges the one before it.
+            if not self._unacknowledged:  # The usual case: each call acknowledges its predecessor.
                 return (taken[0],)
             with contextlib.suppress(IndexError):
                 while True:
@@ -126,14 +127,14 @@ class ClientSession:
             for first, last in taken:
                 ranges.add(first, last)
             return ranges.ranges()
-        except IndexError:  # Another thread was faster.
+        except IndexError:  # Another thread has drained the queue.
             return ()
-        except BaseException:  # An interrupt, perhaps in the middle of ``add``.
+        except BaseException:  # An interrupt, such as Ctrl-C. Restore the acknowledgements, so that none is lost.
             self._unacknowledged.extend(taken)
             raise
 
     def acknowledge(self, seq: int, now_s: float) -> None:
-        """Record that the process has the reply to ``seq``, or has given the call up for good."""
+        """Queue the acknowledgement of ``seq``: the process has received its reply, or has abandoned the call."""
         self._unacknowledged.append((seq, seq))
         if self._acknowledge_at_s is None:
             self._acknowledge_at_s = now_s + self._acknowledge_after_s
@@ -144,7 +145,7 @@ class ClientSession:
             self._kept_at_s = max(self._kept_at_s, message.sent_ns / 1e9)
 
     def handing_over(self, as_of_s: float, now_s: float) -> None:
-        """Renew the lease as of a moment of a hand-over, unless the old run may have ended the session before it."""
+        """Treat a hand-over's progress at ``as_of_s`` as a renewal, unless the lease may already have expired."""
         if not self.may_be_lost(now_s):
             self._kept_at_s = max(self._kept_at_s, as_of_s)
 
@@ -153,7 +154,10 @@ class ClientSession:
         return self.id is not None and now_s - self._kept_at_s > self.lease_s
 
     def tick(self, now_s: float, limits: Callable[[], dict[str, float]] = dict) -> None:
-        """Send keepalives with these ``limits``, and acknowledge replies if no call has done that in time."""
+        """Send a keepalive if one is due, and an explicit ``Acknowledge`` if no call has carried the acks in time.
+
+        ``limits`` returns the usage of this process's in-flight limits, which keepalives report for the status.
+        """
         is_late = self.id is not None and now_s - self._kept_at_s > 2 * self._keep_alive_interval_s
         self._requests.is_renewal_late = is_late and not self.may_be_lost(now_s)
         if self.id is None or self._requests.leader is None:
@@ -171,7 +175,7 @@ class ClientSession:
 
 
 class SessionKeeper:
-    """The sessions that a process has in one ensemble, one after the other: a new one is opened after an expiry."""
+    """The successive sessions of a process in one ensemble: a new session is opened after an expiry."""
 
     def __init__(self, requests: RequestSender, config: Config, description: str) -> None:
         """``description`` is how ``concoord ps`` shows this process."""
@@ -200,7 +204,7 @@ class SessionKeeper:
 
     @property
     def id_with_grants(self) -> int:
-        """The session in which this process's callers may believe that they hold something; ``OWN`` if none."""
+        """The session in which this process's callers may believe that they hold a grant; ``OWN`` if none."""
         return self.last_id if self.current is not None or self.must_report_expiry else OWN
 
     def open(self, nonce: int, now_s: float) -> None:
@@ -225,9 +229,9 @@ class SessionKeeper:
         self.refusal = error
 
     def expired(self, refusal: Reply, *, reaches_caller: bool) -> bool:
-        """Forget the session that a refusal calls expired. Return True if it held nothing, so that nobody need know.
+        """Discard the session that a refusal reports as expired. Return True if it held no grant, so no error is due.
 
-        ``reaches_caller`` says that a caller waits for the refused call, and so learns of the expiry from it.
+        ``reaches_caller`` means that a caller waits for the refused call, and so learns of the expiry from its error.
         """
         was_idle: bool = decode_refusal(refusal.payload).was_idle
         if self.current is not None and refusal.session == self.current.id:
@@ -242,19 +246,19 @@ class SessionKeeper:
         self.must_report_expiry = False
 
     def forget(self) -> None:
-        """Forget the session, since its ensemble no longer exists."""
+        """Discard the session, since its ensemble no longer exists."""
         self.current = None
 
     def wanted_lease_s(self) -> float:
-        """Return the longest of the ``leases`` and the usual lease."""
+        """Return the longest of the requested ``leases`` and the default lease."""
         return max([self._config.session_ttl_s - self._config.heartbeat_interval_s, *self.leases])
 
     def shorten_lease(self) -> None:
-        """Count on a shorter lease at once, if one is wanted. A longer one counts only after ``lease_confirmed``."""
+        """Assume a shorter lease at once, if one is wanted. A longer lease applies only after ``lease_confirmed``."""
         if self.current is not None:
             self.current.lease_s = min(self.current.lease_s, self.wanted_lease_s())
 
     def lease_confirmed(self, lease_s: float) -> None:
-        """Count on a lease that the log has set, unless a shorter one is wanted by now."""
+        """Adopt a lease that the log has confirmed, unless a shorter lease is wanted by now."""
         if self.current is not None:
             self.current.lease_s = min(lease_s, self.wanted_lease_s())

@@ -1,8 +1,8 @@
-"""Do something for each shard of a family that spreads over several ensembles, and say how far that has got.
+"""Run an operation on each shard of a *family* (one object per key) across ensembles, and report partial failure.
 
-Two rules keep a key from having two objects. A shard serves keys only once the family has its name in all ensembles,
-and a shard gives up the name only once no shard serves keys. Creation and deletion go through the ensembles in the
-order of their names, so that a race between them is decided in the first.
+Two rules prevent a key from having two objects. A shard serves keys only once the family's name is registered in all
+ensembles, and a shard frees the name only once no shard serves keys. Creation and deletion visit the ensembles in name
+order, so that a race between them is decided in the first ensemble.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class ShardsReached:
 
     @contextlib.contextmanager
     def step(self, ensemble: str) -> Iterator[None]:
-        """Keep a block's error for ``check``. If the user's code fails in the first ensemble, raise that at once."""
+        """Record the ``with`` body's error for ``check``. Raise a user-code error in the first ensemble at once."""
         try:
             yield
             self._errors[ensemble] = None
@@ -35,7 +35,7 @@ class ShardsReached:
             self._errors[ensemble] = error
 
     def check(self) -> None:
-        """Raise if a step has failed: an error of the same class if that is one of ours, else ConcoordError."""
+        """Raise if a step has failed: with the same class if the error is one of this package's, else ConcoordError."""
         done = sorted(name for name, error in self._errors.items() if error is None)
         for ensemble, error in self._errors.items():
             if error is not None:

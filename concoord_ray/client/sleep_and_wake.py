@@ -1,4 +1,7 @@
-"""Let a thread or a coroutine wait for the ensemble, and wake it. A Ray task gives its CPU back while it waits."""
+"""Let a thread or a coroutine wait for the ensemble, and wake it.
+
+A Ray task releases its CPU during a long wait, as in ``ray.get``, so that the task that it waits for can be scheduled.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +16,8 @@ from weakref import WeakKeyDictionary
 from concoord_ray.client import caller_names
 from concoord_ray.client.caller_names import Bell
 
-#: A Ray task gives its CPU back once it has waited this long. It keeps the CPU during shorter waits, because Ray may
-#: start a whole worker process to use a CPU that is given back.
+#: A Ray task releases its CPU once it has waited this long. It holds the CPU during shorter waits, because Ray may
+#: start a whole worker process to use a released CPU.
 KEEP_CPU_S = 0.01
 
 
@@ -23,14 +26,14 @@ class Sleeper:
 
     Every blocking wait for a call goes through this class, except the short one on the socket of the fast path.
 
-    A Ray task that has waited for ``KEEP_CPU_S`` gives its CPU back, as it does in ``ray.get``. Otherwise two tasks
-    that wait for an item could keep the task that puts it from ever starting.
+    A Ray task that has waited for ``HOLD_CPU_S`` releases its CPU, as it does in ``ray.get``. Otherwise two tasks that
+    wait for an item could prevent its producer from ever starting.
     """
 
     __slots__ = ("_asleep", "_bell", "_keep_cpu_s")
 
     def __init__(self, *, has_waited: bool = False) -> None:
-        """With ``has_waited``, a Ray task gives its CPU back at once: it has already waited on the fast path."""
+        """With ``has_waited``, a Ray task releases its CPU at once: it has already waited on the fast path."""
         self._asleep = threading.Lock()  # The cheapest way to wait, and it can be interrupted.
         self._asleep.acquire()
         self._keep_cpu_s = 0.0 if has_waited else KEEP_CPU_S
@@ -38,7 +41,7 @@ class Sleeper:
 
     def wake(self, _: object = None) -> None:
         """End the current ``sleep``, or the next if the thread is not asleep. Call this only once, from any thread."""
-        self._asleep.release()  # Before reading ``_bell``: ``sleep`` sets ``_bell``, then checks this lock.
+        self._asleep.release()  # Before reading ``_signal``: ``sleep`` sets ``_signal``, then checks this lock.
         bell = self._bell
         if bell is not None:
             bell.ring()
@@ -48,7 +51,7 @@ class Sleeper:
         ray_tasks = caller_names.ray_tasks
         if ray_tasks is None or ray_tasks.is_actor:
             return self._asleep.acquire(timeout=timeout_s)
-        # A Ray task waits in two parts: on the lock, with its CPU; then on a bell, for which Ray takes the CPU back.
+        # A Ray task waits in two phases: on the lock, holding its CPU; then on a signal, while Ray reclaims the CPU.
         first_s = self._keep_cpu_s if timeout_s < 0 else min(self._keep_cpu_s, timeout_s)
         if self._asleep.acquire(timeout=first_s):
             return True
@@ -61,7 +64,7 @@ class Sleeper:
             return self._asleep.acquire(timeout=rest_s)
         try:
             self._bell = bell
-            if self._asleep.locked():  # Otherwise ``wake`` has come before there was a bell to ring.
+            if self._asleep.locked():  # Otherwise ``wake`` ran before there was a signal to fire.
                 bell.wait(None if rest_s < 0 else rest_s)
         finally:
             self._bell = None
@@ -69,7 +72,7 @@ class Sleeper:
 
 
 class PausingTimeout:
-    """A timeout for a thread that polls. It starts again as long as a hand-over to another cluster makes progress."""
+    """A timeout for a thread that polls. It is reset as long as a hand-over to another cluster makes progress."""
 
     def __init__(self, timeout_s: float, is_handing_over: Callable[[], bool]) -> None:
         self._timeout_s = timeout_s
@@ -93,7 +96,7 @@ class Waker:
         self._is_awake = False
 
     def wake(self, future: asyncio.Future[None], _: object) -> None:
-        """Resolve a future in a later turn of its loop."""
+        """Resolve a future in a later iteration of its event loop."""
         self._futures.append(future)
         if not self._is_awake and (loop := self.loop()) is not None:
             self._is_awake = True
@@ -112,7 +115,7 @@ class Waker:
 
 
 class _LastWaker(threading.local):
-    """The waker that this thread has last asked for. Its next call most often needs the same one."""
+    """A per-thread cache of the last waker, since the thread's next call usually runs on the same event loop."""
 
     waker: Waker | None = None
 

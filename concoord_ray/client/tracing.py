@@ -33,9 +33,9 @@ class CallSpan:
         self._open = [tracer.start_span(f"{about.class_name}.{method}", None, trace.SpanKind.CLIENT, attributes)]
 
     def end(self, ending: Ending | None, run: Callable[[Callable[[], None]], None] = lambda step: step()) -> None:
-        """End the span now, unless it has ended. Without an ``ending``, the caller has stopped waiting.
+        """End the span now, unless it has ended. A ``call_outcome`` of None means that the caller stopped waiting.
 
-        Exporters may block, so a thread that must not passes a ``run`` that does the work on another.
+        Exporters may block, so a thread that must not block passes a ``run`` that does the work on another thread.
         """
         try:
             span = self._open.pop()
@@ -54,7 +54,7 @@ def _finish(span: trace.Span, ending: Ending | None, end_ns: int) -> None:
 
 
 def _outcome_of(ending: Ending | None) -> tuple[str, str]:
-    """Return how a call has ended, and the name of its error's class, if it has one. This unpickles nothing."""
+    """Return the span's outcome label, and the name of the error's class or "". This unpickles nothing."""
     if ending is None:
         return "cancelled", ""
     if not isinstance(ending, Reply):

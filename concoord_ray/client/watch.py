@@ -1,4 +1,4 @@
-"""The iterator that ``watch()`` returns: a loop of ``changes`` calls, each of which parks until there is a change."""
+"""The iterator that ``watch()`` returns: it long-polls the object's ``changes`` method, which waits for a change."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from concoord_ray.runtime.wait_limits import seconds_of
 K = TypeVar("K")
 V = TypeVar("V")
 
-#: Each ``changes`` call asks for as many changes as the user consumes in a second, within these bounds. So a fast user
-#: catches up with a burst in few calls, and a slow one still calls often enough to count as an active reader.
+#: Each ``changes`` call asks for as many changes as the user consumes in a second, within these bounds. So a fast
+#: consumer catches up with a burst in few calls, and a slow consumer still calls often enough to count as active.
 _FEWEST = 100
 _MOST = 10_000
 
@@ -34,7 +34,7 @@ class _WatchByCalls(Watch[K, V]):
     def __init__(
         self, watched: HandleOrProxy, ensemble: str, reader: dict[str, Any], after: int, timeout: float | None
     ) -> None:
-        """``reader`` has the keywords that tell the object who reads, and which keys."""
+        """``reader`` contains the keywords that identify this watch to the object, and its key filter."""
         self.version = after
         self._ensemble = ensemble
         self._watched = watched
@@ -44,7 +44,7 @@ class _WatchByCalls(Watch[K, V]):
         #: The number of changes in the last reply, and when it arrived.
         self._n_received = 0
         self._received_s = 0.0
-        #: The most changes to ask for. It is lowered if they do not fit into a reply.
+        #: The maximum number of changes to ask for. It is lowered if they do not fit into a reply.
         self._most = _MOST
 
     @override
@@ -73,7 +73,7 @@ class _WatchByCalls(Watch[K, V]):
         consumed_per_s = self._n_received / max(began_s - self._received_s, 1e-6)
         limit = min(max(_FEWEST, int(consumed_per_s)), self._most)
         client, make = self._watched.concoord_caller()
-        if client.boot.ensemble != self._ensemble:  # The versions of lost changes are used again.
+        if client.boot.ensemble != self._ensemble:  # After a recovery, the version numbers of lost changes are reused.
             raise HistoryLost(
                 f"The ensemble of {self._watched!r} was recovered, which may have undone changes that this watch has "
                 f"delivered. Call watch() without a version, then read the object's contents again."

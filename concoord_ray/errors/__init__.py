@@ -58,7 +58,7 @@ class UnknownEnsemble(UnknownName, NoEnsemble):
     """No object has the name that was looked up, because its ensemble does not run."""
 
 
-# Logs and metrics that go by an error's name get the public one.
+# Logs and metrics that use an error's class name get the public name.
 NoEnsemble.__name__ = ConfigurationError.__name__
 UnknownName.__name__ = UnknownEnsemble.__name__ = NoSuchObject.__name__
 
@@ -159,7 +159,7 @@ LOST_BY: dict[type, type[GrantLost]] = {
     NoSuchObject: _GrantLostWithObject,
     OutcomeUnknown: _GrantLostPerhaps,
 }
-for _kind in LOST_BY.values():  # Logs and metrics that go by an error's name get the public one.
+for _kind in LOST_BY.values():  # Logs and metrics that use an error's class name get the public name.
     _kind.__name__ = GrantLost.__name__
 
 
@@ -174,7 +174,7 @@ def not_held(text: str) -> RuntimeError:
 
 
 def inner(error: BaseException) -> BaseException:
-    """Return an error, marked as that of one step of a method. ``executor.outgoing.inner_errors`` says why."""
+    """Mark an error as raised by one step within a method, and return it. See ``executor.outgoing.inner_errors``."""
     vars(error)["is_inner"] = True
     return error
 
@@ -310,6 +310,6 @@ class StorageFailed(StorageError):
 
 
 def error_called(name: str) -> type[ConcoordError]:
-    """Return the class that a refusal names. That of a later release may be unknown here."""
+    """Return the error class that a refusal names, or ConcoordError for an unknown name from a later release."""
     kind = globals().get(name)
     return kind if isinstance(kind, type) and issubclass(kind, ConcoordError) else ConcoordError

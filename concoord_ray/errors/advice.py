@@ -1,4 +1,4 @@
-"""Advice in errors: its wording for Python and for a shell, and the parts that several errors share."""
+"""The advice in error messages: its wording for Python and for a shell, and the parts that several errors share."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ ADVICE_ON_HELPERS = (
 
 
 def advise(function: str, ensemble: str, **options: object) -> str:
-    """Return a call and its command, as in ``concoord.shutdown('shop') (or: concoord shutdown --ensemble shop)``.
+    """Return a Python call and its CLI form: ``concoord.shutdown('shop') (or: concoord shutdown --ensemble shop)``.
 
-    Both name the ensemble, since advice to stop or recover one must not reach the default one instead. An option with
-    the value ``...`` is for the reader to fill in.
+    Both name the ensemble, so that advice to stop or recover it is not applied to the default ensemble by mistake. An
+    option with the value ``...`` is for the reader to fill in.
     """
     arguments = [repr(ensemble)]
     words = ["concoord", function, "--ensemble", ensemble]
@@ -33,7 +33,7 @@ def advise(function: str, ensemble: str, **options: object) -> str:
 
 
 def with_ensemble(text: str, ensemble: str) -> str:
-    """Fill in the word ENSEMBLE, which the state machine writes for lack of a name. A shell takes the quotes too."""
+    """Replace the placeholder ENSEMBLE, which the state machine writes, with the quoted name (valid in a shell too)."""
     return re.sub(r"\bENSEMBLE\b", lambda _: repr(ensemble), text)
 
 
@@ -44,7 +44,7 @@ def advise_take_over(ensemble: str, archive: str) -> str:
 
 
 def advise_new_start(ensemble: str) -> str:
-    """Return the sentence that says how to start a stopped ensemble, whose settings Ray has forgotten."""
+    """Return the sentence that says how to start a stopped ensemble, whose settings Ray no longer stores."""
     return (
         f"To start it again, call {advise('init', ensemble)} with the storage= or archive= that it had: without "
         f"these it begins empty."
@@ -61,7 +61,7 @@ def advise_new_setting(ensemble: str, **settings: object) -> str:
 
 
 def advice_on_patches(*owners: Any) -> str:
-    """Name the libraries that have replaced functions or classes in these modules and classes. "" if none has."""
+    """Return error advice that names the libraries that have monkey-patched these modules and classes, or ""."""
     replaced = {}
     for owner in owners:
         for name, member in vars(owner).items():

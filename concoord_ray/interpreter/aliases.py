@@ -1,4 +1,4 @@
-"""Second names of modules: ConCoord's, for objects that were written for it.
+"""Import aliases, so that objects written for the original ConCoord library run with its module names.
 
 ``import concoord`` gives this package, and ``concoord.threadingobject.dsemaphore`` gives the module that has
 ``DSemaphore``. ``concoord.object.bank`` gives ``classic.samples``. No module is loaded twice. This works in every
@@ -22,7 +22,7 @@ _PACKAGE = __name__.partition(".")[0]
 
 
 class _AliasLoader(Loader):
-    """A loader that returns an already imported module, so that the module gets a second name."""
+    """A loader that returns an already imported module, so that the module gets an alias."""
 
     def __init__(self, module: ModuleType) -> None:
         self._module = module
@@ -34,7 +34,7 @@ class _AliasLoader(Loader):
 
     @override
     def exec_module(self, module: ModuleType) -> None:
-        """Restore the module's own spec, which the import system has just replaced by that of the alias."""
+        """Restore the module's original spec, which the import system has just replaced with the alias's spec."""
         module.__spec__ = self._spec
 
 
@@ -57,7 +57,7 @@ class AliasFinder(MetaPathFinder):
         )
 
     def _resolve(self, alias: str) -> str | None:
-        """Return the real name of a module, or None if ``alias`` is no second name of one of ours."""
+        """Return the real name of a module, or None if ``alias`` is not an alias of one of this package's modules."""
         top, _, inner = alias.partition(".")
         if top != "concoord":
             return None
@@ -85,7 +85,7 @@ def _real_name(inner: str) -> str | None:
 
 
 def name_modules_by_class(package: str) -> None:
-    """Let each class of a package be imported from a module of its own, as in ConCoord.
+    """Make each class of a package importable from a module that is named after the class, as in ConCoord.
 
     For example, ``objects.rlock`` becomes an alias of the module that defines ``RLock``. A name like ``DRLock`` exists
     only in the package, not in the module that defines the class. So ``threadingobject.drlock`` becomes an alias of the

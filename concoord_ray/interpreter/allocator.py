@@ -1,7 +1,7 @@
-"""Decide when freed memory goes back to the system.
+"""Tune when glibc's malloc returns freed memory to the operating system.
 
-Left to itself, glibc keeps all that lies below the last block that is still in use, however long. What lies above that
-block it returns at once, even if the next call needs it again.
+By default, glibc retains all free memory below the last block in use, indefinitely. It returns the free memory above
+that block at once, even if the next call needs it again.
 """
 
 from __future__ import annotations
@@ -11,22 +11,22 @@ import functools
 import gc
 import time
 
-#: Trimming takes at most one part in this many of a process's time. It takes long if the heap is large.
+#: Trimming, which is slow for a large heap, may take at most one part in this many of a process's time.
 _PARTS = 100
 #: Parameters of ``mallopt``, from malloc.h.
 _M_TOP_PAD = -2
 _M_MMAP_THRESHOLD = -3
-#: The largest block that glibc can be told to take from a heap. A larger one is always mapped afresh.
+#: The largest block that glibc can be configured to allocate from a heap. A larger block always gets a new mapping.
 _LARGEST_BLOCK_BYTES = 32 << 20
-#: The free space that is kept at the top of a heap. A thread's heap grows in parts of this size, and with less, glibc
-#: would unmap each part as soon as it is empty.
+#: The free space that is retained at the top of a heap. A thread's heap grows in segments of this size, and with less
+#: padding, glibc would unmap each segment as soon as it is empty.
 _KEPT_BYTES = 64 << 20
 #: glibc looks at the top of a heap only when a block of 64 kB or more is freed.
 _NOTICED_BYTES = 128 << 10
 
 
 def keep_until_trimmed() -> None:
-    """Have glibc keep freed memory for reuse, until ``Trimmer.trim`` or ``shrink_heap_of_thread`` returns it.
+    """Make glibc retain freed memory for reuse, until ``Trimmer.trim`` or ``shrink_heap_of_thread`` releases it.
 
     Each large value would otherwise arrive in fresh pages, and a page fault costs more than filling the page.
     """
@@ -35,9 +35,9 @@ def keep_until_trimmed() -> None:
 
 
 def shrink_heap_of_thread() -> None:
-    """Return what ``keep_until_trimmed`` has kept at the top of the calling thread's heap.
+    """Release the memory that ``retain_until_trimmed`` has retained at the top of the calling thread's heap.
 
-    ``Trimmer.trim`` does that only for the main thread's.
+    ``Trimmer.trim`` does that only for the main thread's heap.
     """
     _set_option(_M_TOP_PAD, 0)
     bytearray(_NOTICED_BYTES)
@@ -62,7 +62,7 @@ class Trimmer:
         self._not_before_s = 0.0
 
     def trim(self, *, collects: bool = False) -> bool:
-        """Trim the heap, with ``collects`` after a full garbage collection. Return False if it is too soon for that."""
+        """Trim the heap, after a full garbage collection if ``collects``. Return False if rate-limited instead."""
         if time.monotonic() < self._not_before_s:
             return False
         began_s = time.thread_time()

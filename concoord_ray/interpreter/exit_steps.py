@@ -1,33 +1,33 @@
 """The package's ``atexit`` hook, and the order of its steps.
 
-Python runs the newest hook first, and this one is registered by ``import concoord_ray``. So a program's own hooks run
-before it, and can still use their objects. Other modules are loaded on first use, which is too late to register a hook.
+Python runs the newest hook first, and ``import concoord_ray`` registers this hook. So the program's hooks run before
+it, and can still use their objects. Other modules are loaded on first use, which is too late to register a hook.
 
-A program's hook may also stop the cluster. So what saves state and ends nothing runs ``before_all_hooks`` too.
+A program's hook may also stop the cluster. So a step that only saves state also runs ``before_all_hooks``.
 """
 
 import atexit
 import contextlib
-import logging  # noqa: F401  # Its hook closes the log handlers, so that has to be older than ours.
+import logging  # noqa: F401  # Its hook closes the log handlers, so it must be registered before ours.
 import threading
 from collections.abc import Callable
 from enum import Enum, auto
 
 
 class ExitStep(Enum):
-    """The steps in their order, which is that of ``ray.shutdown`` too."""
+    """The steps in execution order. ``ray.shutdown`` uses the same order."""
 
     #: This comes first, since time is short after SIGTERM.
     SAVE_STATE = auto()
     DROP_STORED_REFS = auto()
-    #: This needs the sessions, to let go of objects without a name.
+    #: This needs open sessions, to drop the references to unnamed objects.
     DROP_TOKENS = auto()
     CLOSE_SESSIONS = auto()
     CLOSE_PROXIES = auto()
     SHUT_DOWN_RAY = auto()
 
 
-#: Each module enters its step when it is imported.
+#: Each module registers its step when it is imported.
 at_exit: dict[ExitStep, Callable[[], None]] = {}
 
 
@@ -42,6 +42,6 @@ def run_steps() -> None:
 
 def before_all_hooks(step: Callable[[], None]) -> None:
     """Run ``step`` at exit, after the program's threads have ended and before any ``atexit`` hook, however new."""
-    # ``threading`` has a list of its own, which runs earlier. A hook that is registered from there is the newest.
+    # ``threading`` has a separate exit list, which runs earlier. A hook that is registered from there is the newest.
     with contextlib.suppress(RuntimeError):  # The interpreter is exiting already.
         threading._register_atexit(atexit.register, step)  # type: ignore[attr-defined]

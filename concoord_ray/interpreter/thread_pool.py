@@ -1,8 +1,8 @@
 """A thread pool that still works while the interpreter exits.
 
 Python stops all thread pools when the main thread ends, before it waits for other threads and runs ``atexit`` handlers.
-Python 3.12 then refuses new threads too. But calls go on in those threads, and a driver releases its archives in such a
-handler. So this is the only pool that the package uses.
+Python 3.12 then refuses new threads too. But calls continue in those threads, and a driver releases its archives in
+such a handler. So this is the only pool that the package uses.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class ThreadPool(ThreadPoolExecutor):
     """Runs work on its threads, and on the submitting thread once the interpreter is exiting."""
 
     def submit(self, function: Callable[..., _Result], /, *args: Any, **kwargs: Any) -> Future[_Result]:
-        """Start a call, and return its future."""
+        """Start a call, and return its future. If the interpreter is exiting, run the call on this thread instead."""
         try:
             return super().submit(function, *args, **kwargs)
         except RuntimeError as error:

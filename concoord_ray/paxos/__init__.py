@@ -5,17 +5,17 @@ Everything here is pure: a role feeds in messages and the time, then persists an
 **The leader changes** when a follower finds it silent, or its connection closed, or when clients keep probing because
 they hear no leader. The follower checks that it reaches a majority of acceptors (``quorum_check``), and raises the
 ballot (``election``). In phase 1 it learns what may have been chosen, and proposes that again (``leader``). Clients
-then send their unanswered calls again, and the log executes each once.
+then retry their unanswered calls, and the state machine deduplicates them.
 
-**The members change** when the leader finds that one is gone with its data, and that a new incarnation answers in its
-place (``membership``). It proposes a stop-sign with the new view. Once that is chosen, the old epoch ends, and the new
-view's acceptors decide. The leader waits until the other replicas have followed (``epoch_sync``), and
-``replication.snapshot_transfer`` brings new replicas a snapshot.
+**The members change** when the leader finds that a member has lost its data, and that a new incarnation answers in its
+place (``membership``). The leader proposes a stop-sign with the new view. Once that is chosen, the old epoch ends, and
+the new view's acceptors decide. The leader waits until the other replicas have entered the new epoch (``epoch_sync``),
+and ``replication.snapshot_transfer`` sends new replicas a snapshot.
 
-**The log** (``log``) gets the leader's decisions through ``decision_exchange``. Followers answer heartbeats with how
-far they have come (``progress``), and from that the leader decides which slots to drop (``truncation``).
+**The log** (``log``) gets the leader's decisions through ``decision_exchange``. Followers answer heartbeats with their
+progress (``progress``), from which the leader decides which slots to drop (``truncation``).
 
-``replica`` joins all these parts, and ``acceptor`` is their counterpart.
+``replica`` connects all these parts, and ``acceptor`` is their counterpart.
 
 Other docstrings cite the rules below by number ("Rule P4"). Those of the replicated state machine are in ``protocol``.
 
@@ -23,9 +23,9 @@ Consensus:
 
 - P1. A ballot is (round, replica index, incarnation), and a replica draws a new random incarnation at each start. So a
   replica that forgot which rounds it used can never issue an old ballot with other values.
-- P2. An acceptor never takes back a promise, and answers only after the promise or vote in its answer is stored. After
-  a failed write it stops, because a second fsync may succeed although the data are lost. Without ``storage=`` it may
-  instead go on from memory, having stored only that its data are incomplete; if its process then dies, P3 applies.
+- P2. An acceptor never revokes a promise, and answers only after the promise or vote in its answer is stored. After a
+  failed write it stops, because a second fsync may succeed although the data are lost. Without ``storage=`` it may
+  instead continue from memory, having stored only that its data are incomplete; if its process then dies, P3 applies.
 - P3. An acceptor that lost its data comes back with a new incarnation, and votes only in views that name it, because
   Paxos relies on what the members of a majority remember. Data that were not synced count as lost once their node has
   ended, even if the files are still there.
@@ -37,7 +37,7 @@ Views:
 - P5. The view of epoch 0 is decided once, by put-if-absent in Ray's GCS, and each later view by a stop-sign in the log
   (*Stoppable Paxos*, Lamport, Malkhi and Zhou, 2008). Registries and Ray's actor table are only hints.
 - P6. What an epoch decides above its stop-sign is void: with several slots in flight, a leader that never saw the
-  stop-sign can decide there. Clients send those commands again, and Rule R2 keeps them from executing twice.
+  stop-sign can decide there. Clients retry those commands, and Rule R2 prevents them from executing twice.
 - P7. Ballots and votes count only in their own epoch. Acceptors serve an epoch that has ended until they drop its log,
   so that a replica that lags finds the stop-sign; after that they answer with the newest view.
 - P8. A leader replaces a silent acceptor only by an acceptor that answers, and changes the acceptors only if a majority
@@ -57,9 +57,9 @@ Elections:
 
 Truncation:
 
-- P13. A slot is dropped only when every replica of the view has applied it and two replicas (or all, if
-  there are fewer) have its effects on disk. A replica that is away for long first leaves by a view change, to which a
+- P13. A slot is dropped only when every replica of the view has applied it and two replicas (or all, if there are
+  fewer) have its effects on disk. A replica that is absent for long is first removed by a view change, to which a
   majority of acceptors has to agree.
 - P14. While the log is full the leader refuses new commands (``Busy``), until the replicas that need the log have
-  caught up or left the view. This bounds memory without dropping what somebody needs.
+  caught up or left the view. This bounds memory without dropping slots that are still needed.
 """

@@ -1,4 +1,4 @@
-"""The acceptor, which remembers promises and accepted values (*Paxos Made Moderately Complex*, section 2.2, figure 2).
+"""The acceptor, which stores promises and accepted values (*Paxos Made Moderately Complex*, section 2.2, figure 2).
 
 Invariants:
 
@@ -10,8 +10,9 @@ Invariants:
 
 Deviations from the paper:
 
-- state is kept **per epoch**, and only if its view names this incarnation (Rule P3). An epoch that has ended is still
-  served until it is dropped: a replica that lags finds its stop-sign there like any other value (Rule P7);
+- state is stored **per epoch** (one membership, or *view*), and only if the view names this incarnation (Rule P3). An
+  epoch that has ended is still served until it is dropped, so that a lagging replica can find the stop-sign that ended
+  it (Rule P7);
 - a long answer to p1a is split into several p1b messages, called pages, so that none exceeds the frame limit. The pages
   are consistent with each other, since nothing can be accepted below the promised ballot in the meantime;
 - for each slot, p1b reports only the value with the highest ballot, since a leader would never adopt a lower one.
@@ -67,7 +68,7 @@ class _EpochState:
     highest_slot: int = -1
 
     def drop_below(self, below: int) -> None:
-        """Forget the accepted values of all slots before ``below``."""
+        """Discard the accepted values of all slots before ``below``."""
         for slot in range(self.lowest_slot, min(below, self.highest_slot + 1)):
             self.accepted.pop(slot, None)
         self.lowest_slot = max(self.lowest_slot, below)
@@ -130,7 +131,7 @@ class Acceptor:
                 self._truncate(record)
 
     def records(self) -> Iterator[Record]:
-        """Yield the fewest records from which ``restore`` rebuilds the present state."""
+        """Yield a minimal sequence of records from which ``restore`` rebuilds the current state."""
         yield Truncated(self.truncated_below, self._first_epoch)
         for epoch, state in self._epochs.items():
             yield Joined(state.view)
@@ -148,6 +149,7 @@ class Acceptor:
             self._receive_p1a(source, message)
 
     def _receive_p1a(self, source: Member, message: P1a) -> None:
+        """Phase 1: join the view if needed, promise the ballot unless it is stale, and reply with a page of values."""
         epoch = message.view.epoch
         ballot = message.ballot
         if self._refuse_if_dropped(source, epoch) or not self.join(message.view):
@@ -172,6 +174,7 @@ class Acceptor:
         self._reply(source, answer)
 
     def _receive_p2a(self, source: Member, message: P2a) -> None:
+        """Phase 2: accept the value unless a higher ballot was promised, and reply with the current promise."""
         epoch = message.epoch
         ballot = message.ballot
         slot = message.slot
@@ -190,6 +193,7 @@ class Acceptor:
         self._reply(source, P2b(epoch, ballot, state.promised, slot))
 
     def _receive_ping(self, source: Member, message: Ping) -> None:
+        """Truncate the log as the ping allows, and reply with the current promise."""
         state = self._epochs.get(message.epoch)
         if state is None and self._refuse_if_dropped(source, message.epoch):
             return
@@ -197,15 +201,15 @@ class Acceptor:
             truncated = Truncated(message.truncate_below, self._first_needed_epoch(message.truncate_below))
             self._truncate(truncated)
             self.outputs.persist.append(truncated)
-        # An acceptor answers even if it has not joined the epoch, since a leader pings those that it may want to add.
+        # Answer even without having joined the epoch, since a leader pings the acceptors that it may want to add.
         promised = state.promised if state else BOTTOM
         self._reply(source, Pong(message.epoch, promised, message.nonce, self.truncated_below))
 
     def _first_needed_epoch(self, truncate_below: int) -> int:
         """Return the new ``_first_epoch`` for a log that begins at the slot ``truncate_below``.
 
-        That slot is in the newest known epoch that starts at or before it, or in a later one. So no replica needs the
-        known epochs before that one.
+        That slot is in the newest known epoch that starts at or before it, or in a later epoch. So no replica needs any
+        older epoch.
         """
         begun = [epoch for epoch, state in self._epochs.items() if state.view.first_slot <= truncate_below]
         newest_begun = max(begun, default=0)
@@ -220,7 +224,7 @@ class Acceptor:
             state.drop_below(truncated.below)
 
     def _refuse_if_dropped(self, source: Member, epoch: int) -> bool:
-        """Return whether the epoch is dropped, and if so tell ``source``, which lags, the newest view (Rule P7)."""
+        """Return whether the epoch is dropped, and if so send the lagging ``source`` the newest view (Rule P7)."""
         if epoch >= self._first_epoch or self.view is None:
             return False
         self._reply(source, NewerView(self.view))

@@ -1,12 +1,11 @@
-"""Send decisions to other replicas, and fetch those that this replica's log lacks.
+"""Send decisions to other replicas, and fetch the decisions that are missing from this replica's log.
 
 A leader executes its decisions at once, but sends them to the followers only once a tick. No client waits for a
 follower, and waking the followers for every slot would cost as much as the slot itself. If the leader dies before it
 has sent some decisions, the next leader finds them in phase 1.
 
 Decisions travel in pages: ``Decisions`` messages of about ``catch_up_page_bytes``. A replica requests one page at a
-time. It repeats a request with growing timeouts, because a slow connection would otherwise fill up with copies of
-the same page.
+time. It retries with exponential backoff, because a slow connection would otherwise fill up with copies of one page.
 """
 
 from __future__ import annotations

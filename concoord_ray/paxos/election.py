@@ -1,11 +1,11 @@
-"""Leader election: when a replica suspects the leader, becomes a candidate, or gives up (Rules P10 to P12).
+"""Leader election: when a replica suspects the leader, becomes a candidate, or withdraws (Rules P10 to P12).
 
-After *Paxos Made Moderately Complex*, section 4.1, and Raft's pre-vote. Safety never depends on this file, since
-ballots tell apart two replicas that both believe that they lead.
+After *Paxos Made Moderately Complex*, section 4.1, and Raft's pre-vote. A *scout* is a candidate in phase 1. Safety
+never depends on this file, since ballots distinguish two replicas that both believe that they lead.
 
 - A follower suspects its leader when the leader has been silent for a randomised election timeout, or when the
-  connection to the leader closes. In the second case the followers become candidates one after another, beginning with
-  the next index. A follower that lags, or differs from the leader, comes last.
+  connection to the leader closes. In the second case the candidacies are staggered, beginning with the next index. A
+  follower that lags, or has diverged from the leader, comes last.
 - A candidate whose only evidence is missing heartbeats first gives other replicas time to report that they still hear
   the leader. Otherwise two replicas that cannot reach each other would depose each other forever.
 - A replica that has just started, and finds that there has been a leader before, first waits for an election timeout.
@@ -14,8 +14,8 @@ ballots tell apart two replicas that both believe that they lead.
   itself. Followers forward no calls, so these clients would otherwise get no service.
 - Phase 1 may take long if the acceptors have many values to report. So a scout starts to send heartbeats as soon as a
   majority has promised its ballot, since no other replica can decide anything from then on.
-- If a leader is replaced while it is not steady, as on nodes that are starved of CPU, the next one may be no better. So
-  each such election doubles the timeout (``Patience``). It is back to normal as soon as a leader is steady.
+- If a leader is replaced before it is *stable* (continuously alive for a base timeout), as on CPU-starved nodes, its
+  successor may do no better. So each such election doubles the timeout (``ElectionTimeout``), until a leader is stable.
 """
 
 from __future__ import annotations
@@ -34,23 +34,23 @@ _LATELY_HEARTBEATS = 3
 #: The election timeout grows to at most this multiple. By default a leader that hangs is then still replaced before
 #: calls raise QuorumLost.
 _MOST_PATIENCE = 4
-#: A longer timeout is halved after this many ordinary ones without an election, since by then an election may help.
+#: A raised timeout is halved after this many base timeouts without an election, since by then an election may help.
 _PATIENCE_LASTS = 40
 #: Clients' probes count as one series for this many election timeouts after the first.
 _PROBES_LAST = 3
 
 
 class Patience:
-    """The election timeout, which grows while elections do not help.
+    """The election timeout, with exponential backoff while elections produce no stable leader.
 
-    A leader is **steady** once its signs of life have come without a gap for an ordinary timeout. A leader that was
-    steady until it fell silent has simply failed, and the election after it changes nothing here.
+    A leader is **stable** once its signs of life have come without a gap for a base timeout. A leader that was stable
+    until it fell silent has simply failed, so the following election causes no backoff.
     """
 
     def __init__(self, config: Config) -> None:
         self.timeout_s = self._ordinary_s = config.election_timeout_s
         self._gap_s = _LATELY_HEARTBEATS * config.heartbeat_interval_s
-        #: The ballot of the last sign of life. None if the next election has another reason than the leader's silence.
+        #: The ballot of the last sign of life. None if the next election is not caused by the leader's silence.
         self._ballot: Ballot | None = None
         #: The first and the last sign of life since the last gap.
         self._first_s = self._last_s = -math.inf
@@ -58,7 +58,10 @@ class Patience:
         self._changed_at_s = -math.inf
 
     def record_sign_of_life(self, ballot: Ballot, now_s: float) -> None:
-        """Record a sign of life of this ballot's leader: a heartbeat, or on the leader itself a majority's answer."""
+        """Record that this ballot's leader is alive, and adjust the timeout: back off, reset or decay it.
+
+        The evidence is a heartbeat or, on the leader itself, a majority's reply.
+        """
         follows_election = self._ballot is not None and self._ballot != ballot
         if follows_election and not self._is_steady:
             self.timeout_s = min(2 * self.timeout_s, _MOST_PATIENCE * self._ordinary_s)
@@ -74,7 +77,7 @@ class Patience:
             self._changed_at_s = now_s
 
     def expect_election(self) -> None:
-        """Do not count the next election: the leader's connection has closed, or its view has ended."""
+        """Exempt the next election from backoff: the leader's connection has closed, or its view has ended."""
         self._ballot = None
 
     @property
@@ -119,7 +122,7 @@ class LeaderElection:
         #: Whether this replica must not lead, because its state is known to be wrong.
         self.is_barred = False
         self.patience = Patience(config)
-        #: Whether ``deadline_s`` is this replica's turn in ``schedule_candidacy``, and not an election timeout.
+        #: Whether ``deadline_s`` is a staggered start from ``schedule_candidacy``, and not an election timeout.
         self._is_in_line = False
         #: Whether this replica has never been a candidate that a majority has answered.
         self._is_new = True
@@ -136,7 +139,7 @@ class LeaderElection:
     def schedule_candidacy(self, now_s: float, n_replicas: int, first_ordinal: int = 0) -> None:
         """Schedule this replica's candidacy, staggered so that the replicas try one after another.
 
-        The replicas take turns in the order of their ordinals, starting at ``first_ordinal`` and wrapping around.
+        The replicas go in the order of their ordinals, starting at ``first_ordinal`` and wrapping around.
         """
         self.leader = None
         self._is_in_line = True
@@ -144,7 +147,7 @@ class LeaderElection:
         self.deadline_s = now_s + n_before * self._heartbeat_interval_s * (1 + self._rng.random())
 
     def schedule_candidacy_now(self, now_s: float) -> None:
-        """Have this replica become a candidate at the next tick, without waiting for its turn."""
+        """Make this replica a candidate at the next tick, without staggering."""
         self.schedule_candidacy(now_s, n_replicas=1)
 
     def become_candidate(self, now_s: float) -> None:
@@ -165,7 +168,7 @@ class LeaderElection:
         self.leader_ballot = ballot
 
     def stand_back(self, now_s: float) -> None:
-        """Give up the candidacy, because another replica hears from the leader."""
+        """Abandon the candidacy, because another replica hears from the leader."""
         self.candidacy = Candidacy.FOLLOWER
         self.wait(now_s)
 
@@ -178,13 +181,13 @@ class LeaderElection:
         self.wait(now_s)
 
     def record_heartbeat(self, ballot: Ballot, now_s: float) -> None:
-        """Record a heartbeat of the leader that this replica follows, and begin its election timeout anew."""
+        """Record a heartbeat of the leader that this replica follows, and reset the election timeout."""
         self.heard_at_s = now_s
         self.patience.record_sign_of_life(ballot, now_s)
         self.wait(now_s)
 
     def hears_leader(self, now_s: float) -> bool:
-        """Return whether the leader has said something within the last few heartbeats."""
+        """Return whether a heartbeat from the leader has arrived within the last few heartbeat intervals."""
         return now_s - self.heard_at_s <= _LATELY_HEARTBEATS * self._heartbeat_interval_s
 
     def record_probe(self, next_slot: int, applied_slot: int, now_s: float) -> bool:
@@ -192,7 +195,7 @@ class LeaderElection:
 
         Probes must keep coming for half an election timeout, since the client may not have found a new leader yet. This
         replica must also have executed all slots that were in its log at the first probe. Otherwise it lags, and would
-        serve all other clients worse than the present leader does.
+        serve all other clients worse than the current leader does.
         """
         if self.candidacy is not Candidacy.FOLLOWER or self.leader is None or not self.hears_leader(now_s):
             return False
@@ -203,13 +206,13 @@ class LeaderElection:
         return now_s - first.at_s >= timeout_s / 2 and applied_slot >= first.next_slot
 
     def record_ballot(self, ballot: Ballot) -> None:
-        """Remember a ballot that an acceptor has promised, so that this replica's next one is higher."""
+        """Record a ballot that an acceptor has promised, so that this replica's next ballot is higher."""
         self.highest_round = max(self.highest_round, ballot.round)
 
     def decide_to_scout(self, promised: Collection[Ballot], quorum: int, now_s: float) -> bool:
-        """Return whether this candidate raises its ballot now, given the ballots that acceptors have promised.
+        """Return whether this candidate has won its pre-vote and starts phase 1, given the acceptors' promised ballots.
 
-        A replica that has just started gives up its first candidacy if the acceptors have promised some earlier leader.
+        A replica that has just started abandons its first candidacy if the acceptors have promised an earlier leader.
         That leader may still be working, and may not have reached this replica yet.
         """
         if self.candidacy is not Candidacy.CANDIDATE or self.is_barred:
@@ -228,7 +231,7 @@ class LeaderElection:
     def next_ballot(self) -> Ballot:
         """Return a ballot above every one seen.
 
-        It has this replica's incarnation, because after a restart the replica may use a round again (Rule P1).
+        It includes this replica's incarnation, because after a restart the replica may reuse a round (Rule P1).
         """
         self.highest_round += 1
         return Ballot(self.highest_round, self._me.index, self._me.incarnation)

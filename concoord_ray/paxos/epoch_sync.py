@@ -1,7 +1,7 @@
 """Make the leader of a new epoch wait until the other replicas have entered it.
 
-A replica enters the next epoch as soon as its log reaches a stop-sign, and may then be the only replica that knows of
-that epoch. Two things wait until the other replicas have followed:
+An epoch is one membership (*view*), and ends with a *stop-sign* in the log. A replica enters the next epoch as soon as
+its log reaches the stop-sign, and may be the only replica that knows of that epoch. So two things wait for the others:
 
 - **The first proposal** (Rule P9). If the leader answered calls and were then lost, no replica would ask the new
   epoch's acceptors for those calls.
@@ -27,7 +27,7 @@ _SILENT_HEARTBEATS = 5
 
 
 class EpochSync:
-    """Tracks which replicas have entered the current epoch, and which of the rest are worth waiting for."""
+    """Tracks which replicas have entered the current epoch, and which of the others are worth waiting for."""
 
     def __init__(self, progress: ProgressTracker, truncation: Truncation, config: Config, now_s: float) -> None:
         self._progress = progress
@@ -54,7 +54,7 @@ class EpochSync:
         self._silent.discard(replica)
 
     def begin_epoch(self, now_s: float, *, leads_on: bool) -> None:
-        """Begin an epoch. ``leads_on`` is true if this replica led the previous epoch and starts phase 1 at once."""
+        """Begin an epoch. ``was_leading`` is true if this replica led the previous epoch and starts phase 1 at once."""
         self._entered_at_s = now_s
         self._leads_on = leads_on
         for replica, connected_at_s in self._connected_at_s.items():
@@ -69,7 +69,7 @@ class EpochSync:
         """
         leader.is_held = leader.view.epoch > 0 and leader.adopted_below == leader.view.first_slot
         self._elected_at_s = now_s
-        if not self._leads_on:  # Only a leader that has just been sending heartbeats knows who is silent.
+        if not self._leads_on:  # Only a leader that has just been sending heartbeats knows which replicas are silent.
             self._silent.clear()
         self._leads_on = False
 
@@ -100,8 +100,8 @@ class EpochSync:
     def _awaited_replicas(self, view: View) -> set[Member]:
         """Return the connected replicas to wait for.
 
-        A successor that has yet to replace a replica of the view is left out: calls must not wait while it fetches a
-        snapshot.
+        This excludes a successor, which has yet to replace a replica of the view: calls must not wait while it fetches
+        a snapshot.
         """
         awaited = set()
         for replica in self._connected_at_s:

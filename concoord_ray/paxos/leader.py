@@ -1,4 +1,4 @@
-"""The leader: one scout per leadership, one commander per slot (*Paxos Made Moderately Complex*, figures 6 and 7).
+"""The leader: a scout runs phase 1, and one commander per slot phase 2 (*Paxos Made Moderately Complex*, figures 6, 7).
 
 Invariants:
 
@@ -15,8 +15,8 @@ Deviations from the paper:
 - slots that the learner knows as decided are not proposed again;
 - even after phase 1, the leader repeats p1a to acceptors that have not answered, since an acceptor joins a view only by
   a p1a;
-- phase 2 first asks a bare majority, those acceptors that answer soonest, and the remaining acceptors only if an answer
-  is late.
+- phase 2 uses a *thrifty quorum*: it first asks only the fastest majority, and the remaining acceptors (the *reserve*)
+  only if a reply is late.
 """
 
 from __future__ import annotations
@@ -46,14 +46,14 @@ from concoord_ray.paxos.messages import (
     is_stop_sign,
 )
 
-#: If a majority has not answered within this time, the acceptors that were left out at first are asked too.
+#: If a majority has not answered within this time, the reserve acceptors are asked too.
 LATE_S = 0.02
 #: A value of this size or more is *bulk*. It takes long to send and to store.
 _BULK_BYTES = 512 << 10
 #: The answer to a bulk value may take this much longer for each ``_BULK_BYTES``.
 _S_PER_BULK = 0.005
-#: The acceptors count as *close* for ``_CLOSE_FOR_S`` after a majority has voted within this time. Only the quickest
-#: vote shows the network and the disks: a busy leader is late to read the others.
+#: The acceptors count as *close* for ``_CLOSE_FOR_S`` after a majority has voted within this time. Only the minimum
+#: latency reflects the network and the disks, since a busy leader often reads votes late.
 _CLOSE_S = 0.0005
 _CLOSE_FOR_S = 1.0
 
@@ -102,9 +102,9 @@ class Leader:
         self.is_held = False
         #: The acceptors to ask first. All are asked until it is known which answer soonest.
         self.thrift = Thrift(view.acceptors)
-        #: The same for bulk values, which are too costly to send to all acceptors only to see who answers first.
+        #: The same for bulk values, which are too costly to send to all acceptors only to find the fastest.
         self.bulk_thrift = self.thrift
-        #: If phase 1 asks for slots that an acceptor has dropped: the first slot that this acceptor keeps. Otherwise 0.
+        #: If phase 1 asks for slots that an acceptor has truncated: that acceptor's first retained slot. Otherwise 0.
         self.dropped_below = 0
         #: Whether the acceptors were close at the last decision, so that waiting for a vote costs little.
         self.are_acceptors_close = False
@@ -116,7 +116,7 @@ class Leader:
         self._scout: _Scout | None = None
         self._window = config.max_slots_in_flight
         self._commanders: dict[int, _Commander] = {}
-        #: Slots adopted in phase 1, in order, that wait for room in the window.
+        #: Slots adopted in phase 1, in order, that wait for capacity in the window.
         self._adopted: deque[Decided] = deque()
 
     @property
@@ -167,14 +167,17 @@ class Leader:
         return slot
 
     def receive_p1b(self, source: Member, message: P1b, known: Callable[[int], bytes | None], now_s: float) -> bool:
-        """Handle a p1b, and return whether it completed phase 1. ``known(slot)`` returns a decided value, or None."""
+        """Merge one page of a p1b, and request the next page if there is one. Return whether phase 1 is now complete.
+
+        ``known(slot)`` returns a slot's decided value, or None.
+        """
         scout = self._scout
         if scout is None or not message.ballot == message.promised == self.ballot:
             return False
         if scout.owed.get(source) != message.from_slot:  # A page that is repeated, or out of order.
             return False
         if message.truncated_below > scout.from_slot and not self.is_leading:
-            # The acceptor cannot report values that may be chosen. Counting it, we might fill their slots with others.
+            # This acceptor has truncated values that may be chosen. If it counted, they might be overwritten.
             self.dropped_below = max(self.dropped_below, message.truncated_below)
             return False
         if not self.is_leading:
@@ -203,7 +206,7 @@ class Leader:
         if now_s - commander.sent_at_s < _CLOSE_S:
             self._close_until_s = now_s + _CLOSE_FOR_S
         self.are_acceptors_close = now_s < self._close_until_s
-        if not commander.spared:  # All acceptors were asked, so those that have answered are the quickest.
+        if not commander.spared:  # All acceptors were asked, so the voters are the fastest majority.
             self.thrift = self.bulk_thrift = Thrift.of(self.view, commander.accepted_by)
         return Decided(message.slot, commander.value)
 
@@ -222,9 +225,9 @@ class Leader:
                 self._outputs.send.append(Send((acceptor,), P2a(self.view.epoch, self.ballot, slot, commander.value)))
 
     def ask_spared(self, sent_before_s: float = math.inf) -> None:
-        """Send p2a to the acceptors left out at first, for undecided slots proposed up to ``sent_before_s``.
+        """Send p2a to the reserve acceptors, for the undecided slots that were proposed up to ``sent_before_s``.
 
-        A bulk value gets more time.
+        A bulk value gets extra time in proportion to its size.
         """
         for slot, commander in self._commanders.items():
             extra_s = len(commander.value) // _BULK_BYTES * _S_PER_BULK
@@ -250,7 +253,7 @@ class Leader:
 
     @staticmethod
     def _gather(scout: _Scout, accepted: tuple[PValue, ...]) -> None:
-        """Keep for each slot the value of the highest ballot, because that one may be chosen already (Rule P4)."""
+        """Keep each slot's value with the highest ballot, because that value may be chosen already (Rule P4)."""
         for pvalue in accepted:
             best = scout.shown.get(pvalue.slot)
             if best is None or pvalue.ballot > best.ballot:

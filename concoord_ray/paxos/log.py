@@ -1,5 +1,8 @@
 """One replica's log: the decided values, in slot order.
 
+A *stop-sign* is a value that ends an epoch, and voids that epoch's decisions for later slots (Rule P6). A decision
+beyond a gap is therefore tentative, unless it is *final*: sent by a replica whose log has no gap below it.
+
 Invariants:
 
 - a slot has one executed value. If a different value is learned for the slot, the replica stops (``Diverged``) before
@@ -36,16 +39,14 @@ class _Early(NamedTuple):
 class Learner:
     """The decided log from ``first_slot`` on, and decisions beyond its first gap.
 
-    This is the learner of *Paxos Made Moderately Complex*, section 2.1. A decision that another replica sends is
-    **final**: that replica has no gap below it. A decision that this replica makes as leader, beyond a gap, may be
-    void, because a stop-sign may turn up in the gap (Rule P6). It becomes final when the gap is filled without a
-    stop-sign; until then a final value for the same slot replaces it.
+    This is the learner of *Paxos Made Moderately Complex*, section 2.1. A tentative decision becomes final when the gap
+    is filled without a stop-sign; until then a final value for the same slot replaces it.
     """
 
     def __init__(self, first_slot: int = 0) -> None:
         #: The first slot whose decision is not known.
         self.next_slot = first_slot
-        #: The first slot whose value is kept; the values below it are dropped.
+        #: The first slot whose value is retained; the values below it are truncated.
         self.first_slot = first_slot
         #: The values from ``first_slot`` up to ``next_slot``, and their size.
         self._log: list[bytes] = []
@@ -54,7 +55,7 @@ class Learner:
         self._beyond: dict[int, _Early] = {}
 
     def value_of(self, slot: int) -> bytes | None:
-        """Return the decided value of a slot, None if it is not known or not kept any more."""
+        """Return the decided value of a slot, or None if it is unknown or truncated."""
         if slot < self.next_slot:
             return self._log[slot - self.first_slot] if slot >= self.first_slot else None
         beyond = self._beyond.get(slot)

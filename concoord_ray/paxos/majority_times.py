@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 from collections import deque
 
-#: A replica that reaches a majority within this time is near enough, however near the others are.
+#: A latency up to this is good enough for a leader, even if other replicas have lower latencies.
 NEAR_S = 0.01
-#: ``MajorityTimes`` has this many samples, each the quickest round in a period of this length.
+#: ``MajorityTimes`` holds this many samples, each the fastest round in a period of this length.
 _SAMPLES = 24
 _SAMPLE_S = 0.25
 #: A leader asks the followers for their times once this many of its samples in a row are above ``NEAR_S``.
 _FAR_SAMPLES = 3
-#: The samples are void after this long without a new one.
+#: The samples are stale after this long without a new sample.
 _STALE_S = 3.0
 
 
@@ -48,7 +48,7 @@ class MajorityTimes:
             self.samples_s[-1] = took_s
 
     def quantile_s(self, share: float, now_s: float) -> float:
-        """Return the sample that this share of the samples is below, or infinity if there are too few recent ones."""
+        """Return the ``share`` quantile of the samples, or infinity if there are too few recent samples."""
         if len(self.samples_s) != _SAMPLES or now_s - self._sampled_at_s > _STALE_S:
             return math.inf
         return sorted(self.samples_s)[int(share * _SAMPLES)]

@@ -1,17 +1,17 @@
-"""Choose the next view: of the wanted size, with dead acceptors replaced, and without replicas that are long away.
+"""Plan the next view (membership): of the wanted size, with dead acceptors replaced, and without long-absent replicas.
 
 The leader makes this choice alone. Safety does not depend on the choice, because a new view takes effect only once a
 majority of the current acceptors has accepted the stop-sign that names it.
 
 - An acceptor that is silent is replaced by another incarnation at its index, if the new incarnation answers (Rule P8).
   An acceptor that still answers is never replaced, whatever Ray believes.
-- An absent replica stays in the view, since replicas do not vote. It is removed only when the log that is kept for it
-  grows long, and is added again when it has caught up.
-- A replica that answers but has long made no progress is left out in the same way, if the view has another working
-  replica besides the leader. Otherwise it would hold up truncation for everybody.
-- A member moves to another node by being replaced with a successor: acceptor 2 with acceptor 102, for example. The two
-  have the same ordinal. The successor enters the view as soon as it answers and, if it is a replica,
-  has caught up. This is never undone, so a member that was replaced can be stopped.
+- An absent replica stays in the view, since replicas do not vote. It is removed only when the log that is retained for
+  it grows long, and is added again when it has caught up.
+- A *stalled* replica, which answers but has long made no progress, is removed in the same way if the view has another
+  working replica besides the leader. Otherwise it would block log truncation on all members.
+- A member moves to another node by being replaced with a *successor*: acceptor 2 with acceptor 102, for example. The
+  two have the same *ordinal*, 2. The successor enters the view as soon as it answers and, if it is a replica, has
+  caught up. This is never undone, so a member that was replaced can be stopped.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Size(NamedTuple):
 def is_reached(size: Size, resized_slot: int, standings: Sequence[tuple[View | None, int]]) -> bool:
     """Return whether the resize to ``size``, requested by the command in ``resized_slot``, is complete.
 
-    Once it is complete, the surplus members can be stopped. ``standings`` has the view and the durable slot of each
+    Once it is complete, the surplus members can be stopped. ``statuses`` contains the view and the durable slot of each
     remaining replica that has answered. All remaining replicas must have answered, and must be in the same view, which
     has this size and began after ``resized_slot``. An earlier view does not count, even of the same size: a leader of
     that view may have proposed a stop-sign for another size before it died, and a later leader may still adopt it.
@@ -101,13 +101,13 @@ class ViewPlanner:
         self._listed = {acceptor.index: acceptor for acceptor in acceptors}
 
     def record_answer(self, acceptor: Member, now_s: float) -> None:
-        """Note that an acceptor has answered."""
+        """Record that an acceptor has answered."""
         self.heard_at_s[acceptor] = now_s
         if self._closed:
             self._closed.discard(acceptor)
 
     def disconnected(self, acceptor: Member) -> None:
-        """Note that the connection to an acceptor was closed."""
+        """Record that the connection to an acceptor was closed."""
         if acceptor in self.heard_at_s:
             self._closed.add(acceptor)
 
@@ -150,9 +150,9 @@ class ViewPlanner:
         return View(epoch=view.epoch + 1, acceptors=acceptors, replicas=replicas, first_slot=stop_slot + 1)
 
     def choose_acceptors(self, view: View, now_s: float) -> tuple[Member, ...]:
-        """Return the acceptors that the next view should have."""
+        """Return the next view's acceptors: per ordinal, a live replacement if one is due, or else the incumbent."""
         incumbents = {ordinal_of(acceptor.index): acceptor for acceptor in view.acceptors}
-        # For each ordinal, the living acceptor with the highest index: the latest successor.
+        # For each ordinal, the live acceptor with the highest index: the latest successor.
         newest = {
             ordinal_of(index): acceptor
             for index, acceptor in sorted(self._listed.items())
@@ -166,12 +166,12 @@ class ViewPlanner:
                 chosen.append(newcomer)
             elif incumbent is not None:
                 chosen.append(incumbent)
-        # A view without a living majority could decide nothing, not even its own end (Rule P8).
+        # A view without a live majority could decide nothing, not even its own stop-sign (Rule P8).
         n_alive = sum(self._is_alive(acceptor, now_s) for acceptor in chosen)
         return tuple(chosen) if 2 * n_alive > len(chosen) else view.acceptors
 
     def _may_replace(self, newcomer: Member, incumbent: Member, now_s: float) -> bool:
-        """Return whether the newcomer is a successor of the incumbent, or another incarnation of a silent one."""
+        """Return whether the newcomer is the incumbent's successor, or a new incarnation of a silent incumbent."""
         if newcomer.index == incumbent.index:
             return not self._has_answered_since(incumbent, now_s - _REPLACE_AFTER_S)
         return newcomer.index > incumbent.index
@@ -182,7 +182,7 @@ class ViewPlanner:
         is_log_long = is_long(log_bytes, self._config)
         wanted = [self._replica_for(ordinal, view) for ordinal in range(self.size.replicas)]
         chosen = [index for index in wanted if self._may_be_in_view(index, view, is_log_long=is_log_long)]
-        # A stalled replica would hold up truncation for everybody. It is left out if a working follower remains.
+        # A stalled replica would block log truncation. Leave it out if a working follower remains.
         working = [index for index in chosen if index == self._index or not progress.is_stalled(index)]
         if is_log_long and any(progress.report_of(index) is not None for index in working):
             chosen = working
@@ -193,7 +193,7 @@ class ViewPlanner:
         """Return the index of the replica that the next view should have at ``ordinal`` (see ``ordinal_of``).
 
         For ordinal 2, that is replica 2 until a successor such as replica 102 has caught up. A successor that is too
-        slow for that gets the place all the same, or a drain would last as long as the load.
+        slow to catch up is admitted anyway, or draining a node would last as long as the load does.
         """
         progress = self._progress
         incumbent = view.replica_at(ordinal)
@@ -205,7 +205,7 @@ class ViewPlanner:
         return max([incumbent, *ready])
 
     def _may_be_in_view(self, index: int, view: View, *, is_log_long: bool) -> bool:
-        """Return whether a replica may stay in the view, or may enter it because it can go on from the log."""
+        """Return whether a replica may stay in the view, or may enter it because it can continue from the log."""
         if index == self._index:
             return True
         if index in view.replicas:

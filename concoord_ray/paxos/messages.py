@@ -46,7 +46,7 @@ def ordinal_of(index: int) -> int:
 class Member(NamedTuple):
     """Identifies one incarnation of a member, such as acceptor 2. ``incarnation`` is a random number.
 
-    An acceptor that lost its promises comes back as another member (Rule P3).
+    An acceptor that has lost its promises restarts as a different member (Rule P3).
     """
 
     role: Role
@@ -90,7 +90,7 @@ class View(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Thrift(msgspec.Struct, frozen=True):
-    """Splits the acceptors into ``asked`` (at least a majority) and ``spared`` (asked only if an answer is late).
+    """Splits the acceptors into ``asked`` (at least a majority) and ``reserve`` (asked only if a reply is late).
 
     This is the thrifty mode of *There Is More Consensus in Egalitarian Parliaments* (Moraru et al., 2013).
     """
@@ -100,7 +100,7 @@ class Thrift(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, view: View, quickest: Container[Member]) -> Thrift:
-        """Return a ``Thrift`` that asks the ``quickest`` acceptors first, and spares the rest of the view."""
+        """Return a quorum that asks the ``quickest`` acceptors first, and holds the view's others in reserve."""
         asked = tuple(acceptor for acceptor in view.acceptors if acceptor in quickest)
         spared = tuple(acceptor for acceptor in view.acceptors if acceptor not in quickest)
         return cls(asked, spared)
@@ -123,7 +123,7 @@ def is_stop_sign(value: bytes) -> bool:
 
 
 def following_view(value: bytes) -> View | None:
-    """Return the view that follows a slot with this value, None if it is no stop-sign."""
+    """Return the view that follows a slot with this value, or None if the value is not a stop-sign."""
     if not is_stop_sign(value):
         return None
     try:
@@ -135,7 +135,7 @@ def following_view(value: bytes) -> View | None:
 class Ballot(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
     """The totally ordered name of one leadership: compared by round, then replica index, then incarnation.
 
-    It is the ballot of *Paxos Made Moderately Complex* (section 2.2), and has the leader's incarnation too (Rule P1).
+    It is the ballot of *Paxos Made Moderately Complex* (section 2.2), plus the leader's incarnation (Rule P1).
     """
 
     round: int
@@ -146,7 +146,7 @@ class Ballot(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False)
         return f"{self.round}.{self.replica}.{self.incarnation & 0xFFFF:04x}"
 
 
-#: Below every ballot that a leader can issue: what an acceptor has promised at first.
+#: Below every ballot that a leader can issue: an acceptor's initial promise.
 BOTTOM = Ballot(-1, -1, 0)
 
 
@@ -257,8 +257,8 @@ class Heartbeat(_Message, frozen=True, array_like=True, tag=8):
     """Leader to replica: I lead with ``ballot``, every slot below ``decided`` is decided.
 
     The log may be truncated below ``truncate_below``. ``time_ns`` is the leader's ensemble time, from which the next
-    leader continues. The timestamps in the log already keep ensemble time from going backwards; ``time_ns`` only keeps
-    it from standing still across a change of leader.
+    leader continues. The timestamps in the log already prevent ensemble time from going backwards; ``time_ns`` only
+    prevents it from standing still across a change of leader.
     """
 
     epoch: int
@@ -268,14 +268,14 @@ class Heartbeat(_Message, frozen=True, array_like=True, tag=8):
     time_ns: int = 0
     #: The leader has applied every slot below this one.
     applied_slot: int = 0
-    #: Whether the leader takes long to reach a majority of the acceptors. The followers then measure their own times.
+    #: Whether the leader's latency to a majority of the acceptors is high. The followers then measure their latencies.
     is_far: bool = False
     #: The leader's ``applied_slot`` a few heartbeats ago.
     recent_slot: int = 0
 
 
 class Progress(_Message, frozen=True, array_like=True, tag=11):
-    """Replica to leader, in answer to a heartbeat: how far I have come in ``epoch``.
+    """Replica to leader, in answer to a heartbeat: my progress in ``epoch``.
 
     Slots below ``applied_slot`` are applied, and those below ``durable_slot`` are in a snapshot on disk.
     """
@@ -287,11 +287,11 @@ class Progress(_Message, frozen=True, array_like=True, tag=11):
     contradicts_log: bool = False
     #: How long the replica usually takes to reach a majority of the acceptors. Infinite if unknown, or if it lags.
     majority_s: float = math.inf
-    #: The share of the time for which the leader's executor should work at most, so that this replica can catch up.
+    #: The maximum fraction of the time for which the leader's executor should work, so that this replica can catch up.
     pace: float = 1.0
-    #: Whether the replica had reached the heartbeat's ``recent_slot`` when that arrived, however long it was under way.
+    #: Whether the replica had reached the heartbeat's ``recent_slot`` on its arrival, regardless of network delay.
     keeps_up: bool = False
-    #: Whether the replica still lags although it has used up the pauses that it may ask for.
+    #: Whether the replica still lags although it has exhausted its budget for slowing the leader down.
     is_slow: bool = False
 
 
@@ -337,8 +337,8 @@ class SnapshotPull(_Message, frozen=True, array_like=True, tag=13):
 class SnapshotChunk(_Message, frozen=True, array_like=True, tag=14):
     """Replica to replica: one chunk of a snapshot, starting at byte ``offset``.
 
-    The snapshot has ``size_bytes`` in all, and covers the slots below ``slot``. ``number`` tells the snapshots of one
-    replica apart, since two snapshots of the same slot may differ in their bytes.
+    The snapshot has ``size_bytes`` in all, and covers the slots below ``slot``. ``number`` distinguishes the snapshots
+    of one replica, since two snapshots of the same slot may differ in their bytes.
     """
 
     slot: int
@@ -417,8 +417,7 @@ class Outputs(msgspec.Struct, gc=False):
 
     A core is stepped with one event after another, and appends to its ``Outputs``. The role then takes the outputs and
     carries them out: **everything in ``persist`` must be durable before anything in ``send`` of the same or a later
-    step leaves** (Rule P2). There must be no await between stepping and taking, so that outputs leave in the order in
-    which they were made.
+    step is sent** (Rule P2). There must be no await between stepping and taking, so that outputs stay in order.
     """
 
     persist: list[Record] = []

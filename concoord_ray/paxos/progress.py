@@ -1,4 +1,4 @@
-"""How far each replica has come: this one by its own account, and the others by their answers to heartbeats.
+"""Track each replica's progress through the log: locally, and for other replicas from their replies to heartbeats.
 
 The leader uses these reports to truncate the log, to choose the next view, and to find a replica to hand over to.
 
@@ -31,11 +31,11 @@ class _Standstill(NamedTuple):
 
 
 class ProgressTracker:
-    """One replica's own progress, and what it knows of the others'."""
+    """The local replica's progress, and the last reports of the other replicas."""
 
     def __init__(self, index: int, config: Config) -> None:
-        # This replica's own progress. The role and ``replication`` set these.
-        #: This replica has applied every slot below this one. It falls when a fault record or a snapshot sends the
+        # The local progress. The role and ``replication`` set these.
+        #: This replica has applied every slot below this one. It decreases when a fault record or a snapshot rolls the
         #: executor back.
         self.applied_slot = 0
         #: The highest ``applied_slot`` so far. Calls in the slots below it may have been answered.
@@ -49,7 +49,7 @@ class ProgressTracker:
         self.contradicts_log = False
         #: Whether this follower lags behind the leader's executor (``replication.catching_up``).
         self.is_lagging = False
-        #: Whether this follower has yet to take the leader's state, because its own differs.
+        #: Whether this follower's state has diverged, and has yet to be replaced with the leader's.
         self.differs_from_leader = False
         #: For ``Progress.pace`` and ``Progress.is_slow``.
         self.asked_pace = 1.0
@@ -69,7 +69,7 @@ class ProgressTracker:
         self._heartbeats_per_election = math.ceil(config.election_timeout_s / config.heartbeat_interval_s)
 
     def make_report(self, epoch: int) -> Progress:
-        """Return this replica's own report."""
+        """Return the local replica's report."""
         applied_slot = min(self.applied_slot, self.stopped_slot)
         return Progress(
             epoch=epoch, applied_slot=applied_slot, durable_slot=self.durable_slot, contradicts_log=self.contradicts_log
@@ -84,12 +84,12 @@ class ProgressTracker:
         self._unanswered.pop(replica.index, None)
 
     def forget_report(self, replica: Member) -> None:
-        """Forget how far a replica has come, because it is disconnected, silent, or no longer listed."""
+        """Discard a replica's report, because the replica is disconnected, silent, or no longer listed."""
         self.reports.pop(replica, None)
         self.reported_at_s.pop(replica, None)
 
     def set_peers(self, peers: tuple[Member, ...]) -> None:
-        """Set the replicas whose addresses are known, and forget the reports of all others."""
+        """Set the replicas whose addresses are known, and discard the reports of all other replicas."""
         self._addressed = {peer.index for peer in peers}
         for replica in list(self.reports):
             if replica not in peers:
@@ -102,7 +102,7 @@ class ProgressTracker:
         self._applied_lately.clear()
 
     def count_heartbeat(self, view: View) -> None:
-        """Count the heartbeat that this leader is about to send. It is unanswered until a replica's report comes."""
+        """Count the heartbeat that this leader is about to send, to detect replicas that are silent or stalled."""
         self._applied_lately.append(self.applied_slot)
         others = {*view.replicas, *(replica.index for replica in self.reports)} - {self._index}
         for index in others:
@@ -118,7 +118,7 @@ class ProgressTracker:
             n_heartbeats = last.n_heartbeats + 1 if stands_still else 0
             self._standstills[replica.index] = _Standstill(report.applied_slot, n_heartbeats)
 
-    # Questions of the leader.
+    # The leader's queries.
 
     @property
     def recent_slot(self) -> int:
@@ -130,7 +130,7 @@ class ProgressTracker:
         return next((report for replica, report in self.reports.items() if replica.index == index), None)
 
     def count_reporting(self, view: View) -> int:
-        """Return how many other replicas of the view have reported lately."""
+        """Return how many other replicas of the view have reported recently."""
         return sum(index != self._index and self.report_of(index) is not None for index in view.replicas)
 
     def replicas_beyond(self, slot: int, view: View) -> dict[Member, Progress]:
@@ -147,7 +147,7 @@ class ProgressTracker:
     def has_caught_up(self, index: int, view: View, truncated_below: int, *, or_is_slow: bool = False) -> bool:
         """Return whether replica ``index`` is in the epoch of ``view``, and at most a few heartbeats behind.
 
-        With ``or_is_slow``, it is enough that the replica has come as near as it can under the present load.
+        With ``or_is_slow``, it is enough that the replica has come as close as it can under the current load.
         """
         report = self.report_of(index)
         if report is None or report.epoch != view.epoch:
@@ -156,7 +156,7 @@ class ProgressTracker:
             return False
         if report.applied_slot >= self.recent_slot:
             return True
-        # The reports of a far replica are always old, so its own word counts too, as long as the reports keep coming.
+        # A distant replica's reports are always stale, so trust its ``keeps_up`` flag while the reports keep coming.
         keeps_answering = self._unanswered.get(index, 0) < _CAUGHT_UP_HEARTBEATS
         return keeps_answering and (report.keeps_up or (or_is_slow and report.is_slow))
 

@@ -1,9 +1,11 @@
 """Ping the acceptors in rounds, to check that a majority is reachable and to learn which ballots they have promised.
 
-- A candidate raises its ballot only after such a round, so that one that is cut off deposes nobody (Rule P10).
-- A leader begins a round at every heartbeat, and steps down if no majority answers (Rule P11).
-- A leader confirms reads with a round (Rule R11).
-- A follower pings only to measure its ``MajorityTimes``.
+- A candidate raises its ballot only after such a round (pre-vote), so an isolated replica deposes no leader (Rule P10).
+- A leader begins a round at every heartbeat, and steps down if no majority answers (CheckQuorum, Rule P11).
+- A leader confirms reads with a round (read index, Rule R11).
+- A follower pings only to measure its latency (``MajorityTimes``).
+
+A *thrifty* round first pings only the fastest majority, and the remaining acceptors (the *reserve*) if a reply is late.
 """
 
 from __future__ import annotations
@@ -40,8 +42,8 @@ class QuorumCheck:
         self.round: PingRound | None = None
         #: The last round that a majority has answered with this replica's ballot while it led.
         self.confirmed_nonce = _NO_ROUND
-        #: The acceptors that answer pings soonest. This is separate from ``Leader.thrift``, because an acceptor with a
-        #: slow disk may answer pings quickly and p2a messages slowly.
+        #: The acceptors that answer pings fastest. This is separate from ``Leader.thrifty_quorum``, because an acceptor
+        #: with a slow disk may answer pings quickly and p2a messages slowly.
         self.thrift = Thrift(view.acceptors)
         self.times = MajorityTimes()
         self._outputs = outputs
@@ -54,8 +56,7 @@ class QuorumCheck:
     def begin(self, view: View, now_s: float, *, is_thrifty: bool = False) -> PingRound:
         """Begin a round of pings. Answers to earlier rounds no longer count.
 
-        A thrifty round first goes only to the quickest majority. But once per heartbeat interval every round goes to
-        all acceptors, to learn which are alive and which answer soonest.
+        Once per heartbeat interval, even a thrifty round goes to all acceptors, to learn which are alive and fastest.
         """
         if now_s >= self._ask_all_at_s:
             self._ask_all_at_s = now_s + self._config.heartbeat_interval_s
@@ -74,20 +75,20 @@ class QuorumCheck:
     def end_confirmed(self, confirmed: PingRound, ballot: Ballot) -> None:
         """End a round in which a majority has answered with ``ballot``, which is this leader's."""
         self.confirmed_nonce = confirmed.nonce
-        if not confirmed.spared:  # All acceptors were asked, so those that have answered are the quickest.
+        if not confirmed.spared:  # All acceptors were asked, so those that have answered are the fastest majority.
             quickest = [acceptor for acceptor, promised in confirmed.promised.items() if promised == ballot]
             self.thrift = Thrift.of(confirmed.view, quickest)
         self.round = None
 
     def ask_spared(self) -> None:
-        """Ping the acceptors that the current round has left out so far."""
+        """Ping the reserve acceptors, which the current round has left out so far."""
         if self.round is not None and self.round.spared:
             spared = self.round.spared
             self.round.spared = ()
             self._ping(spared, self.round.view, self.round.nonce)
 
     def probe(self, acceptors: tuple[Member, ...], view: View) -> None:
-        """Ping acceptors that are not in the view, to learn whether they live."""
+        """Ping acceptors that are not in the view, to learn whether they are alive."""
         if acceptors:
             self._ping(acceptors, view, _NO_ROUND)
 
@@ -110,7 +111,7 @@ class QuorumCheck:
             self.ask_spared()
 
     def _repeat(self, current: PingRound, own_ballot: Ballot | None, now_s: float) -> None:
-        """Ping the acceptors again that have not answered, or not with the ballot of this leader or scout."""
+        """Ping again each acceptor that has not answered, or has not answered with this leader's or scout's ballot."""
         current.sent_at_s = now_s
         current.spared = ()
         missing = []

@@ -1,13 +1,13 @@
-"""Consensus in one replica, which follows, campaigns, leads and learns.
+"""The consensus core of one replica, as follower, candidate, leader and learner. It does no I/O.
 
-``election`` says when to lead, ``leader`` runs phases 1 and 2, and ``log`` puts decisions in order. This file passes
-events between them and the other parts of the folder, and sends and answers heartbeats. Its user feeds events in
-(``receive``, ``connected``, ``disconnected``, ``tick``), proposes values with ``leader.propose``, and performs
-``outputs``.
+``election`` decides when to lead, ``leader`` runs phase 1 (*scouting*) and phase 2, and ``log`` orders the decisions.
+This module routes events between those parts, and sends and answers heartbeats. Its user feeds in events (``receive``,
+``connected``, ``disconnected``, ``tick``), proposes values with ``leader.propose``, and carries out ``outputs``. A
+*view* is the membership of one *epoch*, which a *stop-sign* in the log ends.
 
-Reads follow Rules R11 and R12: ``confirm`` begins a round of pings, and ``read_barrier`` is the slot to wait for. If a
-majority answers with this leader's ballot, no later leader can have decided anything before the round began. Nor can an
-earlier leader have ended the epoch, because this leader's phase 1 would have found the stop-sign.
+Reads use a read index (Rules R11 and R12): ``confirm`` starts a round of pings, and ``read_barrier`` is the slot to
+wait for. If a majority answers with this leader's ballot, no later leader can have decided anything before the round
+began. Nor can an earlier leader have ended the epoch, because this leader's phase 1 would have found the stop-sign.
 """
 
 from __future__ import annotations
@@ -56,8 +56,7 @@ from concoord_ray.paxos.progress import ProgressTracker
 from concoord_ray.paxos.quorum_check import QuorumCheck
 from concoord_ray.paxos.truncation import Truncation
 
-#: ``majority_heard_at_s`` is recomputed only once it is this old, since that costs more than the rest of handling an
-#: acceptor's answer.
+#: ``majority_heard_at_s`` is recomputed only once it is this old, since that dominates the cost of handling a vote.
 _HEARD_PRECISION_S = 0.01
 #: A follower reports this quantile of its ``MajorityTimes``.
 _UPPER_QUARTILE = 0.75
@@ -83,8 +82,8 @@ class Replica:
         self.progress = ProgressTracker(me.index, config)
         self.truncation = Truncation(me.index, self.progress, config)
         self._exchange = DecisionExchange(self.outputs, self.learner, config)
-        #: The slot that this replica needed next when it found that other members had dropped it. None if that never
-        #: happened. A replica that starts in a later epoch than the first needs a snapshot from the beginning.
+        #: The slot that this replica needed next when it found that other members had truncated it; None if that never
+        #: happened. A replica that starts after the first epoch needs a snapshot from the outset.
         self._behind_at: int | None = 0 if view.first_slot > 0 else None
 
         # Leadership.
@@ -97,11 +96,11 @@ class Replica:
         self._next_heartbeat_s = now_s
         #: Ensemble time for heartbeats. Set it before each ``tick``.
         self.time_ns = 0
-        #: Whether this leader starts no slots or reads for now, so that ``replication.leadership_transfer`` can measure
-        #: its link.
+        #: Whether this leader pauses new slots and reads, so that ``replication.leadership_transfer`` can measure its
+        #: link.
         self.is_pausing = False
-        #: A text on this replica's link, if that was slow while it led. As a follower it then goes on measuring, until
-        #: the link is quick again.
+        #: A description of this replica's link, if that was slow while it led. As a follower it then continues to
+        #: measure the link until it is fast again.
         self.slow_link = ""
 
         # Changes of the view.
@@ -110,7 +109,7 @@ class Replica:
         #: Whether the run is to end. As leader this replica then serves no client, and proposes the last view.
         self.is_ending = view.is_last
 
-    # Questions.
+    # Queries.
 
     @property
     def is_leader(self) -> bool:
@@ -119,7 +118,7 @@ class Replica:
 
     @property
     def may_confirm(self) -> bool:
-        """Whether ``confirm`` may be called now. After a stop-sign the next epoch may decide without us (Rule R12)."""
+        """Whether ``confirm`` may be called. After a stop-sign, the next epoch may have another leader (Rule R12)."""
         return self.leader.may_propose and not self.is_pausing
 
     @property
@@ -135,7 +134,7 @@ class Replica:
 
     @property
     def pace(self) -> float:
-        """The share of the time for which the executor may work. It is below 1 on a leader whose followers catch up."""
+        """The fraction of the time for which the executor may work. A leader lowers it to let followers catch up."""
         if not self.is_leader:
             return 1.0
         return min((report.pace for report in self.progress.reports.values()), default=1.0)
@@ -167,7 +166,7 @@ class Replica:
         return not self.view.is_last and self.leader.may_propose and self._epoch_sync.is_complete(self.view, now_s)
 
     def is_at_rest(self, now_s: float) -> bool:
-        """Return whether this replica leads without a slot in flight, or follows a leader that it hears."""
+        """Return whether this replica leads with no slot in flight, or follows a leader that it has recently heard."""
         if self.is_ending or self.is_behind:
             return False
         if self.is_leader:
@@ -176,7 +175,7 @@ class Replica:
 
     @property
     def due_at_s(self) -> float:
-        """When a replica at rest next needs a ``tick``: for its heartbeat, or to suspect the leader."""
+        """When a quiescent replica next needs a ``tick``: for its heartbeat, or to suspect the leader."""
         return self._next_heartbeat_s if self.is_leader else self.election.deadline_s
 
     # Requests.
@@ -205,12 +204,12 @@ class Replica:
         else:
             self._step_down(None if self.is_leader else self.election.leader, BOTTOM, now_s)
         self._deliver(self.learner.take_ready(), now_s)
-        if self.election.leader is None:  # Campaign in turn, as a newly started replica does.
+        if self.election.leader is None:  # Schedule a staggered candidacy, as a newly started replica does.
             self.election.schedule_candidacy(now_s, len(self.view.replicas))
         return True
 
     def redeliver_from(self, slot: int) -> bool:
-        """Queue all decisions from ``slot`` on for execution again. Return False if the log lacks that slot."""
+        """Queue all decisions from ``slot`` on for execution again. Return False if that slot is not in the log."""
         if not self.learner.first_slot <= slot <= self.learner.next_slot:
             return False
         self.outputs.decisions[:] = self.learner.page(slot, self.learner.log_bytes)
@@ -235,7 +234,7 @@ class Replica:
         successors = tuple(peer for peer in self.peers if peer.index == index)
         if not successors:
             return False
-        self._exchange.send_unsent(self.peers, self.view.epoch)  # Stepping down would drop them.
+        self._exchange.send_unsent(self.peers, self.view.epoch)  # Stepping down would drop the unsent decisions.
         self.outputs.send.append(Send(successors, TakeOver(self.view.epoch, self.leader.ballot)))
         self.abdicate(now_s)
         return True
@@ -243,7 +242,7 @@ class Replica:
     # Events.
 
     def receive(self, source: Member, message: Message, now_s: float) -> None:
-        """Handle one message from an acceptor or another replica."""
+        """Dispatch one message. An acceptor's reply also counts as a sign of life, for the leader's quorum check."""
         if not (type(message) is P2b or type(message) is Pong or type(message) is P1b):
             self._receive_from_replica(source, message, now_s)
             return
@@ -262,7 +261,7 @@ class Replica:
             self._receive_p1b(source, message, now_s)
 
     def _receive_from_replica(self, source: Member, message: Message, now_s: float) -> None:
-        """Handle another replica's message, or a ``NewerView``, which acceptors send too."""
+        """Dispatch another replica's message, or a ``NewerView``, which acceptors send too."""
         if type(message) is Decisions:
             self._receive_decisions(source, message, now_s)
         elif type(message) is Heartbeat:
@@ -278,7 +277,7 @@ class Replica:
         elif type(message) is Behind and message.from_slot == self.learner.next_slot:
             self._behind_at = message.from_slot
         elif type(message) is NewerView and message.view.epoch > self.view.epoch:
-            # A replica enters a view only through its log or a snapshot, so this one has to find the stop-sign.
+            # A replica enters a view only through its log or a snapshot, so fetch the decisions up to the stop-sign.
             self._exchange.ask(self.peers, self.view.epoch, now_s)
 
     def receive_probe(self, now_s: float) -> None:
@@ -299,19 +298,19 @@ class Replica:
                 self._send_heartbeat((member,))
 
     def disconnected(self, member: Member, now_s: float) -> None:
-        """Handle a closed connection to ``member``. If that member was the leader, schedule a candidacy at once."""
+        """Handle a closed connection: stop relying on a lost acceptor, or schedule a candidacy after a lost leader."""
         self._epoch_sync.disconnected(member)
         self.progress.forget_report(member)
         self.membership.disconnected(member)
-        if member in self._acceptors:  # It may be one of the bare majority that is asked, so ask all.
+        if member in self._acceptors:  # It may be in the thrifty quorum, so ask all acceptors.
             self.leader.thrift = self.leader.bulk_thrift = self.quorum_check.thrift = Thrift(self.view.acceptors)
             self.leader.ask_spared()
             self.quorum_check.ask_spared()
         self._exchange.forget_request()
         if member == self.election.leader:
             self.election.patience.expect_election()
-            # The replica after the lost leader tries first. But one that lags would serve late, and one that differs
-            # may lack what callers were told. So these try last.
+            # The replica after the lost leader tries first. A lagging replica would be slow to serve, and a diverged
+            # replica may contradict earlier replies, so both try last.
             last = self.me if self.progress.is_lagging or self.progress.differs_from_leader else member
             self.election.schedule_candidacy(now_s, len(self.view.replicas), first_ordinal=ordinal_of(last.index) + 1)
 
@@ -332,6 +331,7 @@ class Replica:
     # Following.
 
     def _receive_heartbeat(self, source: Member, message: Heartbeat, now_s: float) -> None:
+        """Follow a heartbeat's sender unless its ballot or epoch is stale, report progress, and fetch missing slots."""
         if message.epoch < self.view.epoch:
             self.outputs.send.append(Send((source,), NewerView(self.view)))
             return
@@ -347,7 +347,7 @@ class Replica:
             self._step_down(source, message.ballot, now_s)
         self.election.record_heartbeat(message.ballot, now_s)
         self._answer_heartbeat(source, message, now_s)
-        # The leader sends decisions before the heartbeat that counts them, so missing ones are not just late.
+        # The leader sends decisions before the heartbeat that counts them, so missing decisions were lost, not delayed.
         if message.decided > self.learner.next_slot:
             self._exchange.ask((source,), self.view.epoch, now_s)
 
@@ -357,7 +357,10 @@ class Replica:
         return ballot < self.election.leader_ballot or (holds_ballot and ballot < self.leader.ballot)
 
     def _answer_heartbeat(self, leader: Member, heartbeat: Heartbeat, now_s: float) -> None:
-        """Report this follower's progress, and measure its link if the leader's is slow, or its own was."""
+        """Report this follower's progress, and measure its latency to the acceptors if leadership may need to move.
+
+        That is the case if the leader's link is slow, or if this replica's link was slow while it led.
+        """
         progress = self.progress
         times = self.quorum_check.times
         report = progress.make_report(self.view.epoch)
@@ -393,18 +396,18 @@ class Replica:
     # Campaigning.
 
     def _become_candidate(self, now_s: float) -> None:
-        """Become a candidate, and ping the acceptors. One that is cut off must not raise its ballot (Rule P10)."""
+        """Become a candidate, and ping the acceptors as a pre-vote: an isolated replica must not disrupt (Rule P10)."""
         self.leader.retire()
         self.quorum_check.end()
         self.election.become_candidate(now_s)
-        # Our view may have ended long ago. Peers answer with the decisions that we lack, and say if they hear a leader.
+        # The local view may be stale. Peers reply with any missing decisions, and say whether they hear a leader.
         self._exchange.forget_request()
         self._exchange.ask(self.peers, self.view.epoch, now_s)
         if self.me.index in self.view.replicas and self.learner.next_slot >= self.view.first_slot:
             self.quorum_check.begin(self.view, now_s)
 
     def _receive_following(self, message: Following, now_s: float) -> None:
-        """Give up a candidacy that has not raised its ballot yet, because another replica still hears the leader."""
+        """Withdraw a candidacy that has not raised its ballot yet, because another replica still hears the leader."""
         is_asking = self.election.candidacy is Candidacy.CANDIDATE and now_s < self.election.scout_at_s
         if is_asking and message.epoch == self.view.epoch and message.ballot >= self.election.leader_ballot:
             self.quorum_check.end()
@@ -422,7 +425,11 @@ class Replica:
         self.leader.scout(self.election.next_ballot(), self.learner.next_slot, now_s)
 
     def _receive_pong(self, source: Member, message: Pong, now_s: float) -> None:
-        """Count an answer to the round of pings. What a majority means depends on this replica's candidacy."""
+        """Count an acceptor's reply to the current round of pings, and act on a majority.
+
+        A follower only records the latency, a candidate has won its pre-vote and starts phase 1, a scout starts to send
+        heartbeats, and a leader has confirmed its leadership for pending reads.
+        """
         leader = self.leader
         if message.promised > leader.ballot:
             self._yield_to(message.promised, now_s)
@@ -430,12 +437,12 @@ class Replica:
         if pings is None or pings.nonce != message.nonce:
             return
         if message.truncated_below > self.learner.next_slot and not leader.is_leading:
-            self._behind_at = self.learner.next_slot  # It has dropped slots that we lack, so ignore its answer.
+            self._behind_at = self.learner.next_slot  # It has truncated slots that we need, so ignore its reply.
             return
         pings.promised[source] = message.promised
         if len(pings.promised) == leader.quorum:
             self.quorum_check.times.add(now_s - pings.began_at_s, now_s)
-            if self.election.candidacy is Candidacy.FOLLOWER:  # A follower only wanted to know that time.
+            if self.election.candidacy is Candidacy.FOLLOWER:  # A follower pings only to measure this latency.
                 self.quorum_check.end()
         if not leader.is_leading:
             self._scout_if_due(now_s)
@@ -444,8 +451,8 @@ class Replica:
         if leader.is_leading:
             self.quorum_check.end_confirmed(pings, leader.ballot)
         elif leader.is_scouting and not leader.dropped_below:
-            # A majority has promised, but may take long to report its values. Heartbeats keep the other replicas from
-            # beginning an election of their own meanwhile.
+            # A majority has promised, but may take long to report its values. Heartbeats prevent the other replicas
+            # from starting an election in the meantime.
             self.quorum_check.end()
             self.election.wait(now_s)
             self._send_heartbeat(self.peers)
@@ -485,9 +492,9 @@ class Replica:
             self._epoch_sync.release_proposals_if_due(self.leader, now_s)
 
     def _tick_as_leader(self, now_s: float) -> None:
+        """Step down if the quorum is lost. Otherwise send decisions, and run the work of each heartbeat interval."""
         self.election.patience.record_sign_of_life(self.leader.ballot, self.majority_heard_at_s)
-        # A leader that cannot reach the acceptors decides nothing, but its heartbeats would keep others from trying
-        # (Rule P11).
+        # A leader without a quorum decides nothing, but its heartbeats would suppress elections (Rule P11).
         if not self.has_quorum(now_s):
             self.abdicate(now_s)
             return
@@ -503,6 +510,7 @@ class Replica:
             self._reconfigure(now_s)
 
     def _send_heartbeat(self, to: tuple[Member, ...]) -> None:
+        """Assert this replica's ballot, and announce how far the log is decided, applied and safe to truncate."""
         heartbeat = Heartbeat(
             epoch=self.view.epoch,
             ballot=self.leader.ballot,
@@ -518,7 +526,7 @@ class Replica:
     # Views.
 
     def _reconfigure(self, now_s: float) -> None:
-        """Propose a stop-sign if the membership should change or the run end, and the last view change is complete."""
+        """Propose a stop-sign to change the members or to shut down, if needed and the last view change is complete."""
         if not self.may_change_view(now_s):
             return
         view = self.view
@@ -535,7 +543,7 @@ class Replica:
         return Leader(view, self.outputs, self._config, noop=self._noop)
 
     def _enter_view(self, view: View, now_s: float) -> None:
-        """Enter a view. If this replica led, it runs phase 1 of the new epoch at once."""
+        """Switch to a new view, and reset all per-epoch state. If this replica led, it runs phase 1 again at once."""
         was_leading = self.is_leader
         if was_leading:  # The followers need the stop-sign, and stepping down would drop it.
             self._exchange.send_unsent(self.peers, self.view.epoch)
@@ -548,7 +556,7 @@ class Replica:
         self.is_ending |= view.is_last
         self.leader = self._make_leader(view)
         self.quorum_check.thrift = Thrift(view.acceptors)
-        self.majority_heard_at_s = now_s  # The new acceptors get a whole election timeout to answer.
+        self.majority_heard_at_s = now_s  # The new acceptors get a full election timeout to answer.
         self._epoch_sync.begin_epoch(now_s, leads_on=was_leading)
 
         old_leader = self.election.leader
@@ -576,12 +584,12 @@ class Replica:
         slot_before = self.learner.next_slot
         for slot, value in enumerate(message.values, message.first_slot):
             self._deliver(self.learner.learn(slot, value, is_final=True), now_s)
-        if slot_before < self.learner.next_slot < message.decided:  # The page has helped, and there are more.
+        if slot_before < self.learner.next_slot < message.decided:  # This page extended the log, and more follow.
             self._exchange.ask((source,), self.view.epoch, now_s)
 
     def _receive_catch_up(self, source: Member, message: CatchUp, now_s: float) -> None:
         self._exchange.answer(source, message, self.view.epoch)
-        # The sender may be a candidate that merely cannot reach the leader. It gives up if it is told that we can.
+        # The sender may be a candidate that merely cannot reach the leader. It withdraws if this replica still can.
         election = self.election
         if election.leader not in (None, self.me, source) and election.hears_leader(now_s):
             self.outputs.send.append(Send((source,), Following(self.view.epoch, election.leader_ballot)))

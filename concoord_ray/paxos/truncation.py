@@ -1,10 +1,9 @@
 """Decide which slots may be dropped from the log, on replicas and acceptors alike (Rule P13).
 
 A slot is dropped only when every replica of the view has applied it, two replicas have its effects on disk, and the
-archive does not need it. The leader decides that, and announces it in its heartbeats and pings.
+archive (the copy in object storage) does not need it. The leader announces this watermark in its heartbeats and pings.
 
-``Truncation.below`` only grows. Once a slot may be dropped, that is never revoked. So any replica may pass the value on
-at any later time.
+The watermark ``Truncation.below`` only grows, so any replica may propagate its value at any later time.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ class Truncation:
     def __init__(self, index: int, progress: ProgressTracker, config: Config) -> None:
         #: Every slot below this one may be dropped, and this replica drops it.
         self.below = 0
-        #: The slots from this one on are kept for the archive. The archiver sets it.
+        #: The slots from this one on are retained for the archive. The archiver sets it.
         self.archive_slot = NEVER
         self._index = index
         self._progress = progress
@@ -59,12 +58,12 @@ class Truncation:
         """Return the first slot that some replica, or the archive, may still need."""
         progress = self._progress
         for index in view.replicas:
-            if index != self._index and progress.report_of(index) is None:  # It may need all that is left.
+            if index != self._index and progress.report_of(index) is None:  # It may need the entire log.
                 return self.below
         applied_slots = [progress.applied_slot]
         for replica, report in progress.reports.items():
-            # Until the log is long, slots are also kept for a replica that waits to join the view. Otherwise its
-            # snapshot would be too old each time that it arrives.
+            # Until the log is long, also retain slots for a replica that waits to join the view. Otherwise each
+            # snapshot that it fetches would be too old on arrival.
             if replica.index in view.replicas or not is_long(log_bytes, self._config):
                 applied_slots.append(report.applied_slot)
         return min(*applied_slots, self.durable_below(view), self.archive_slot)

@@ -1,8 +1,8 @@
 """The results that an executor reports to its replica after executing slots.
 
-``Applied`` has fields only for what the usual slot needs. Rare things go into ``Applied.events`` as **events**, so that
-they cost other slots nothing. Most events tell of something that has happened. A **standing** event describes the state
-instead: every ``Applied`` has it for as long as it is true, and its absence says that it is true no more.
+``Applied`` has fields only for what a typical slot needs. Rare results go into ``Applied.events`` as **events**, so
+that they cost other slots nothing. Most events are edge-triggered. A **standing** event is level-triggered: every
+``Applied`` contains it for as long as its condition holds, and its absence means that the condition has ended.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class _SlotEvent(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=Tru
 
 
 class LeaseGranted(_SlotEvent, frozen=True):
-    """A session was opened, or was given a lease of another length."""
+    """A session was opened, or the length of its lease was changed."""
 
     session: int
     ttl_ns: int
@@ -43,7 +43,7 @@ class SessionEnded(_SlotEvent, frozen=True):
 
 
 class Expiry(_SlotEvent, frozen=True):
-    """A session ends because its process died or was silent, with its numbers of holdings and parked calls."""
+    """A session has expired because its process died or was silent. It had ``holds`` grants and ``waiters`` waits."""
 
     session: int
     process: str
@@ -53,7 +53,7 @@ class Expiry(_SlotEvent, frozen=True):
 
 
 class Crowded(_SlotEvent, frozen=True):
-    """Standing: these sessions have too many unacknowledged results."""
+    """Standing: these sessions are over their quota of unacknowledged replies."""
 
     sessions: tuple[int, ...]
 
@@ -68,31 +68,31 @@ class OutputLeft(_SlotEvent, frozen=True):
 
 
 class DeadlineBurst(_SlotEvent, frozen=True):
-    """Standing: so many deadlines are near that the next slot must leave those after ``horizon_ns`` to later ones."""
+    """Standing: so many deadlines are near that the next slot must defer those after ``horizon_ns`` to later slots."""
 
     horizon_ns: int
 
 
 class TurnWanted(_SlotEvent, frozen=True):
-    """Standing: there are repeated timers, which fire only when a ``Batch.turn`` names their objects."""
+    """Standing: there are repeated timers, which fire only in a time slice that the leader grants (``Batch.turn``)."""
 
-    #: The deadline and the object id of those that should fire next, the most urgent first.
+    #: The deadline and object id of the timers that should fire next, the most urgent first.
     offers: tuple[tuple[int, int], ...]
-    #: The next deadline that needs no turn.
+    #: The next deadline that needs no time slice.
     next_prompt_ns: int | None
 
 
 class TurnTaken(_SlotEvent, frozen=True):
-    """A slot with a turn of so many timers has taken the executor so long."""
+    """The executor has run a time slice of ``n_timers`` repeated timers, which took ``took_ns``."""
 
     n_timers: int
     took_ns: int
-    #: The number of calls that it has answered.
+    #: The number of calls that were answered in that slot.
     n_answers: int
 
 
 class PollersSeen(_SlotEvent, frozen=True):
-    """Objects poll. The status has this note on them until the ensemble time ``until_ns``."""
+    """Some objects are polling. The status shows the notice ``text`` until the ensemble time ``until_ns``."""
 
     text: str
     until_ns: int
@@ -110,7 +110,7 @@ class TimerRaised(_SlotEvent, frozen=True):
 
 
 class DispatchersMissing(_SlotEvent, frozen=True):
-    """These are now all the Ray jobs whose objects may call Ray, and have no dispatcher with a session."""
+    """The complete current list of Ray jobs whose objects may call Ray, but that have no dispatcher with a session."""
 
     jobs: tuple[str, ...]
 
@@ -140,13 +140,13 @@ class Audited(_SlotEvent, frozen=True):
 
 
 class EndedUnfinished(_SlotEvent, frozen=True):
-    """An object has ended with its handles, job or creator, amid some calls. ``text`` is for the log and the status."""
+    """An object was deleted with its handles, job or creator, amid calls. ``text`` is for the log and the status."""
 
     text: str
 
 
 class OutlivedJob(_SlotEvent, frozen=True):
-    """An object without a name goes on working after its job. ``text`` is for the log."""
+    """An unnamed object is still working after its Ray job has ended. ``text`` is for the log."""
 
     text: str
 
@@ -169,46 +169,46 @@ class FaultRecordsExecuted(_SlotEvent, frozen=True):
 
 
 class QuarantinesChanged(_SlotEvent, frozen=True):
-    """These are now all the quarantined objects."""
+    """The complete current list of quarantined objects."""
 
     quarantined: tuple[Quarantine, ...]
 
 
-# Differences between replicas.
+# Divergence between replicas.
 
 
 class ReplyDiffered(_SlotEvent, frozen=True):
-    """An object has just been found to have replied otherwise than the leader's."""
+    """An object's reply has just been found to diverge from the leader's."""
 
     object_id: int
 
 
 class RestDiffered(_SlotEvent, frozen=True):
-    """Sessions, tokens, time or variables have differed from the leader's after ``slot``."""
+    """The system state (sessions, tokens, time or variables) has diverged from the leader's after ``slot``."""
 
     slot: int
-    #: The names of the variables among them.
+    #: The names of the divergent variables.
     variables: tuple[str, ...]
 
 
 class ObjectDiffered(_SlotEvent, frozen=True):
-    """An object that the log has reported differs from the leader's after ``slot``, and needs the leader's snapshot."""
+    """An object that the log has reported diverges from the leader after ``slot``, and needs the leader's snapshot."""
 
     slot: int
-    #: Whether the object has just been reported or upgraded, so that one repair may end its differences.
+    #: Whether the object has just been reported or upgraded, so that one repair may end its divergence.
     is_first: bool = False
-    #: The difference, if it tells something that the report lacks.
+    #: The divergence, if it adds information to the report in the log.
     news: FaultRecord | None = None
 
 
 class StatesDiffer(_SlotEvent, frozen=True):
-    """Standing: the log lacks these differences from the leader's states (``divergence_checks.list_differences``)."""
+    """Standing: divergences from the leader that the log has not reported (``divergence_checks.list_differences``)."""
 
     faults: tuple[FaultRecord, ...]
 
 
 class NotesChanged(_SlotEvent, frozen=True):
-    """These are now all the status's warnings of objects that differ, or are no longer compared."""
+    """The complete current list of status warnings about objects that diverge, or are no longer compared."""
 
     notes: tuple[Divergence, ...]
 
@@ -218,7 +218,7 @@ class SnapshotLoaded(_SlotEvent, frozen=True):
 
 
 class ObjectEntries(_SlotEvent, frozen=True):
-    """Standing: the next entries for the calls that objects have made of each other."""
+    """Standing: the outbox batch, the next entries that the leader should propose for object-to-object calls."""
 
     entries: list[Entry]
 
@@ -259,14 +259,14 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     #: Every slot below this one is applied.
     next_slot: int = 0
     replies: list[Reply] = []
-    #: The rare things, in the order in which they have happened. The standing events come last.
+    #: The events in chronological order, followed by the standing events.
     events: list[SlotEvent] = []
-    #: The ensemble time of the state, and the wall time that goes with it; 0 before the first stamp.
+    #: The ensemble time of the state, and the corresponding wall time; 0 before the first timestamp.
     time_ns: int = 0
     wall_ns: int = 0
     #: The ensemble time of the next deadline; None if there is none.
     next_deadline_ns: int | None = None
-    #: Whether that deadline is an alarm's. An alarm must ring on time, while a timeout may wait for the next tick.
+    #: Whether that deadline is an alarm's. An alarm must fire on time, while a timeout may wait for the next tick.
     is_alarm_next: bool = False
     #: The last fencing token that the state has issued.
     last_token: int = 0
@@ -277,7 +277,7 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     #: This replica's digests of these slots, and the first slot whose digests are not in the log yet.
     digests: list[SlotDigests] = []
     unchecked_slot: int = 0
-    #: The ensemble time at which the replicas should compare their states; None if no user's object waits for that.
+    #: The ensemble time at which the replicas should compare their states; None if no user's object needs comparing.
     compare_at_ns: int | None = None
     #: The first slot whose states wait for that comparison.
     uncompared_slot: int = 0
@@ -287,11 +287,11 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
         return [event for event in self.events if isinstance(event, kind)]
 
     def replace_event(self, event: QuarantinesChanged | NotesChanged | DispatchersMissing) -> None:
-        """Add an event that makes the earlier ones of its kind needless."""
+        """Add an event, and remove the earlier events of its type, which it supersedes."""
         self.events[:] = [earlier for earlier in self.events if type(earlier) is not type(event)]
         self.events.append(event)
 
     @property
     def differences(self) -> tuple[FaultRecord, ...]:
-        """The faults of ``StatesDiffer``; empty if the state is not known to differ from the leader's."""
+        """The faults of ``StatesDiffer``; empty if the state is not known to diverge from the leader's."""
         return next((event.faults for event in self.events_of(StatesDiffer)), ())

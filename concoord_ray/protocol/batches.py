@@ -1,8 +1,8 @@
-"""The value of one slot of the log: a batch of entries, with the leader's stamps and digests.
+"""The value of one slot of the log: a batch of entries, with the leader's timestamps and digests.
 
-Time enters the replicated state only through a batch's stamps: ``stamp_ns`` is ensemble time, which decides deadlines.
-It advances from the last applied stamp at the rate of the leader's monotonic clock. ``wall_ns`` is only a label,
-for ``concoord.now()`` and for restores to a moment (``protocol.clocks``).
+Time enters the replicated state only through a batch's timestamps: ``stamp_ns`` is ensemble time, which decides
+deadlines. It advances from the last applied timestamp at the rate of the leader's monotonic clock. ``wall_ns`` is only
+a label, for ``concoord.now()`` and for point-in-time restores (``protocol.clocks``).
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ import msgspec
 from concoord_ray.protocol.commands import Entry, encode_message
 from concoord_ray.protocol.user_code_faults import FaultRecord, may_follow_from_difference
 
-#: The version of the rules by which commands are executed. Each release has the next one, and executes no slot of
-#: another (``protocol.older_saved_state``). It is also the number of the format of all that a release stores.
+#: The version of the rules by which commands are executed. Each release increments it, and executes no slot of another
+#: version (``protocol.older_saved_state``). It is also the format number of everything that a release stores.
 RULES_VERSION = 13
 #: The size of ``Batch.entropy``.
 ENTROPY_BYTES = 32
@@ -29,8 +29,8 @@ class SlotDigests(msgspec.Struct, frozen=True, array_like=True, gc=False):
     by_object: dict[int, int]
     #: By object id: the versions of the packages on which its digest depends, because it has read their pickles.
     versions: dict[int, dict[str, str]]
-    #: By object id: the budget with which its state was sampled, and the digest. Other keys stand for variables and
-    #: for counters (``tables.comparison_keys``).
+    #: By object id: the budget with which its state was sampled, and the digest. Other keys stand for variables and for
+    #: counters (``tables.comparison_keys``).
     states: dict[int, tuple[int, bytes]] = {}
 
 
@@ -42,37 +42,37 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     entries: tuple[Entry, ...]
     #: The slot's value if it is a stop-sign; the batch is then otherwise empty.
     stop_sign: bytes = b""
-    #: Sessions with too many unacknowledged results: their calls in this slot are refused. The leader decides it for
-    #: all replicas, since the pickled sizes of equal results differ between them.
+    #: Backpressure: the calls of these sessions in this slot are refused, since they have too many unacknowledged
+    #: results. The leader decides for all replicas, since the pickled sizes of equal results differ between replicas.
     crowded: tuple[int, ...] = ()
     #: The leader had executed every slot below this one.
     applied_below: int = 0
     fault_records: tuple[FaultRecord, ...] = ()
     #: The leader's results, which a replay must reproduce (Rule R24). ``last_token`` is the last fencing token issued
-    #: before slot ``applied_below``, or the first of the leader's generation if that is higher. ``raised`` has (slot,
-    #: object id) of each call that raised in the last ``checked_slots`` slots before ``applied_below``.
+    #: before slot ``applied_below``, or the first token of the leader's generation if that is higher. ``raised`` lists
+    #: (slot, object id) of each call that raised in the last ``checked_slots`` slots before ``applied_below``.
     last_token: int = 0
     checked_slots: int = 0
     raised: tuple[tuple[int, int], ...] = ()
     #: The leader's ``RULES_VERSION``.
     rules_version: int = RULES_VERSION
-    #: Fresh random bytes of the leader, from which all random values of user code in this slot follow.
+    #: Fresh random bytes from the leader, which seed all random values of user code in this slot.
     entropy: bytes = b""
     #: Whether the replicas compare their states after this slot (Rule R25). The leader decides it, so that even
     #: replicas that have diverged report on the same slot.
     compares: bool = False
     #: The leader's digests of earlier slots, in order.
     digests: tuple[SlotDigests, ...] = ()
-    #: Deadlines after this time are left to later slots, even if they are due, so that a burst of them does not hold up
-    #: other calls. None leaves none. The leader decides it, so that no object's timers depend on those of the others.
+    #: Deadlines after this time are deferred to later slots, even if due, so that a burst of them does not delay other
+    #: calls. None defers nothing. The leader decides, so that no object's timers depend on those of other objects.
     horizon_ns: int | None = None
-    #: The objects to compare whole after this slot, because a replica has given another reply for them.
+    #: The objects that get a full checksum after this slot, because a replica's reply for them has diverged.
     examines: tuple[int, ...] = ()
-    #: The reports of objects that differ between replicas (Rule R26). A fault of the kind ``STATE`` names the
-    #: attribute, and any other names a method whose answers differ.
+    #: The reports of objects that diverge between replicas (Rule R26). A fault of the kind ``STATE`` names the
+    #: attribute, and any other kind names a method whose replies diverge.
     differences: tuple[FaultRecord, ...] = ()
-    #: The repeated timers that fire in this slot: each id stands for its object's earliest (Rule R28). With None all
-    #: fire that are due, as in a local ensemble, whose time stands still meanwhile. A batch without a stamp has none.
+    #: This slot's time slice (Rule R28): each object id fires that object's earliest repeated timer. With None, all due
+    #: timers fire, as in a local ensemble, whose time stands still meanwhile. An unstamped batch has no time slice.
     turn: tuple[int, ...] | None = None
 
 
@@ -93,7 +93,7 @@ def has_raised(fault: FaultRecord, later: Iterable[Batch]) -> bool | None:
 
 
 def is_reported(fault: FaultRecord, later: Iterable[Batch]) -> bool:
-    """Return whether a call has raised only here, and a ``later`` batch reports that its object differs (Rule R24)."""
+    """Return whether a call raised only on this replica, and a ``later`` batch reports its object (Rule R24)."""
     if not may_follow_from_difference(fault):
         return False
     return any(report.objects == fault.objects for batch in later for report in batch.differences)

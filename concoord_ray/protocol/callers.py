@@ -1,4 +1,7 @@
-"""Callers, the threads or tasks that make calls, and scopes, the sets of callers that end together (Rule R5)."""
+"""Callers, the threads or tasks that make calls, and scopes, the sets of callers that end together (Rule R5).
+
+"Job" means a Ray job here, except in ``BlockId``, where it is the work that a pool thread does for one request.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ IN_TASK = "@"
 class Scope(NamedTuple):
     """The callers whose locks and permits are released together.
 
-    These are the callers in one Ray task of a session or, if ``task`` is empty, all that are outside of any task.
+    These are the callers in one Ray task of a session or, if ``task`` is empty, its callers outside of any task.
     """
 
     session: int
@@ -27,7 +30,7 @@ class Scope(NamedTuple):
 
 @stored("CallSite")
 class CallSite(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The origin of a call that may wait. It is only reported: ``reports`` explains the fields."""
+    """The origin of a call that may wait. It is used only in ``reports``, which explains the fields."""
 
     file: str = ""
     line: int = 0
@@ -40,7 +43,7 @@ class CallSite(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class JobEnvironment(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """All that the replicas know of a process's ``runtime_env``. That may have secrets, so it is not stored."""
+    """A summary of a process's ``runtime_env``. The ``runtime_env`` itself may contain secrets, so it is not stored."""
 
     #: A hash, which is empty for an empty ``runtime_env``. Ray names files by their contents, so it covers those too.
     digest: str
@@ -50,28 +53,28 @@ class JobEnvironment(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Creator(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The job and the line that have created an object. Each is empty if it is unknown."""
+    """The Ray job and the source line that created an object. Each field is empty if unknown."""
 
     #: As ``ray_private.worker.own_job`` names it.
     job: str = ""
     file: str = ""
     line: int = 0
-    #: Only a creator that goes on to start a dispatcher for the object gives this.
+    #: Set only by a creator that will start a dispatcher for the object.
     environment: JobEnvironment | None = None
 
 
 def cluster_of(name: str) -> str:
-    """Return the cluster of a job or a process, which is the first part of its name. Empty if the name is."""
+    """Return the cluster of a Ray job or a process, which is the first part of its name. Empty for an empty name."""
     return name.partition("/")[0]
 
 
 def is_of_other_cluster(name: str, cluster: str) -> bool:
-    """Return whether a job or a process is of another cluster than this one. False if either is unknown."""
+    """Return whether a Ray job or a process is outside of ``cluster``. False if either cluster is unknown."""
     return cluster != "" and cluster_of(name) not in ("", cluster)
 
 
 def driver_of(job: str) -> str:
-    """Return the name by which ``Ended`` tells of a job that lasts only for the sake of objects' tasks and actors."""
+    """Return the name in ``Ended`` for a job whose driver has exited, but whose objects still run tasks or actors."""
     return f"{job}/driver"
 
 
@@ -81,29 +84,29 @@ def job_id_of(job: str) -> str:
 
 
 def further_job(job: str, environment: JobEnvironment) -> str:
-    """Return the name for a further dispatcher of a Ray job. The applications of Serve, for one, share a job."""
+    """Return the name for an additional dispatcher of a Ray job. Serve applications, for example, share one job."""
     return f"{job}:{environment.digest[:6]}"
 
 
 def without_further(job: str) -> str:
-    """Undo ``further_job``."""
+    """Undo ``extra_job_name``."""
     return job.partition(":")[0]
 
 
 @stored("BlockId")
 class BlockId(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The grant that a call names, or else the block and the job that it comes from (``client.current_grant``)."""
+    """The grant that a call names, or else the ``with`` block and the job it comes from (``client.current_grant``)."""
 
     #: The name of the caller that has entered the block. Empty outside of blocks.
     holder: str
-    #: Later blocks and jobs of a process have higher numbers. Outside of blocks, it is that of the caller's last job.
+    #: Increases with each block and job of a process. Outside of blocks, it is the number of the caller's last job.
     number: int
     #: Whether a release is only for the block's grant. Otherwise it may be a signal, as in ``threading``.
     is_exact: bool = False
     is_open: bool = True
     #: The number of the caller's job.
     job: int = 0
-    #: Whether the call is the block's own, or that of a ``Grant``, and not merely made in the block.
+    #: Whether the block itself, or a ``Grant``, makes the call, as opposed to code inside the block.
     is_named: bool = False
     #: The numbers of the holder's other open blocks over the same object.
     outer: tuple[int, ...] = ()
@@ -114,21 +117,21 @@ class BlockId(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def names_detached_grant(self) -> bool:
-        """Whether the call is that of a ``holding(detach=True)`` itself."""
+        """Whether a ``holding(detach=True)`` block itself makes the call."""
         return self.is_named and self.is_detached
 
 
-#: The ``job`` of a caller that has acquired nothing in its present job.
+#: The ``job`` of a caller that has acquired nothing in its current job.
 NO_JOB = 1
-#: The block of a call that comes from no block and no such job.
+#: The block of a call that is outside of any block, and whose caller has acquired nothing in its current job.
 NO_BLOCK = BlockId("", 0, job=NO_JOB)
 
 
 @stored("Owner")
 class Owner(msgspec.Struct, frozen=True, gc=False):
-    """The caller of a method: one thread or asyncio task of one session, as ``threading`` tells callers apart.
+    """The caller of a method: one thread or asyncio task of one session, as ``threading`` distinguishes callers.
 
-    Fields that hold one are called ``owner``, in snapshots and in reports. In prose that word is for archives.
+    Fields of this type are called ``owner`` in snapshots and reports. In prose, "owner" is reserved for archives.
     """
 
     session: int
@@ -170,8 +173,8 @@ DETACHED = Owner(0, "detached")
 
 
 def detached(caller: Owner) -> Owner:
-    """Return ``DETACHED``, with the name and the line by which reports show the caller that has acquired."""
+    """Return ``DETACHED``, with the label and call site of the acquiring ``caller``, for reports."""
     block = None
     if caller.block is not None and caller.block.names_detached_grant:
-        block = msgspec.structs.replace(caller.block, session=caller.session)  # Its ``Grant`` finds it by this.
+        block = msgspec.structs.replace(caller.block, session=caller.session)  # Lets its ``Grant`` find the grant.
     return Owner(DETACHED.session, DETACHED.name, caller.label, caller.site, block)

@@ -2,7 +2,7 @@
 
 try:
     from zlib_ng.zlib_ng import crc32
-except ImportError:  # The client bundle leaves it out.
+except ImportError:  # The client bundle does not include zlib-ng.
     from zlib import crc32  # type: ignore[assignment,unused-ignore]
 
 __all__ = ["crc32"]

@@ -1,4 +1,4 @@
-"""Long byte strings that are kept in pieces, so that snapshots are written, sent and read without being copied."""
+"""Long byte strings that are stored in pieces, so that snapshots are written, sent and read without being copied."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import io
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 
-#: The most bytes copied at once. Copying them takes a tenth of a millisecond.
+#: The maximum size of one copy, which takes a tenth of a millisecond.
 _BLOCK_BYTES = 1 << 20
 
 
 class ChunkedBytes:
-    """A long string of bytes, kept in pieces. It acts as a file to append to; ``reader`` returns one to read from.
+    """A long byte string, stored in pieces. It acts as an append-only file; ``reader`` returns a readable file.
 
-    Large values are not copied: a pickler passes ``bytes`` of 64 KiB or more through as they are. So the snapshot of a
-    hundred values of a megabyte refers to those very values, and takes no memory of its own.
+    Large values are not copied: a pickler passes ``bytes`` of 64 KiB or more through unchanged. So the snapshot of a
+    hundred values of a megabyte refers to those same values, and needs no additional memory.
 
     A piece never changes once it was added. Buffers other than ``bytes`` could be changed later, so they are copied.
     """
@@ -65,7 +65,7 @@ class ChunkedBytes:
         return ChunkedBytes(self._parts(begin, size))
 
     def reader(self, begin: int = 0) -> ChunkedReader:
-        """Return a file that reads from an offset on. Nothing may be appended meanwhile."""
+        """Return a file that reads from the offset ``begin``. Nothing may be appended while it is in use."""
         return ChunkedReader(self, begin)
 
     def _append(self, piece: bytes) -> None:
@@ -107,7 +107,7 @@ class ChunkedReader(io.IOBase):
         return self._offset
 
     def readinto(self, buffer: memoryview, /) -> int:
-        """Fill the buffer with the next bytes, as far as there are any; return how many."""
+        """Fill the buffer with the next bytes, or as many as remain, and return their number."""
         filled = 0
         while filled < len(buffer):
             data = self.read(min(_BLOCK_BYTES, len(buffer) - filled))

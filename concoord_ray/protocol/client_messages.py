@@ -15,13 +15,13 @@ class _ServiceMessage(msgspec.Struct, frozen=True, array_like=True, tag_field="t
 
 
 class Request(_ServiceMessage, frozen=True, array_like=True, tag=20):
-    """Client to leader: put this entry into the log. May be sent again, to any leader, any number of times."""
+    """Client to leader: append this entry to the log. May be retried, to any leader, any number of times."""
 
     entry: Entry
 
 
 class Read(_ServiceMessage, frozen=True, array_like=True, tag=21):
-    """Client to leader: answer from linearizable state, without the log. (session, seq) only labels the answer."""
+    """Client to leader: a linearizable read that bypasses the log. (session, seq) only identifies the reply."""
 
     entry: Entry
 
@@ -36,12 +36,12 @@ class KeepAlive(_ServiceMessage, frozen=True, array_like=True, tag=22):
     sent_ns: int
     #: The client's release, for the status.
     release: str = RELEASE
-    #: The shares that are in use of the limits on the client's calls in flight, for the status.
+    #: The utilization, from 0 to 1, of each limit on the client's in-flight calls, for the status.
     limits: dict[str, float] = {}
 
 
 class Kept(_ServiceMessage, frozen=True, array_like=True, tag=27):
-    """Leader to client: the lease of this session was renewed, at some moment after the client sent ``sent_ns``."""
+    """Leader to client: the heartbeat's ack. The lease was renewed at some moment after the client sent ``sent_ns``."""
 
     session: int
     sent_ns: int
@@ -84,14 +84,14 @@ class Leading(_ServiceMessage, frozen=True, array_like=True, tag=25):
 
 
 class Busy(_ServiceMessage, frozen=True, array_like=True, tag=26):
-    """Leader to client: the queue is full and (session, seq) was not accepted. Send it again a little later."""
+    """Leader to client: backpressure. The queue is full and (session, seq) was not accepted, so retry shortly."""
 
     session: int
     seq: int
 
 
 class HeldUp(_ServiceMessage, frozen=True, array_like=True, tag=29):
-    """Leader to client: calls are waiting behind the slow ``method``, which is empty once they no longer are.
+    """Leader to client: calls are blocked behind the slow ``method``. An empty ``method`` ends that condition.
 
     The client names the method in the errors of calls that time out.
     """
@@ -100,22 +100,22 @@ class HeldUp(_ServiceMessage, frozen=True, array_like=True, tag=29):
 
 
 class HandingOver(_ServiceMessage, frozen=True, array_like=True, tag=31):
-    """Replica to client, in answer to a ``KeepAlive``: the ensemble is passing to another cluster, so be patient.
+    """Replica to client, in reply to a ``KeepAlive``: the ensemble is moving to another cluster, so keep waiting.
 
     The old run serves no more calls. At ``as_of_ns``, on the client's clock, the hand-over was making progress, and the
-    next run had not claimed the archive. So no lease runs out from now until a whole lease after that moment.
+    next run had not claimed the archive. So no lease expires until a full lease period after that moment.
     """
 
     as_of_ns: int
 
     @classmethod
     def answering(cls, probe: KeepAlive, age_s: float) -> HandingOver:
-        """Return the answer of a replica that last knew all this to be true ``age_s`` ago."""
+        """Return the reply to ``probe`` from a replica that last confirmed the hand-over's state ``age_s`` ago."""
         return cls(probe.sent_ns - int(age_s * 1e9))
 
 
 class Burst(_ServiceMessage, frozen=True, array_like=True, tag=28):
-    """Small calls, or their replies, in one frame. It means the same as its messages one after another."""
+    """Small calls, or their replies, coalesced into one frame. It is equivalent to its messages in sequence."""
 
     messages: list[Request | Read | Reply]
 

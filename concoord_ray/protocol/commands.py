@@ -1,10 +1,10 @@
 """The commands that clients send, their outcomes, and the descriptions of classes and objects that travel in them.
 
-A client's request is an ``Entry``: one command of one session, numbered by the client. The leader puts the waiting
-entries into the value of one slot (``batches``). ``Entry.command`` stays bytes until the executor decodes it.
+A client's request is an ``Entry``: one command of one session, with a sequence number (``seq``) from the client. The
+leader batches pending entries into the value of one slot (``batches``). Only the executor decodes ``Entry.command``.
 
 The descriptions, such as ``ObjectInfo`` and ``About``, cannot move to another module: handles are pickled with them,
-and the last release's callers look for them here.
+and the previous release's callers look for them here. A class's ``methods`` map each name to its ``MethodFlag`` bits.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from concoord_ray.protocol.tags import stored
 
 #: A command or batch above this size is sent and decoded without copying it. For smaller ones a copy is faster.
 LARGE_BYTES = 256 << 10
-#: In place of a session's number: the message or entry belongs to no session.
+#: The session number of a message or entry that belongs to no session.
 NO_SESSION = 0
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
-    """One command of one session. ``acks`` are ranges [first, last] of seqs whose replies the client has.
+    """One command of one session. ``acks`` are ranges [first, last] of seqs whose replies the client has received.
 
     ``NO_SESSION`` stands for the ensemble itself; ``OpenSession``, ``ExpireSession`` and ``Keep`` use it.
     """
@@ -35,21 +35,21 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc
     seq: int
     acks: tuple[tuple[int, int], ...]
     command: bytes
-    #: The seqs of the session's commands that must be executed first. Until they are, this one gets ``OUT_OF_ORDER``.
-    #: An object's commands are all in order. Only its releases have this, and name their acquires by it.
+    #: The seqs of the session's commands that must be executed first. Until then, this entry gets ``OUT_OF_ORDER``.
+    #: An object's commands always execute in order. Only its releases set this field, to identify their acquires.
     after: tuple[int, ...] = ()
-    #: Whether the command gets ``DEFERRED`` in place of Overloaded, so that it can be sent again with its seq.
+    #: Whether the command gets ``DEFERRED`` instead of Overloaded, so that it can be retried with the same seq.
     may_defer: bool = False
 
 
-#: Two values of ``Refusal.error`` that are no errors. The session records neither, and so the commands that come after
-#: the entry wait until its client has sent it again (Rule R8).
+#: Two values of ``Refusal.error`` that ask for a retry. The session records neither, so the commands that are ordered
+#: after the entry wait until its client has retried it (Rule R8).
 OUT_OF_ORDER = "OutOfOrder"
 DEFERRED = "Deferred"
 
 
 class Reading(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A read that a leader has accepted and not answered."""
+    """A pending read: accepted by a leader, and not answered yet."""
 
     entry: Entry
     #: Slots from this one on were stamped after the read arrived.
@@ -70,9 +70,9 @@ class MethodFlag(IntFlag):
     AWAITS_LOSS = 8
     #: Runs in the caller's process, and calls other methods from there. ``About.in_caller`` says which.
     IN_CALLER = 16
-    #: Gives a grant back, as ``release`` does. The call is executed even if the caller is cancelled or times out.
+    #: Releases a grant. The call is executed even if the caller is cancelled or times out.
     GIVES_BACK = 64
-    #: Acquires a grant, as ``acquire`` does. The call is cancelled when nobody can receive its result any more.
+    #: Acquires a grant. The call is cancelled when no caller can receive its result any more.
     TAKES = 128
     #: A property: a call returns its value.
     PROPERTY = 256
@@ -80,24 +80,23 @@ class MethodFlag(IntFlag):
     UNDOABLE = 512
     #: Needs only the receipt of a ``Delivery`` among its arguments, and only the ids of dead letters.
     BY_RECEIPT = 1024
-    #: Leaves a line in the leader's log, which names the call's site.
+    #: Writes a line with the call's source location to the leader's log.
     AUDITED = 2048
     #: Belongs to a class with async code, and so runs with an event loop (``coroutines``).
     ON_LOOP = 4096
-    #: Is async, and has an await. It may have effects before it waits, and goes on if its caller dies. An object also
-    #: gives this flag to the plain methods whose calls it may queue (``with_queueing``).
+    #: Is async, and contains an await. It may have effects before it waits, and continues if its caller dies. An object
+    #: also gives this flag to the plain methods whose calls it may queue (``with_queueing``).
     SUSPENDS = 8192
-    #: The object's ``allow_out_of_order_execution`` is True, or False. All its methods have the same of these, or none.
+    #: The object's ``allow_out_of_order_execution`` is True, or False. All its methods have the same flag, or neither.
     OUT_OF_ORDER = 1 << 14
     IN_ORDER = 1 << 15
-    #: Is a read that runs only once the log has the present time, so that it need not run again
-    #: (``class_checks.timed_reads``).
+    #: Is a read that runs only once the log's clock is current, to avoid a second run (``class_checks.timed_reads``).
     NEEDS_TIME = 1 << 16
-    #: Is a read that seems to write a file. Its client sends it a second time only after a failure.
+    #: Is a read that seems to write a file. Its client retries it only after a failure.
     MAY_SAVE = 1 << 17
     #: Is a read that seems to change a value, as by filling a memo.
     MAY_CHANGE = 1 << 18
-    #: Belongs to a shipped lock or condition, which gets the locks among its arguments themselves, and not handles.
+    #: Belongs to a built-in lock or condition, whose lock arguments are the lock objects themselves, not handles.
     SHARES_LOCKS = 1 << 19
     #: Belongs to an object with ``max_concurrency``.
     LIMITED = 1 << 20
@@ -107,7 +106,7 @@ _SHARES_LOCKS = int(MethodFlag.SHARES_LOCKS)
 
 
 def shares_locks(methods: dict[str, int]) -> bool:
-    """Return whether a class has ``SHARES_LOCKS``. All its methods have that flag, or none has."""
+    """Return whether a class has ``SHARES_LOCKS``. Either all of its methods have that flag, or none does."""
     return bool(next(iter(methods.values()), 0) & _SHARES_LOCKS)
 
 
@@ -117,13 +116,13 @@ def any_has(methods: dict[str, int], flag: MethodFlag) -> bool:
 
 
 def queues_in_order(methods: dict[str, int]) -> bool:
-    """Return whether an object's calls may wait, under a limit and in order, as those of a ported plain actor do."""
+    """Return whether an object's calls may queue in order under ``max_concurrency``, as in a ported plain Ray actor."""
     wanted = MethodFlag.PARKS | MethodFlag.LIMITED | MethodFlag.IN_ORDER
     return any(flags & wanted == wanted for flags in methods.values())
 
 
 def with_queueing(methods: dict[str, int], max_concurrency: int) -> dict[str, int]:
-    """Return a class's flags for an object with this limit. Its handles must expect a plain method's call to wait."""
+    """Return the method flags for an object with ``max_concurrency``, whose plain methods may have to queue."""
     if not max_concurrency:
         return methods
     waits = MethodFlag.PARKS | MethodFlag.SUSPENDS if any_has(methods, MethodFlag.SUSPENDS) else MethodFlag.PLAIN
@@ -133,13 +132,13 @@ def with_queueing(methods: dict[str, int], max_concurrency: int) -> dict[str, in
     }
 
 
-#: A method's flags contain this once for each ref beyond the first that its ``.remote()`` returns (``num_returns``).
+#: Added to a method's flags once for each extra ref that its ``.remote()`` returns (``num_returns``).
 FURTHER_REF = 1 << 32
-#: If a ``Create`` finds an object with another limit, its result has that limit in ``ObjectInfo.given``, by this name.
+#: The key in ``ObjectInfo.given`` under which a ``Create`` reports an existing object's different ``max_concurrency``.
 OTHER_LIMIT = "option max_concurrency"
 #: A method that every object has. It returns True.
 READY = "__ray_ready__"
-#: The calls of ``concoord.proxy``, which every object of a user's class takes. The first two are reads.
+#: The calls of ``concoord.proxy``, which every object of a user-defined class accepts. The first two are reads.
 PROXY_DESCRIBE = "concoord_describe"
 PROXY_COPY = "concoord_copy"
 PROXY_GET = "concoord_get"
@@ -158,14 +157,14 @@ class OpenSession(_Command, frozen=True, array_like=True, tag=1):
 
     ttl_ns: int
     description: str
-    #: Whether the process shows what its calls print. If it does not, the leader does.
+    #: Whether the process displays the output of its calls. Otherwise the leader displays it.
     shows_output: bool = False
     #: The level of the ``ray.LoggingConfig`` of the process's job; 0 if that has none.
     log_level: int = 0
 
 
 class CloseSession(_Command, frozen=True, array_like=True, tag=2):
-    """End the entry's own session, because its process exits cleanly. An object loses its waits and grants by it."""
+    """End the entry's own session, because its process exits cleanly. For an object, end its waits and grants."""
 
 
 #: ``ExpireSession.seen_slot`` if the process is known to be dead: the session ends whatever it logged.
@@ -207,17 +206,17 @@ class Help(msgspec.Struct, frozen=True, array_like=True):
 
 @stored("Shape")
 class Shape(IntEnum):
-    """The layout of an argument whose values a container only stores."""
+    """Where an argument contains values that a container stores without inspecting them (opaque values)."""
 
     #: The argument is one value.
     WHOLE = 0
     #: The argument is a collection of values.
     EACH = 1
-    #: The argument is a mapping, or a collection of pairs. The keys are not only stored.
+    #: The argument is a mapping, or a collection of pairs. Only the values are opaque, not the keys.
     VALUES = 2
-    #: If the argument is a tuple, its items after the first are values. The first is needed for an order.
+    #: If the argument is a tuple, the items after the first are values. The first item is needed for ordering.
     AFTER_FIRST = 3
-    #: The argument is a collection of what ``AFTER_FIRST`` describes.
+    #: The argument is a collection of ``AFTER_FIRST`` items.
     EACH_AFTER_FIRST = 4
 
 
@@ -226,7 +225,7 @@ class StoredParameter(msgspec.Struct, frozen=True, array_like=True):
     """A parameter of a method whose values the object only stores, so that the caller makes them opaque."""
 
     name: str
-    #: None if it can only be given by name.
+    #: None if the parameter is keyword-only.
     position: int | None
     shape: Shape
 
@@ -247,17 +246,17 @@ class WaitParameters(msgspec.Struct, frozen=True, array_like=True):
 class BlockCalls(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Declares a method, such as ``Lock.holding``, that makes a ``with`` block from two other methods."""
 
-    #: The method that gets the grant. It is called with the block's arguments, and refuses by returning False, or 0 in
-    #: place of a token.
+    #: The method that acquires the grant. It is called with the block's arguments, and refuses by returning False, or 0
+    #: instead of a token.
     enter: str
-    #: The method that gives the grant back. Empty if the grant is used up, like a rate limiter's permit.
+    #: The method that releases the grant. Empty if the grant is consumed, like a rate limiter's permit.
     leave: str
-    #: The parameter in which ``leave`` gets the result of ``enter``, such as "token". Empty if it has none.
+    #: The parameter in which ``leave`` receives the result of ``enter``, such as "token". Empty if there is none.
     grant: str = ""
-    #: The block's arguments that ``leave`` gets too.
+    #: The block's arguments that are also passed to ``leave``.
     shared: tuple[str, ...] = ()
-    #: Whether ``leave`` is told of an exception in the block: by ``error``, its text, and by ``is_interrupted``, which
-    #: is True for a cancellation, Ctrl-C and the like.
+    #: Whether an exception in the block is reported to ``leave``: ``error`` is its text, and ``is_interrupted`` is True
+    #: for a cancellation, Ctrl-C and the like.
     reports_errors: bool = False
     #: The block's parameters.
     parameters: tuple[str, ...] = ()
@@ -283,10 +282,10 @@ class About(msgspec.Struct, frozen=True, array_like=True):
 
     #: ``Create.class_id``.
     class_id: bytes = b""
-    #: "file:line" of its source, empty if unknown. For a library's class, a hash of its package follows.
+    #: Its source location, "file:line", or empty if unknown. For a library's class, a hash of its package follows.
     place: str = ""
-    #: By method name; empty for a shipped class, and only the summary line for a method inherited from one. A name that
-    #: is not among the object's methods is that of a class method which only callers may run, and its text says why.
+    #: By method name; empty for a built-in class, and only the summary line for a method inherited from one. A name
+    #: that is not in the object's methods is a class method that only callers may run, and its text says why.
     help: dict[str, Help] = {}
     #: The module that defines it.
     module: str = ""
@@ -327,7 +326,7 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     family_keys: tuple[FamilyKey, ...] = ()
     #: For a family: the time without a call after which the object for a key is deleted.
     idle_ttl_s: float | None = None
-    #: Becomes ``ObjectInfo.ensembles``. An existing family of this name must have the same.
+    #: Becomes ``ObjectInfo.ensembles``. An existing family of this name must have the same list.
     ensembles: tuple[str, ...] = ()
     creator: Creator | None = None
     #: As in ``Call``.
@@ -335,23 +334,23 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     #: For ``lifetime="non_detached"``: the creating process, as ``ray_private.worker.own_process`` names it, or "" if
     #: it is outside of Ray. The object is deleted when that process ends.
     ends_with: str | None = None
-    #: Whether the ensemble has no archive, so that the processes of all other clusters are known to have ended.
+    #: Whether the ensemble has no archive, which implies that the processes of all other clusters have exited.
     is_only_cluster: bool = False
     #: Whether the class needs an event loop.
     uses_asyncio: bool = False
-    #: The most calls of the object that may be under way; 0 for no limit.
+    #: The maximum number of the object's calls in progress; 0 for no limit.
     max_concurrency: int = 0
 
 
 class LinkShards(_Command, frozen=True, array_like=True, tag=43):
-    """Set ``ObjectInfo.shards`` of a family, once all its ensembles have it. The result is the new ``ObjectInfo``."""
+    """Set ``ObjectInfo.shards`` of a family, once all its shards exist. The result is the new ``ObjectInfo``."""
 
     object_id: int
     shards: tuple[tuple[str, int], ...]
 
 
 class Upgrade(_Command, frozen=True, array_like=True, tag=18):
-    """Give an object another class; see ``upgrades.upgrade``.
+    """Replace an object's class; see ``upgrades.upgrade``.
 
     The result is its ``ObjectInfo``, the number of cancelled tasks by their await, and an encoded ``UpgradeReport``.
     ``class_name``, ``cls``, ``methods``, ``about`` and ``uses_asyncio`` are as in ``Create``.
@@ -366,14 +365,14 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     migrate: bytes = b""
     #: New versions of the classes whose instances the object stores, pickled, by class id.
     classes: dict[bytes, bytes] = {}
-    #: Whether to upgrade even if the object has, or has had, these versions, or its kept calls get other replies.
+    #: Whether to upgrade even if the object has, or has had, these versions, or its retained calls get other replies.
     force: bool = False
     #: Like ``classes``, but found by the caller's process instead of named by the user. A change in these classes alone
     #: does not count as a new version of the object.
     spares: dict[bytes, bytes] = {}
-    #: Identifies a forced upgrade of a family in several ensembles, so that its repeat skips the shards it has reached.
+    #: Identifies a forced upgrade of a sharded family, so that a retry skips the shards that are already upgraded.
     upgrade_id: bytes = b""
-    #: For the leader's log, as in the other commands that ``lifecycle.audit`` knows.
+    #: The caller's source location, for the audit log (``lifecycle.audit``), as in the other audited commands.
     site: CallSite | None = None
     uses_asyncio: bool = False
     #: The attributes that the new constructor always assigns.
@@ -382,15 +381,15 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     class_names: tuple[str, ...] = ()
     #: Whether to upgrade even if that would break the object; see ``upgrades.upgrade_checks``.
     skips_checks: bool = False
-    #: Whether only to find out what would happen.
+    #: Whether this is a dry run.
     is_trial: bool = False
     #: The version of ``migrate``, which is equal in all processes.
     migration_id: bytes = b""
-    #: It is made for this object in the same step, so that no new task runs with the old modules.
+    #: A claim that is applied atomically with the upgrade, so that no new task runs with the old modules.
     claim: ClaimCalls | None = None
-    #: Whether it stays out of the leader's log and the object's history, as for each run of a ``durable_map``.
+    #: Whether to omit the upgrade from the audit log and the object's history, as for each run of a ``durable_map``.
     is_routine: bool = False
-    #: As in ``Create``. With None the object keeps its limit, which the options of its creation may have given it.
+    #: As in ``Create``. With None the object keeps its current limit, which may come from its creation options.
     max_concurrency: int | None = None
 
 
@@ -398,9 +397,9 @@ class Delete(_Command, frozen=True, array_like=True, tag=5):
     """Delete an object. Calls parked in it fail with ``NoSuchObject``."""
 
     object_id: int
-    #: Whether to delete it even while somebody holds a grant of it.
+    #: Whether to delete the object even while one of its grants is held.
     force: bool = True
-    #: Whether only to find out if it would be refused.
+    #: Whether this is a dry run, which only checks that the deletion would not be refused.
     is_trial: bool = False
     #: Whether only to delete the objects of a family's keys, and to set ``ObjectInfo.is_closed``.
     keeps_name: bool = False
@@ -431,29 +430,29 @@ class Call(_Command, frozen=True, array_like=True, tag=6):
     key: CallKey | None = None
     #: Set if the call may wait, or is audited.
     site: CallSite | None = None
-    #: The keys whose objects the call needs. If ``object_id`` is a family, the first of them is called. The handles of
-    #: the others are in the arguments.
+    #: The keys whose objects the call needs. If ``object_id`` is a family, the first key is the callee. The remaining
+    #: keys have handles in the arguments.
     family_keys: tuple[FamilyKey, ...] = ()
     #: The ``with`` block of the object that the call belongs to.
     block: BlockId | None = None
     #: Whether the call was first sent as a read, and has to go through the log after all.
     was_read: bool = False
-    #: The key in ``version_compatibility.ADDITIONS`` of a keyword in ``args`` that older ensembles lack. Only the
-    #: caller reads it.
+    #: The key in ``version_compatibility.ADDITIONS`` of a keyword in ``args`` that older ensembles do not support. Only
+    #: the caller reads this field.
     addition: str = ""
 
 
 class Cancel(_Command, frozen=True, array_like=True, tag=7):
-    """Withdraw call ``seq`` of the entry's own session: take it out of its queue, or give its grant back."""
+    """Cancel call ``seq`` of the entry's own session: remove it from its queue, or release its grant."""
 
     seq: int
     #: The caller's own ``timeout`` expired: the call ends with CallTimeout, not CallCancelled. The caller still waits
-    #: for the outcome, and may have received a grant already. So an earlier grant is not given back.
+    #: for the outcome, and may have received a grant already. So a grant that was already made is not released.
     timed_out: bool = False
-    #: Nobody has asked for this: the client has given up for lack of a leader. The call leaves its queue as if its
-    #: caller had died, so an async method goes on.
+    #: The client has abandoned the call because there was no leader; the caller did not cancel it. The call leaves its
+    #: queue as if its caller had died, so an async method continues.
     is_abandoned: bool = False
-    #: With ``timed_out``: if the call is a condition's wait, it is answered once it has its lock again.
+    #: With ``timed_out``: if the call is a condition's wait, it is answered once it has reacquired its lock.
     regains_lock: bool = False
 
 
@@ -496,23 +495,23 @@ class ListObjects(_Command, frozen=True, array_like=True, tag=10):
     below: int = 0
     #: If this is the id of a family, the page has only the objects for its keys, with key texts in place of names.
     family: int = 0
-    #: Whether to return a ``reports.ListedObject`` in place of each name.
+    #: Whether to return a ``reports.ListedObject`` instead of each name.
     details: bool = False
-    #: The page has only the objects that ``reports.has_text`` finds this in.
+    #: A filter: the page lists only objects whose name or class contains this text (``reports.has_text``).
     containing: str = ""
-    #: Whether a family stands for its keys. The page then has only the keys that ``containing`` singles out.
+    #: Whether to collapse keys into their family. The page then lists only the keys that ``containing`` singles out.
     folds_keys: bool = False
 
 
 class Flush(_Command, frozen=True, array_like=True, tag=47):
-    """Ask the leader to check the archive, as soon as that has this slot. The result is the number of the next slot.
+    """Ask the leader to check the archive once this slot is archived. The result is the number of the next slot.
 
-    This is no read, because it needs a slot of its own: a check that covers that slot cannot be older than the flush.
+    This is not a read, because it needs its own slot: a check that covers that slot cannot be older than the flush.
     """
 
 
 class KeptUntil(_Command, frozen=True, array_like=True, tag=70):
-    """Read: return the wall time up to which recoveries have kept the state that a client of ``ensemble`` has seen."""
+    """Read: return the recovery point, the wall time up to which recoveries preserved the state of ``ensemble``."""
 
     ensemble: str
 
@@ -530,7 +529,7 @@ class HasGrants(_Command, frozen=True, array_like=True, tag=72):
 class EndTask(_Command, frozen=True, array_like=True, tag=11):
     """End a Ray task of the entry's own session (Rule R5).
 
-    What the task holds, such as locks and permits, is released. Its calls that wait for such things are cancelled.
+    The task's grants, such as locks and permits, are released. Its calls that wait for a grant are cancelled.
     """
 
     task: str
@@ -550,7 +549,7 @@ class Resize(_Command, frozen=True, array_like=True, tag=12):
 class Construct(_Command, frozen=True, array_like=True, tag=13):
     """Run an object's constructor again. The object keeps its id and its name, and nothing else.
 
-    Calls parked in it fail with ``NoSuchObject``. If the constructor raises, the object stays as it is.
+    Calls parked in it fail with ``NoSuchObject``. If the constructor raises, the object is unchanged.
     """
 
     object_id: int
@@ -560,7 +559,7 @@ class Construct(_Command, frozen=True, array_like=True, tag=13):
 
 
 class ListUses(_Command, frozen=True, array_like=True, tag=14):
-    """Read: return a page of who holds and who waits for what, as (encoded ``reports.Uses``, the next ``after``).
+    """Read: return a page of the lock table (holders and waiters), as (encoded ``reports.Uses``, next ``after``).
 
     With a ``session``, the report is that session's ``SessionUses``. ``limit`` bounds the number of objects listed, and
     of the holders and waiters of each.
@@ -568,7 +567,7 @@ class ListUses(_Command, frozen=True, array_like=True, tag=14):
 
     limit: int
     session: int = 0
-    #: The page has the objects with the next ids above this. The last page returns 0 for it.
+    #: The pagination cursor: the page lists the objects with the next ids above it. The last page returns 0 for it.
     after: int = 0
 
 
@@ -581,7 +580,7 @@ class DescribeObject(_Command, frozen=True, array_like=True, tag=15):
 
     name: str
     limit: int
-    #: If this is given, it counts instead of ``name``.
+    #: If given, this takes precedence over ``name``.
     object_id: int = 0
     #: Whether the caller wants only the size. The report then has no repr, state, holders or waiters.
     only_size: bool = False
@@ -596,7 +595,7 @@ class EndSession(_Command, frozen=True, array_like=True, tag=16):
 
 
 class HandleRef(NamedTuple):
-    """One process's reference to a nameless object. Each handle that reaches the process has a number of its own."""
+    """One process's reference to an unnamed object. Each handle that reaches the process has a distinct number."""
 
     object_id: int
     #: 0 for the process that created the object.
@@ -604,17 +603,17 @@ class HandleRef(NamedTuple):
 
 
 class Keeping(IntEnum):
-    """The ways in which a process's references to nameless objects can change."""
+    """The reference counting operations by which a process changes its references to unnamed objects."""
 
     #: Add the references: the process has handles.
     KEEPS = 0
-    #: Add the references, and note that handles are on their way to other processes.
+    #: Add the references, and record that handles are in transit to other processes.
     GIVES = 1
-    #: Remove the references: the process has no handles any more.
+    #: Remove the references: the process has dropped its handles.
     LETS_GO = 2
-    #: Keep the objects until they are deleted explicitly; or, with ``Keep.job``, until that job has ended.
+    #: Pin the objects until they are deleted explicitly; or, with ``Keep.job``, until that job has ended.
     FOR_GOOD = 3
-    #: Move the references of the process's previous session to its new session.
+    #: Transfer the references of the process's previous session to its new session.
     GOES_ON = 4
 
 
@@ -623,24 +622,24 @@ OWN = 0
 
 
 class Keep(_Command, frozen=True, array_like=True, tag=17):
-    """Update the set of nameless objects for which the process of ``session`` has handles.
+    """Distributed reference counting: update the unnamed objects to which the process of ``session`` has handles.
 
-    A nameless object is deleted when nothing refers to it any more.
+    An unnamed object is deleted when nothing refers to it any more.
 
-    ``what`` applies to the references in ``holds``, or to all of the process's references if ``holds`` is empty. A
-    retry is harmless. ``tables.handle_references`` has the rules.
+    ``what`` applies to the references in ``holds``, or to all of the process's references if ``holds`` is empty. The
+    command is idempotent. ``tables.handle_references`` has the rules.
     """
 
     session: int
     what: Keeping
     holds: tuple[HandleRef, ...] = ()
     last_session: int = 0
-    #: The process's job, as in ``Creator``. Without one, an object that would be kept for the job is kept for good.
+    #: The process's Ray job, as in ``Creator``. If empty, an object that would be pinned for the job is pinned forever.
     job: str = ""
 
 
 class Ended(_Command, frozen=True, array_like=True, tag=52):
-    """Drop what these Ray jobs and processes have kept alive, named as in ``Keep.job`` and ``Create.ends_with``."""
+    """Drop the references of these ended Ray jobs and processes, named as in ``Keep.job`` and ``Create.ends_with``."""
 
     names: tuple[str, ...]
     #: If this is given, the jobs and processes of all other clusters have ended too.
@@ -658,63 +657,64 @@ class Resume(_Command, frozen=True, array_like=True, tag=19):
 
     object_id: int
     site: CallSite | None = None
-    #: Whether the object's outgoing calls may leave from now on, if they are held. Only a user's ``resume`` says so.
+    #: Whether to resume sending the object's outgoing calls, if they are on hold. Only a user's ``resume`` sets this.
     releases_calls: bool = False
 
 
 class DiscardCalls(_Command, frozen=True, array_like=True, tag=20):
-    """Drop the answered calls that a quarantined object has yet to replay (Rule R22). The result is their number."""
+    """Discard the retained calls that a quarantined object has yet to replay (Rule R22). The result is their number."""
 
     object_id: int
 
 
 class Reinstate(_Command, frozen=True, array_like=True, tag=40):
-    """Add a copy of a group from an earlier state, quarantined until a ``Resume`` loads it. No user code runs.
+    """Restore a copy of a group from an earlier state, quarantined until a ``Resume`` loads it. No user code runs.
 
     The object that had ``object_id`` in that state is now called ``name``, and the result is its ``ObjectInfo``. The
-    locks that it shares have no names. All get new ids. A family comes with the groups of all its keys.
+    locks that it shares are unnamed. All objects get new ids. A family comes with the groups of all its keys.
     """
 
     name: str
     object_id: int
     #: The encoded group, as made by ``StateMachine.reinstatement``.
     group: bytes
-    #: The ensemble time of that state if it is another ensemble's. The copy's deadlines then move to this one's clock.
+    #: The ensemble time of that state, if it comes from another ensemble. Deadlines are then shifted to the local
+    #: clock.
     time_ns: int | None = None
     site: CallSite | None = None
     #: The objects that may call Ray, by their ids in that state.
     enlisted: tuple[int, ...] = ()
-    #: The job and the history of the object, if it is enlisted.
+    #: The object's Ray job and task history, if it is registered as calling Ray (``Enlist``).
     served_as: tuple[str, TaskHistory] | None = None
 
 
-# Outgoing calls. Jobs are named as in ``Creator``, and ``protocol.outgoing`` has the answers.
+# Outgoing calls. Ray jobs are named as in ``Creator``, and ``protocol.outgoing`` defines the replies.
 
 
 class Enlist(_Command, frozen=True, array_like=True, tag=80):
-    """Record that an object may call Ray, so that it needs a dispatcher. The result is the object's job."""
+    """Register an object as one that may call Ray, so that it needs a dispatcher. The result is the object's job."""
 
     object_id: int
 
 
 class ClaimCalls(_Command, frozen=True, array_like=True, tag=86):
-    """Ask that an object's calls go to the caller's job from now on.
+    """Ask that an object's outgoing calls run in the caller's Ray job from now on.
 
-    The result is the job that has them then, or "" if the claim is not granted or the object is not enlisted.
+    The result is the job that then runs them, or "" if the claim is refused or the object is not registered.
     """
 
     object_id: int
     grounds: Grounds
     job: str
     environment: JobEnvironment
-    #: Whether the caller is in another cluster than the members, and so than the dispatchers.
+    #: Whether the caller is in a different cluster from the members, and therefore from the dispatchers.
     is_guest: bool = False
-    #: Whether only to find out the result.
+    #: Whether this is a dry run.
     is_trial: bool = False
 
 
 class Attach(_Command, frozen=True, array_like=True, tag=81):
-    """Become a job's dispatcher, in the place of any other. The result is the new term, or 0 for a refusal."""
+    """Become a job's dispatcher, replacing any previous dispatcher. The result is the new term, or 0 for a refusal."""
 
     job: str
     #: The ``Plan.first_run_id`` of the dispatcher's cluster.
@@ -723,19 +723,19 @@ class Attach(_Command, frozen=True, array_like=True, tag=81):
 
 
 class Exchange(_Command, frozen=True, array_like=True, tag=82):
-    """Bring a dispatcher's news, by object id. The result is the encoded ``Orders``, or None if the term is over."""
+    """Deliver completions (``news``, by object id), and fetch the encoded ``Orders``; None if the term is over."""
 
     job: str
     term: int
     news: dict[int, CallNews]
-    #: The digests of the tasks that the dispatcher has.
+    #: The digests of the tasks whose code the dispatcher already has.
     known_code: tuple[bytes, ...] = ()
-    #: Whether the term ends here in order, so that even tasks without retries run again.
+    #: Whether the term ends gracefully with this exchange, so that even tasks without retries run again.
     is_last: bool = False
 
 
 class AwaitOrders(_Command, frozen=True, array_like=True, tag=83):
-    """Wait until an ``Exchange`` is worthwhile."""
+    """A dispatcher's long poll: wait until an ``Exchange`` is worthwhile."""
 
     job: str
     term: int
@@ -747,7 +747,7 @@ class FindRefs(_Command, frozen=True, array_like=True, tag=84):
     job: str
     #: The keys of results that readers wait for. Each counts as in use while its call is unfinished.
     awaited: tuple[str, ...] = ()
-    #: Whether to collect Python's garbage first, which takes a while.
+    #: Whether to run Python's garbage collector first, which is slow.
     collects: bool = False
 
 
@@ -762,11 +762,11 @@ class DescribeOutgoing(_Command, frozen=True, array_like=True, tag=85):
 
 
 class Deliver(_Command, frozen=True, array_like=True, tag=90):
-    """Give an object the answer to its call ``seq``, and acknowledge that answer."""
+    """Deliver the reply to an object's call ``seq``, and acknowledge that reply."""
 
     object_id: int
     seq: int
-    #: The object's last command that was executed when the call had this answer. A later ``Cancel`` may change it.
+    #: The seq of the object's last executed command when this reply was read. A later ``Cancel`` may change the reply.
     executed_seq: int
     outcome: Outcome
     payload: bytes
@@ -780,7 +780,7 @@ class ReportError(_Command, frozen=True, array_like=True, tag=91):
 
 
 class WithdrawWaits(_Command, frozen=True, array_like=True, tag=92):
-    """Withdraw the calls with which a quarantined object waits to acquire something."""
+    """Cancel a quarantined object's blocked acquires."""
 
     object_id: int
 
@@ -840,19 +840,18 @@ class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
     #: The constructor's arguments as text, by name (``digests.constructor_arguments``).
     given: dict[str, str] = {}
     about: About = About()
-    #: 1 at first, and one more with each upgrade.
+    #: Starts at 1, and is incremented by each upgrade.
     version: int = 1
     #: The id of the family that the object is, or belongs to; otherwise 0.
     family: int = 0
     #: The text of the object's key in its family; empty for the family itself.
     key_text: str = ""
-    #: For a family that spreads over several ensembles: their names. Each has a *shard*, a family with some of the
-    #: keys.
+    #: For a family that spans several ensembles: their names. Each hosts a *shard*, a family with some of the keys.
     ensembles: tuple[str, ...] = ()
     #: The ensemble's id and the family's id for each shard. While this is empty, not all shards are known to exist, and
-    #: no key may be called: a process with another list may yet take the name in one of these ensembles.
+    #: no key may be called: a process with a different list may yet take the name in one of these ensembles.
     shards: tuple[tuple[str, int], ...] = ()
-    #: Whether this shard is being deleted. It serves no key, but keeps the name until the same is true of all shards.
+    #: Whether this shard is being deleted. It serves no key, but reserves the name until all shards are closed.
     is_closed: bool = False
 
     @property
@@ -862,12 +861,12 @@ class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def target(self) -> int | FamilyKey:
-        """The id by which a handle names the object. A key may get another object at any time, so it names itself."""
+        """What a handle refers to: the object's id, or its family key, since a key's object can be replaced."""
         return (self.family, self.key_text) if self.key_text else self.object_id
 
     @classmethod
     def unknown(cls, target: int | FamilyKey) -> ObjectInfo:
-        """Return the description for a handle that has only its ``target``, as that of a deleted object."""
+        """Return a placeholder description for a handle that has only its ``target``, as for a deleted object."""
         if isinstance(target, int):
             return cls(target, None, "object", {}, version=0)
         family_id, key_text = target
@@ -901,8 +900,7 @@ class Outcome(IntEnum):
     REFUSED = 2
 
 
-#: Shortcuts for the path of every call. Up to Python 3.11, looking up an enum member takes as long as three function
-#: calls.
+#: Aliases for the hot path. Up to Python 3.11, looking up an enum member takes as long as three function calls.
 PLAIN = Outcome.PLAIN
 REFUSED = Outcome.REFUSED
 
@@ -919,11 +917,11 @@ class Refusal(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
 class CancelResult(IntEnum):
     """The effect of a ``Cancel``."""
 
-    #: The call had not run and never will, or it was taken out of its queue.
+    #: The call had not run and never will, or it was removed from its queue.
     WITHDRAWN = 0
-    #: The call had run, and what it granted was given back.
+    #: The call had run, and its grant was released.
     GIVEN_BACK = 1
-    #: The call had run, and its effects stay.
+    #: The call had run, and its effects remain.
     APPLIED = 2
 
 

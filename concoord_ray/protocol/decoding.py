@@ -1,4 +1,4 @@
-"""Decode the batches and commands of the log. Callers only encode them, and so save the time to build the decoders."""
+"""Decode the batches and commands of the log. Callers only encode, so a separate module spares them the decoders."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ class _Outline(Batch, frozen=True):
     entries: msgspec.Raw  # type: ignore[assignment]
 
 
-# msgspec copies a field of the type ``bytes``, but not one of the type ``memoryview``. So large values are decoded into
-# these subclasses, and then put into records of the ordinary classes.
+# Zero-copy decoding: msgspec copies a ``bytes`` field, but not a ``memoryview`` field. So large values are decoded into
+# these subclasses, and then converted to the ordinary classes.
 
 
 class _EntryView(Entry, frozen=True):
@@ -78,7 +78,7 @@ def decode_large_command(encoded: bytes) -> Command:
 
 
 def command_of(entry: Entry) -> Command | None:
-    """Decode an entry's command as the state machine does. Return None if that refuses it."""
+    """Decode an entry's command as the state machine does. Return None if the command is malformed."""
     decode = decode_command if len(entry.command) <= LARGE_BYTES else decode_large_command
     try:
         return decode(entry.command)

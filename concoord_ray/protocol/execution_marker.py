@@ -1,6 +1,7 @@
 """The marker: a record of which user code an executor is running.
 
-It lies in memory that the replica shares, so the replica can read it while the executor hangs and after it has crashed.
+It is in memory shared with the replica, whose watchdog can read it while the executor hangs and after it has crashed.
+The watchdog blames the marked object, and detects a hang when the step counter stands still for ``method_timeout_s``.
 """
 
 from __future__ import annotations
@@ -15,15 +16,15 @@ from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, OUTSIDE_LOG, 
 #: Step, slot, entry, object, method, kind, session, task, and whether the garbage collector runs.
 _LAYOUT = struct.Struct("=4q126sBqq?")
 SIZE_BYTES = _LAYOUT.size
-#: A mark clears the last two.
+#: Writing a mark clears the last two fields.
 _pack_into = struct.Struct("=4q126sBq9x").pack_into
 _TASK = struct.Struct("=q")
 _TASK_OFFSET = struct.calcsize("=4q126sBq")
-#: The step alone, and the method with the kind.
+#: Layouts for partial updates: the step alone, and the method with the kind.
 _STEP = struct.Struct("=q")
 _BLAME = struct.Struct("=126sB")
 _BLAME_OFFSET = struct.calcsize("=4q")
-#: So many outgoing calls, or futures, take a second or two to make. The extensions cover all that an object may have.
+#: Creating this many outgoing calls or futures takes a second or two. The extensions cover an object's maximum number.
 MADE_PER_TIMEOUT = 10_000
 _MOST_EXTENSIONS = 50
 _CAUSE_CHARACTERS = 1000
@@ -52,13 +53,13 @@ class Position(NamedTuple):
 
     @property
     def activity(self) -> str:
-        """The method's name for the status. Pickling is marked by the name of its hook, which most classes lack."""
+        """The method's name for the status. A pickling hook is shown as its activity: most classes define no hook."""
         if self.kind is FaultKind.RESULT:  # Without the id of the ref, so that all results count together.
             return self.method.partition(" (")[0]
         return _ACTIVITIES.get(self.method, self.method)
 
     def fault(self, cause: str, *, is_missing_code: bool = False) -> FaultRecord:
-        """Return a fault record that blames this code."""
+        """Return a fault record that blames the marked code, with a truncated ``cause``, for the leader to propose."""
         # The text may come from a user's exception, and have surrogates that MessagePack could not encode.
         cause = cause[:_CAUSE_CHARACTERS].encode(errors="backslashreplace").decode()
         return FaultRecord(
@@ -84,7 +85,7 @@ class Marker:
         self.entry = BEFORE_ENTRIES
         self.session = 0
         self._step = 0
-        #: The step that ``extend`` has begun last, and how many it has begun since the last mark.
+        #: The step that ``extend`` started last, and the number of extensions since the last mark.
         self._extended_step = self._n_extensions = 0
         #: The object that ``blaming`` has named; 0 outside of such a block.
         self.blamed_id = 0
@@ -105,9 +106,10 @@ class Marker:
         )
 
     def extend(self) -> None:
-        """Restart ``method_timeout_s`` for the marked code, which has made ``MADE_PER_TIMEOUT`` calls or futures.
+        """Restart ``method_timeout_s`` for the marked code, which has created ``MADE_PER_TIMEOUT`` calls or futures.
 
-        That work is ours, and a ``gather`` of 100,000 would not end in time on a busy node. A loop still times out.
+        That time is this package's overhead, and a ``gather`` of 100,000 calls would time out on a busy node. The
+        number of extensions is bounded, so an infinite loop still times out.
         """
         if self._step != self._extended_step:
             self._n_extensions = 0
@@ -121,7 +123,7 @@ class Marker:
         _TASK.pack_into(self.memory, _TASK_OFFSET, number)
 
     def narrow(self, method: str, kind: FaultKind) -> None:
-        """Blame a part of the marked code, until ``restore``. Its time goes on, since it may be a loop's body."""
+        """Blame a part of the marked code, until ``restore``. The timeout keeps running: this may be a loop's body."""
         _BLAME.pack_into(self.memory, _BLAME_OFFSET, method.encode(), kind)
 
     def save(self) -> bytes:
@@ -129,12 +131,12 @@ class Marker:
         return bytes(self.memory[:SIZE_BYTES])
 
     def restore(self, saved: bytes) -> None:
-        """Blame the code of an earlier mark again, which goes on after an interruption."""
+        """Restore a saved mark, when its code continues after an interruption."""
         self.memory[:SIZE_BYTES] = saved
 
     @contextmanager
     def blaming(self, object_id: int) -> Iterator[None]:
-        """Blame one object for all user code that runs in a block. Of nested blocks, the outermost counts."""
+        """Blame one object for all user code that runs in a block. With nested blocks, the outermost wins."""
         before = self.blamed_id
         self.blamed_id = self.blamed_id or object_id
         try:

@@ -23,17 +23,17 @@ class _JobMessage(msgspec.Struct, array_like=True, gc=False):
 
 
 class Execute(_JobMessage, tag=1):
-    """Execute the next slots, given the fault records about them, and then the reads. The response is ``Executed``."""
+    """A job: execute the next slots, given their fault records, and then the reads. The response is ``Executed``."""
 
     values: list[bytes]
     fault_records: list[FaultRecord]
     reads: list[Reading]
-    #: Whether to exempt all objects that exist at the end of this job from garbage collection, for good. It is set
+    #: Whether to permanently exempt all objects that exist at the end of this job from garbage collection. It is set
     #: after a finalizer has crashed or hung during a collection.
     keeps_garbage: bool = False
-    #: The object ids and sessions that the slow log has seen since the last job, and wants described.
+    #: The (object id, session) pairs that the slow log has sampled since the last job, and needs descriptions of.
     sampled: list[tuple[int, int]] = []
-    #: Whether to report the replies of the slots. A follower has nobody to send them to.
+    #: Whether to report the replies of the slots. A follower has no clients to send them to.
     wants_replies: bool = True
 
 
@@ -57,9 +57,9 @@ class Forked(_JobMessage, tag=4):
     pid: int
     #: Whether a library has started threads in the executor. The forked child does not have them.
     has_threads: bool = False
-    #: It comes with this message because a fork follows each change within a second, and calls need not pay for it.
+    #: Piggybacked on this message, because a fork follows each change within a second, and calls need not pay for it.
     usage: Usage = Usage()
-    #: Whether the executor has returned its free memory to the system before this fork. If not, it needs another.
+    #: Whether the executor has returned its free memory to the system before this fork. If not, it needs another fork.
     is_trimmed: bool = True
 
 
@@ -76,13 +76,13 @@ class Restore(_JobMessage, tag=6):
 
 
 class Save(_JobMessage, tag=7):
-    """Take a snapshot. Leave out the groups whose pickling has crashed or hung."""
+    """Take a snapshot, omitting the groups whose pickling has crashed or hung."""
 
-    #: The faults of the attempts at this snapshot so far.
+    #: The faults of the previous attempts at this snapshot.
     faults: list[FaultRecord]
-    #: The faults of earlier snapshots. Their groups are tried again unless they are frozen.
+    #: The faults of earlier snapshots. Their groups are retried unless they are frozen.
     earlier: list[FaultRecord]
-    #: Whether the process was forked for this snapshot, and calls go on meanwhile. Otherwise they wait for it.
+    #: Whether the process was forked for this snapshot, so that calls continue. Otherwise they wait for the snapshot.
     is_in_background: bool = True
 
 
@@ -94,7 +94,7 @@ class Saved(_JobMessage, tag=8):
     omitted: list[FaultRecord]
     #: One for each group that could not be restored from the snapshot, and has yet to be quarantined.
     faults: list[FaultRecord]
-    #: The warnings of libraries meanwhile, such as one about a value that their pickles leave out.
+    #: The warnings that libraries issued during pickling, as about a value that their pickles omit.
     warnings: list[str] = []
 
 

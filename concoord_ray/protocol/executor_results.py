@@ -1,4 +1,4 @@
-"""The findings of an executor that leave its replica: its sizes and load for the status, and its differences."""
+"""An executor's results that leave its replica: sizes and load for the status, and divergences from the leader."""
 
 from __future__ import annotations
 
@@ -7,49 +7,49 @@ import msgspec
 from concoord_ray.errors import FrameTooLarge
 from concoord_ray.protocol.user_code_faults import FaultRecord
 
-#: The share of a limit from which the status warns. The alert rules have the same.
+#: The utilization of a limit from which the status warns. The alert rules use the same threshold.
 NEAR_LIMIT = 0.8
 
 
 class Differences(msgspec.Struct, frozen=True, array_like=True, tag=15, tag_field="type"):
-    """Follower to leader: with all slots below ``slot``, I differ from your digests in the log (Rule R26)."""
+    """Follower to leader: after the slots below ``slot``, the follower diverges from the logged digests (Rule R26)."""
 
     slot: int
-    #: What the log should report, as in ``Batch.differences``; and the objects that have only replied otherwise.
+    #: What the log should report, as in ``Batch.differences``; and the objects of which only the replies diverge.
     faults: tuple[FaultRecord, ...]
     replies: tuple[int, ...]
 
 
 class Divergence(msgspec.Struct, frozen=True, array_like=True, tag=30, tag_field="type"):
-    """A warning for the status on ``subject``, an object that differs or is no longer compared, as of ``slot``."""
+    """A status warning about ``subject``, an object that diverges or is no longer compared, as of ``slot``."""
 
     slot: int
     subject: str
     text: str
-    #: Whether the replicas have also given different answers.
+    #: Whether the replicas' replies have diverged too.
     answers_differ: bool = False
 
 
 class TimedNote(msgspec.Struct, frozen=True):
-    """A note for the status, which applies from the ensemble time ``from_ns`` on if the state stays as it is."""
+    """A status notice that applies from the ensemble time ``from_ns`` on, unless the state changes."""
 
     text: str
     from_ns: int = 0
 
 
 class Usage(msgspec.Struct, frozen=True):
-    """How near the replicated state is to its limits, and what else the status says about it."""
+    """The utilization of the replicated state's limits, and the status notices about that state."""
 
-    #: By the name of a setting, the share of that limit that is in use.
+    #: By the name of a setting, the fraction of that limit that is in use.
     shares: dict[str, float] = {}
     #: The ensemble time at which all idempotency keys have expired. Only the next calls remove them.
     keys_until_ns: int = 0
     notes: tuple[TimedNote, ...] = ()
-    #: The warnings of the limits on objects' own calls. Only the executor can name the class that uses most of one.
+    #: Warnings about the limits on objects' outgoing calls. Only the executor can name the class that uses the most.
     warnings: tuple[str, ...] = ()
 
     def notes_at(self, time_ns: int) -> tuple[str, ...]:
-        """Return the texts of the notes that apply at a later ensemble time, if there have been no calls since."""
+        """Return the texts of the notices that apply at a later ensemble time, if there have been no calls since."""
         return tuple(note.text for note in self.notes if time_ns >= note.from_ns)
 
     def at(self, time_ns: int) -> dict[str, float]:
@@ -68,7 +68,7 @@ def too_large_error(seq: int, subject: str, size_bytes: int, limit_bytes: int) -
 class ObjectSize(msgspec.Struct, frozen=True):
     """The size of an object in a snapshot, with all objects that share its state; or of a family, with all its keys."""
 
-    #: 0 stands for what belongs to no object: classes with their globals and caches, sessions and idempotency keys.
+    #: 0 stands for the system state: classes with their globals and caches, sessions and idempotency keys.
     object_id: int
     name: str | None
     class_name: str

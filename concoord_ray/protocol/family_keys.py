@@ -1,4 +1,4 @@
-"""The keys of a family, and the names of its objects.
+"""The keys of a family (a collection with one replicated object per key), and the names of its objects.
 
 The object for the key 17 of the family "users" is the named object ``users[17]``, and that for "17" is ``users['17']``.
 Commands carry the text between the brackets, the *key text*.
@@ -21,7 +21,7 @@ CONTAINS = "family.contains"
 CONFIGURE = "family.configure"
 #: The name of a family's ``idle_ttl`` in ``ObjectInfo.given``. No parameter has this name.
 IDLE_TTL = "option idle_ttl"
-#: The most characters in the name of a new object, and in a key. Listings have thousands of names in one message.
+#: The maximum length of a new object's name, and of a key. A listing sends thousands of names in one message.
 LONGEST_NAME = 4096
 
 _KEYED_NAME = re.compile(r"(.+?)\[(0|-?[1-9][0-9]*|'.*')\]", re.DOTALL)
@@ -30,7 +30,7 @@ _KEYED_NAME = re.compile(r"(.+?)\[(0|-?[1-9][0-9]*|'.*')\]", re.DOTALL)
 def text_of_key(key: Any) -> str:
     """Return the text of a key. Raises TypeError, or ValueError for a string that has no UTF-8 encoding."""
     if isinstance(key, str):
-        str.encode(key)  # Only for its error. A subclass may have overridden the methods, so use those of ``str``.
+        str.encode(key)  # Only to validate. A subclass may have overridden the methods, so use those of ``str``.
         return f"'{str.__str__(key)}'"  # Not ``repr``, which depends on the version of Unicode.
     if type(key).__name__ in ("bool", "bool_") or not hasattr(key, "__index__"):  # True, also NumPy's, would be 1.
         raise TypeError(f"a key is a string or an integer, and {key!r} is a {type(key).__name__}: write str(key)")
@@ -43,7 +43,7 @@ def key_of(key_text: str) -> str | int:
 
 
 def home_of(key_text: str, ensembles: tuple[str, ...]) -> str:
-    """Return which of a family's ensembles has a key. Stored keys depend on this, so it must never change."""
+    """Return the ensemble that hosts a key's shard. Stored keys depend on this hash, so it must never change."""
     return ensembles[zlib.crc32(key_text.encode()) % len(ensembles)]
 
 
@@ -53,7 +53,7 @@ def keyed_name(family_name: str | None, key_text: str) -> str:
 
 
 def shorten_name(name: str | None) -> str | None:
-    """Return a name for a listing. Only names that are too long to be given to a new object are cut."""
+    """Return a name for a listing. Only names that are too long to be given to a new object are truncated."""
     longest_keyed_name = 2 * LONGEST_NAME + len("['']")
     if name is None or len(name) <= longest_keyed_name:
         return name

@@ -1,4 +1,4 @@
-"""Sets of call numbers, stored as ranges. Clients and sessions use them for acknowledgements."""
+"""Sets of sequence numbers, stored as ranges. Clients and sessions use them for selective acknowledgements."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Intervals:
         return index >= 0 and number <= self._lasts[index]
 
     def add(self, first: int, last: int) -> None:
-        """Add every number from ``first`` to ``last``."""
+        """Add every number from ``first`` to ``last``, merging ranges that overlap or touch."""
         if self._lasts and first == self._lasts[-1] + 1:  # The usual case: replies are acknowledged in order.
             self._lasts[-1] = last
             return

@@ -1,7 +1,7 @@
-"""A **lineage** is an ensemble together with all that were recovered from it, or from one another.
+"""A **lineage** is an ensemble together with all ensembles that were recovered from it, directly or indirectly.
 
-After a sudden loss or a recovery the state goes on in an ensemble with a new id. The first half of that id is the old
-one's. So any process can tell, without asking, whether a handle belongs to the lineage of the ensemble that runs now.
+After a crash or a recovery, the state continues in an ensemble with a new id, whose first half is that of the old id.
+So any process can decide locally whether a handle belongs to the lineage of the running ensemble.
 
 An object's id is never used twice in a lineage (``StateMachine.moved_to``). So a handle reaches either its own object
 or none, even if the object was created after the state that was recovered.
@@ -15,15 +15,15 @@ _SHARED_DIGITS = 16
 
 
 def lineage_of(ensemble: str) -> str:
-    """Return the part of an ensemble's id that its whole lineage has."""
+    """Return the prefix of an ensemble's id that its whole lineage shares."""
     return ensemble[:_SHARED_DIGITS]
 
 
 def hash_seed_of(ensemble: str) -> int:
     """Return the ``PYTHONHASHSEED`` of an ensemble's executors, so that a string has one hash in all of them.
 
-    The seed follows from the lineage. So it is random, every state has one, and it goes wherever the state goes. It
-    must never be derived otherwise: objects may have stored hashes.
+    The seed is derived from the lineage, so it is random, exists for every state, and follows the state through
+    recoveries. The derivation must never change: objects may have stored hashes.
     """
     return zlib.crc32(lineage_of(ensemble).encode()) or 1  # 0 would turn off the randomization.
 

@@ -1,7 +1,7 @@
-"""A segment is a run of decided slots as bytes. The decided log is stored as segments, on disks and in archives alike.
+"""A segment encodes consecutive decided slots. The decided log is stored as segments, on disks and in archives alike.
 
 A segment is a prefix, a body in MessagePack, and a checksum of both. So segments can be appended to one file, and a
-reader finds where a crash has cut that file off.
+reader detects where a crash has truncated that file.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 #: An object's session is this number plus the object's id. The sessions of processes count from 1, and stay below it.
 OBJECT_SESSIONS = 10**12
-#: The numbers of a deleted object are remembered for so many slots, to recognize a second copy of one of its entries.
-#: No copy can come later, since a leader proposes none this far ahead of the slots that it has executed.
+#: A deleted object's sequence numbers are retained for this many slots, to deduplicate its entries. No duplicate can
+#: come later, since a leader never proposes such an entry this far ahead of the slots that it has executed.
 REMEMBERED_SLOTS = 10_000
 
 
@@ -15,5 +15,5 @@ def session_of(object_id: int) -> int:
 
 
 def object_of(session: int) -> int:
-    """Return the id of the object that has a session; 0 if the session is a process's."""
+    """Return the id of the object that owns a session; 0 if the session belongs to a process."""
     return max(0, session - OBJECT_SESSIONS)

@@ -1,15 +1,15 @@
 """Decide whether this release can start from the state that an earlier release has saved.
 
-A release begins with an earlier release's snapshot, and never executes its log. So the rules for commands may change
-with each release, and no old rule has to be kept for a replay. A restart, a hand-over, a shutdown and a backup all end
-in a snapshot. Only a crash leaves a log that is needed.
+A release starts from an earlier release's snapshot, and never executes that release's log. So the rules for commands
+may change with each release, and no old rule has to be kept for a replay. A restart, a hand-over, a shutdown and a
+backup all end in a snapshot. Only a crash leaves a log that is needed.
 
-After the last snapshot of a shutdown, the leader still logs a few slots before it is killed: they have digests, move
-the clock for timers, end a session, or carry calls between objects. No process is answered from them any more. These
-slots are left out. The next run fires their timers and makes their calls, since both follow from the snapshot.
+After the last snapshot of a shutdown, the leader still logs a few slots before it is killed: they contain digests,
+advance the clock for timers, end a session, or carry calls between objects. No process gets a reply from these slots,
+so they are discarded. The next run fires their timers and makes their calls, since both follow from the snapshot.
 
 A driver that leaves a running cluster acknowledges replies, flushes and closes its session after its snapshot. These
-slots are left out too, unless they follow a slot that may have answered a process, such as that of a timer.
+slots are discarded too, unless they follow a slot that may have replied to a process, such as that of a timer.
 """
 
 from __future__ import annotations
@@ -28,28 +28,28 @@ from concoord_ray.protocol.decoding import command_of, decode_batch
 from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.protocol.version_compatibility import RELEASE
 
-#: A shutdown waits at most so long for the last snapshots. Timers that have gone on for longer show a crash.
+#: A shutdown waits at most this long for the last snapshots. Timers that have run for longer indicate a crash.
 _LONGEST_STOP_NS = 60 * 10**9
-#: The commands that the leader logs without being asked, besides those in the sessions of objects.
+#: The commands that the leader proposes by itself, besides those in the sessions of objects.
 _LEADERS_OWN = (ExpireSession, Deliver, ReportError, WithdrawWaits)
-#: The commands of processes that neither change an object nor answer a call, and all that a process logs as it exits.
+#: The commands of processes that neither change an object nor answer a call; and those that a process logs as it exits.
 _INERT = {Acknowledge, Flush}
 _OF_EXIT = {*_INERT, CloseSession}
 
 
 class OlderLog:
-    """Finds out which slots of an earlier release's log a snapshot must have, so that the rest can be left out."""
+    """Determines which slots of an earlier release's log a snapshot must cover, so that the others can be discarded."""
 
     def __init__(self) -> None:
-        #: All slots with fault records, or with commands of processes that are not ``_OF_EXIT``, are below this one.
+        #: All slots with fault records, or with commands of processes other than ``_EXIT_COMMANDS``, are below this.
         self._commands_below = 0
-        #: The last slot with a command ``_OF_EXIT``. Its process may have been answered from any earlier slot.
+        #: The last slot with one of the ``_EXIT_COMMANDS``. Its process may have got a reply from any earlier slot.
         self._exit_slot = 0
-        #: Each slot that has an ensemble time and is not inert, with that time.
+        #: (slot, ensemble time) for each slot that has a timestamp and is not inert.
         self._stamps: list[tuple[int, int]] = []
 
     def add(self, slot: int, value: bytes) -> None:
-        """Take note of the value of a slot. Slots may come in any order, and more than once."""
+        """Classify a slot's commands, for ``needed_below``. Slots may be added in any order, and more than once."""
         batch = decode_batch(value)
         kinds = [type(command_of(entry)) for entry in batch.entries if not object_of(entry.session)]
         if set(kinds).difference(_LEADERS_OWN, _OF_EXIT) or batch.fault_records:
@@ -62,7 +62,7 @@ class OlderLog:
 
     @property
     def needed_below(self) -> int:
-        """The slot that a snapshot must have reached."""
+        """The slot that a snapshot must have reached, so that discarding the later slots loses no answered call."""
         end_ns = max((stamp_ns for _, stamp_ns in self._stamps), default=0)
         before_the_stop = (
             slot + 1

@@ -1,4 +1,8 @@
-"""The records by which an ensemble and its dispatchers exchange outgoing calls. ``outgoing`` says how they are used."""
+"""The records by which an ensemble and its dispatchers exchange outgoing calls (see ``executor.outgoing``).
+
+A dispatcher is the Ray actor that submits the Ray calls of one job's replicated objects. It fetches requests
+(``Order``) and reports completions (``CallNews``).
+"""
 
 from __future__ import annotations
 
@@ -13,17 +17,17 @@ from concoord_ray.protocol.tags import stored
 
 #: A result of this size or more stays in the object store, unless a method awaits it. It is Ray's own limit.
 LARGE_RESULT_BYTES = 100 << 10
-#: One exchange carries at most this many orders or results, and about this many bytes. Other calls wait behind it.
+#: One exchange carries at most this many requests or results, and about this many bytes, since it delays other calls.
 EXCHANGE_CALLS = 256
 EXCHANGE_BYTES = 1 << 20
 
-#: In place of a cluster, in a call's target: a method has created the actor, and the call's last ref is its handle.
+#: The cluster in a call's target, if a method has created the actor. The call's last ref is then the actor's handle.
 CREATED = "created by a method"
-#: In place of an ensemble, in a persistent id of a call's arguments: that ref of the call is such an actor's handle.
+#: The ensemble in a persistent id of a call's arguments, if that ref of the call is such an actor's handle.
 ACTOR_ARGUMENT = 0
-#: In place of a method's name: the call is a ``ray.kill``, and has the keywords of that.
+#: The method name of a call that is a ``ray.kill``. Its keywords are those of ``ray.kill``.
 KILL = "__ray_kill__"
-#: The name under which ``durable_map`` loads its class. Outside of this package that is sent and upgraded as a user's.
+#: The module name of ``durable_map``'s class. It is outside of this package, to be sent and upgraded like user code.
 MAP_MODULE = "concoord_durable_map"
 
 _KEY_PREFIX = "concoord-ref|"
@@ -32,13 +36,13 @@ NOT_BY_RAY_CLIENT = "Through Ray Client, an actor's handle cannot be stored, nor
 
 
 class RefKey(NamedTuple):
-    """The name under which a dispatcher keeps a value. Its text can be found in a pickle without unpickling that."""
+    """The name under which a dispatcher holds a value. Its text can be found in a pickle without unpickling."""
 
-    #: The job whose dispatcher has the value.
+    #: The job whose dispatcher holds the value.
     job: str
-    #: Empty for a value in the object store, which the dispatchers of several ensembles may keep.
+    #: Empty for a value in the object store, which the dispatchers of several ensembles may hold.
     ensemble: str
-    #: Ray's id of a value in the object store; for a result, the id of the object that has called and that of the ref.
+    #: Ray's id of a value in the object store; for a result, the id of the calling object and the id of the ref.
     name: str
 
     def __str__(self) -> str:
@@ -72,7 +76,7 @@ class ResultKind(IntEnum):
     FAILED = 2
     #: The value is in the object store. The payload is an encoded ``ObjectPlace``, and the text is the value's key.
     STORED = 3
-    #: The payload is the value as MessagePack. Only another replicated object answers so.
+    #: The payload is the value as MessagePack. Only the reply of another replicated object has this kind.
     PLAIN = 4
 
 
@@ -86,26 +90,26 @@ class RefResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ObjectPlace(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """All that a process needs to make an ``ObjectRef`` of a value."""
+    """The location of a value in Ray's object store: all that a process needs to make an ``ObjectRef`` of it."""
 
     cluster: str
     id: bytes
     owner_address: bytes
-    #: The value itself, in Ray's form, if no process keeps it.
+    #: The value itself, as serialized by Ray, if no process holds it.
     inline: bytes = b""
 
 
 class SentRef(NamedTuple):
-    """A ref on its way out of the ensemble. It has no ``result`` while its call is unfinished."""
+    """A ref as it is sent out of the ensemble. It has no ``result`` while its call is unfinished."""
 
     key: str
     result: RefResult | None
-    #: The ``Ref.id``, if it is the result of an outgoing call. Ray's ref for that has another id.
+    #: The ``Ref.id``, if the ref is the result of an outgoing call. Ray's ref for that result has a different id.
     result_id: str = ""
 
 
 class Grounds(IntEnum):
-    """The grounds on which a job asks for the calls of an object. ``tables.dispatchers`` has the rules."""
+    """The reason for which a Ray job claims an object's outgoing calls. ``tables.dispatchers`` has the rules."""
 
     GET_IF_EXISTS = 0
     RESUME = 1
@@ -116,11 +120,11 @@ class Grounds(IntEnum):
 class TaskHistory(msgspec.Struct, frozen=True, array_like=True):
     """The environments and the tasks that an object, or a family with its keys, has had."""
 
-    #: Those of its creator and of its upgrades, the present one last.
+    #: The environments of its creator and of its upgrades, the current environment last.
     environments: tuple[JobEnvironment, ...] = ()
-    #: Whether its calls wait for a dispatcher that has files.
+    #: Whether its calls wait for a dispatcher with a ``working_dir`` or ``py_modules``.
     needs_files: bool = False
-    #: By the digest of each task of its classes, the variable that had it, as in "ingest:embed".
+    #: By the digest of each task of its classes, the variable that referred to the task, as in "ingest:embed".
     variables: dict[bytes, str] = {}
 
 
@@ -146,23 +150,23 @@ class CallSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
     refs: list[SentRef]
     #: For each result, whether a method awaits it already.
     awaited: list[bool]
-    #: Whether an earlier dispatcher may have submitted the call, and how many were lost while they had it.
+    #: Whether an earlier dispatcher may have submitted the call, and how many dispatchers were lost while holding it.
     is_repeat: bool
     n_losses: int
     #: Whether the task is the class of an actor, which the call creates (``outgoing.actors``).
     creates_actor: bool = False
-    #: How many of those losses have come in a row, while no call finished that is as old as this one.
+    #: How many of those losses were consecutive and unproductive: no call at least as old finished in between.
     n_fruitless_losses: int = 0
-    #: The objects that take the place of those in ``arguments``, by the ids that these have there.
+    #: The copies that replace the objects in ``arguments``, by the ids of the originals.
     copies: dict[int, CopiedObject] = {}
 
 
 class Order(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The next things that a dispatcher is to do for one call."""
+    """A request to a dispatcher: submit a call, fetch its values, or cancel it."""
 
     object_id: int
     call_id: str
-    #: A call's order changes when the call is cancelled, and when a value is wanted.
+    #: Incremented when the request changes: when the call is cancelled, and when a value is wanted.
     revision: int
     #: None if this dispatcher has the call already.
     submission: CallSpec | None
@@ -172,61 +176,61 @@ class Order(msgspec.Struct, frozen=True, array_like=True, gc=False):
     cancel: dict[str, bool] | None
 
     def as_creation(self) -> Order:
-        """Return this order, which has a submission, as one that creates an actor."""
+        """Return a copy of this request whose submission creates an actor."""
         assert self.submission is not None
         return msgspec.structs.replace(self, submission=msgspec.structs.replace(self.submission, creates_actor=True))
 
 
 class Orders(msgspec.Struct, array_like=True):
-    """The answer to an ``Exchange``."""
+    """The reply to an ``Exchange``: the dispatcher's next requests."""
 
     orders: list[Order] = []
     #: The pickled tasks, by their digests.
     code: dict[bytes, bytes] = {}
     #: The objects that were deleted. Their calls are to be cancelled.
     deleted: list[int] = []
-    #: Whether more orders wait than have fitted.
+    #: Whether more requests are pending than fit into this reply.
     has_more: bool = False
 
 
 class CallNews(msgspec.Struct, array_like=True):
-    """All that a dispatcher has to tell one object. Telling it twice is harmless."""
+    """A dispatcher's acknowledgements and completions for one object. Applying them is idempotent."""
 
-    #: The id of the call and the revision, for each order that has arrived.
+    #: The id of the call and the revision, for each request that the dispatcher has received.
     received: list[tuple[str, int]] = []
     #: The id of the call, the index of the result, and the result.
     results: list[tuple[str, int, RefResult]] = []
-    #: The refs that have failed and are gone, by id, each with whether another process was given it.
+    #: The failed refs that were dropped, by id, each with whether it was passed to another process.
     dropped: dict[str, bool] = {}
-    #: Whether the dispatcher has heard that the object is deleted.
+    #: Whether the dispatcher acknowledges the object's deletion.
     knows_deletion: bool = False
 
 
 class RefsInUse(msgspec.Struct, frozen=True, array_like=True):
-    """The answer to a ``FindRefs``."""
+    """The reply to a ``FindRefs``."""
 
-    #: The keys of the job's dispatcher that the state has.
+    #: The keys of the job's dispatcher that the replicated state still references.
     keys: set[str]
-    #: The object and the ref's id for each error that no method has read, and whether its ref is gone.
+    #: The object and the ref's id for each error that no method has read, and whether its ref was dropped.
     unread: list[tuple[int, str, bool]]
     #: Whether the job has objects that may call Ray, other than finished maps.
     has_objects: bool
-    #: For those of ``FindRefs.awaited`` whose calls have moved to another job: their keys there.
+    #: For the keys in ``FindRefs.awaited`` whose calls have moved to another job: their keys in that job.
     moved: dict[str, str] = {}
 
 
 class OutgoingSummary(msgspec.Struct, frozen=True, array_like=True):
-    """The answer to a ``DescribeOutgoing``."""
+    """The reply to a ``DescribeOutgoing``."""
 
     #: The jobs that need a dispatcher, and those of them whose calls wait for one.
     jobs: list[str] = []
     stalled_jobs: list[str] = []
-    #: Texts that name the objects whose calls are held, and those that have refs. Each is empty if there are none.
+    #: Texts that name the objects whose calls are on hold, and the objects with refs. Each is empty if there are none.
     held: str = ""
     with_refs: str = ""
     #: The same for the objects whose calls wait for a job with files.
     without_files: str = ""
     #: The jobs that have unfinished calls, or actors, of an object which needs no handle to live.
     working_jobs: list[str] = []
-    #: A text that names the objects which would end with the jobs of other clusters, and which no caller keeps.
+    #: A text that names the objects that would end with the jobs of other clusters, and that no caller references.
     of_other_clusters: str = ""

@@ -1,7 +1,7 @@
 """Records that carry one of a user's values, as a ``Delivery`` carries its item.
 
-The value may be ``Closed``: a replica keeps it as bytes, or a caller could not unpickle it. The record works all the
-same, and only reading that one field opens the value or raises. So one bad item does not spoil a list of deliveries.
+The value may be ``Closed``, that is, still pickled: a replica stores it as bytes, or a caller could not unpickle it.
+Only reading that field unpickles the value or raises. So one bad item does not spoil a list of deliveries.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from typing import Any, TypeVar
 
 _Record = TypeVar("_Record", bound=type)
 
-#: The name of the field that has the user's value, by the class of the record.
+#: The name of the field that holds the user's value, by the class of the record.
 PAYLOAD_FIELDS: dict[type, str] = {}
 
 
 class Closed:
-    """Stands for a value that is still pickled. ``values.opaque_values`` has the subclasses."""
+    """A placeholder for a value that is still pickled. ``values.opaque_values`` has the subclasses."""
 
     __slots__ = ()
 
@@ -31,7 +31,7 @@ class Closed:
 
 
 def has_payload(name: str) -> Callable[[_Record], _Record]:
-    """Return a decorator for a frozen dataclass whose field ``name`` may be ``Closed``. Put it above ``@dataclass``."""
+    """Return a decorator that makes a frozen dataclass unpickle field ``name`` lazily. Put it above ``@dataclass``."""
 
     def read(record: Any) -> Any:
         value = vars(record)[name]

@@ -3,14 +3,14 @@
 Every replica executes a method, and a restarted one executes it again, yet the caller should see each line once. So
 what a call prints is part of its reply:
 
-1. ``sandbox.captured_stdout`` replaces the two streams, and passes what is written to the executing call.
-2. ``effects.printed_text_buffer`` collects that until the call is answered. The answer keeps it, so after a
+1. ``sandbox.captured_stdout`` replaces the two streams, and passes each write to the executing call.
+2. ``effects.printed_text_buffer`` buffers the text until the call is answered. The cached reply includes it, so after a
    failover the next leader's reply has it too.
-3. ``client.printed_text_display`` writes it to the caller's own streams. If the caller is a task or an actor, Ray takes
-   it from there to the driver of its job. On Ray, ``caller.job_logs`` applies the job's settings first.
+3. ``client.printed_text_display`` writes it to the caller's own streams. If the caller is a task or an actor, Ray
+   forwards it to the driver of its job. On Ray, ``caller.job_logs`` applies the job's settings first.
 
-A timer has no reply, and a call that waits has none yet. Their output goes in a message of its own, which the leader
-sends at most once (``replication.printed_text_forwarding``).
+A timer has no reply, and a waiting call has none yet. Their output goes in a separate message, which the leader sends
+at most once (``replication.printed_text_forwarding``).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class TextKind(IntEnum):
     """The kind of text in a ``Printed``."""
 
     PLAIN = 0
-    #: A warning of this package's. Like Ray's own, it shows in a driver even with ``log_to_driver=False``.
+    #: A warning from this package. Like Ray's warnings, it shows in a driver even with ``log_to_driver=False``.
     WARNING = 1
     #: On each line, the attributes of a log record as JSON. The caller formats it (``sandbox.log_records``).
     RECORDS = 2

@@ -1,4 +1,4 @@
-"""The receipts and ids that a consumer sends back to a ``WorkQueue``, in place of the records of ``deliveries``.
+"""The receipts and ids that a consumer sends back to a ``WorkQueue``, instead of the records of ``deliveries``.
 
 Those records are slow to import, so callers recognize them by the base classes here.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-#: A dead letter keeps this many characters of its reason.
+#: A dead letter's reason is truncated to this many characters.
 REASON_CHARACTERS = 1000
 
 

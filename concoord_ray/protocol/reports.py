@@ -171,13 +171,13 @@ class Deadlock:
 
 @dataclass(frozen=True, slots=True)
 class Contended:
-    """A lock or semaphore of an object, with the holders that are waiting too, and the waiters that are holders too."""
+    """A lock or semaphore in the wait-for graph, with its holders that also wait, and its waiters that also hold."""
 
     object_id: int
     name: str | None
     class_name: str
     holders: tuple[Holder, ...]
-    #: At most one call of each caller, and how much of the ``depth`` of ``holders`` must be released before its turn.
+    #: At most one call per caller, and how much of the ``depth`` of ``holders`` must be released before it is served.
     needs: tuple[tuple[Waiting, int], ...]
     #: As in ``runtime.context.Contention``.
     has_ttl: bool = False
@@ -186,10 +186,10 @@ class Contended:
 
 @dataclass(frozen=True, slots=True)
 class WaitGraph:
-    """The holds and waits that may be part of a deadlock, at one moment."""
+    """The wait-for graph: the holds and waits that may be part of a deadlock, at one moment."""
 
     contended: tuple[Contended, ...] = ()
-    #: False if there were too many. A primitive is left out as a whole, which can hide a deadlock but not feign one.
+    #: False if the graph was truncated. Whole primitives are omitted, which can hide a deadlock but not invent one.
     is_complete: bool = True
 
 
@@ -326,7 +326,7 @@ class Uses:
     n_outgoing: int = 0
     #: The oldest of the unfinished outgoing calls.
     outgoing: tuple[OutgoingCall, ...] = ()
-    #: The calls and tasks that run an older version of their object's class; ``limit`` places at most.
+    #: The calls and tasks that run an older version of their object's class; ``limit`` locations at most.
     older: tuple[OlderTasks, ...] = ()
 
 
@@ -362,14 +362,14 @@ class ListedObject:
     class_name: str
     #: The Unix time of its creation.
     created_s: float
-    #: Ray's id of the job that has created it, and the line. These are empty if unknown, and for the object of a key.
+    #: Ray's id of the job that created it, and the source line. These are empty if unknown, and for a key's object.
     job: str
     file: str
     line: int
 
 
 def has_text(described: ListedObject | ObjectInfo, text: str) -> bool:
-    """Return whether an object's name or class contains a text, in upper or lower case."""
+    """Return whether an object's name or class name contains ``text``, ignoring case."""
     return text.casefold() in f"{described.name or ''}\n{described.class_name}".casefold()
 
 
@@ -400,7 +400,7 @@ class StateEntry:
     name: str
     #: The repr of the value. It is empty for the member of a set.
     text: str
-    #: A value that the replicas keep as bytes. ``concoord.inspect`` makes ``text`` of it, and leaves this empty.
+    #: A value that the replicas store as bytes. ``concoord.inspect`` converts it to ``text``, and leaves this empty.
     pickled: bytes = b""
 
 
@@ -442,7 +442,7 @@ class ObjectReport:
     state: tuple[StateEntry, ...] = ()
     #: The total number of attributes or entries.
     n_state: int = 0
-    #: The calls and tasks that run an older version of the class; ``limit`` places at most.
+    #: The calls and tasks that run an older version of the class; ``limit`` locations at most.
     older: tuple[OlderTasks, ...] = ()
 
     @property

@@ -1,6 +1,7 @@
 """Saved state is a snapshot and the decided log after it, whether it comes from a disk, a backup or an archive.
 
-``cluster.initial_snapshot`` turns saved state into a snapshot with nothing to replay.
+``cluster.initial_snapshot`` turns saved state into a snapshot with nothing to replay. The ``values`` are the encoded
+batches of the log's slots. A release executes only its own log format (``older_saved_state``).
 """
 
 from __future__ import annotations
@@ -53,13 +54,13 @@ class SavedState(msgspec.Struct, frozen=True):
 
     @property
     def next_slot(self) -> int:
-        """The first slot that this state does not have."""
+        """The first slot that this state does not include."""
         return self.first_slot + len(self.values)
 
     def extended(self, segments: Iterable[Segment], origin: str) -> SavedState:
-        """Return this state with the slots of ``segments``, which may overlap it and one another.
+        """Return this state with the slots of ``segments`` appended. Segments may overlap the state and one another.
 
-        Raises StorageCorrupt, which names ``origin``, if slots are missing or are another ensemble's.
+        Raises StorageCorrupt, which names ``origin``, if slots are missing or belong to another ensemble.
         """
         values = list(self.values)
         first_slot = self.first_slot
@@ -76,9 +77,10 @@ class SavedState(msgspec.Struct, frozen=True):
         return replace(self, values=tuple(values), python=python)
 
     def without_older_log(self, origin: str) -> SavedState:
-        """Return this state as this release can start from it. ``origin`` names it in errors.
+        """Return this state without an earlier release's log, which this release cannot replay.
 
-        Raises OtherVersion if it is older than ``OLDEST_RELEASE``, or needs the log of an earlier release.
+        Raises OtherVersion, which names ``origin``, if the state is older than ``OLDEST_RELEASE``, or if discarding
+        that log would lose calls.
         """
         if self.snapshot and format_of(self.snapshot) < OLDEST_FORMAT:
             raise too_old_error(origin)
@@ -102,11 +104,12 @@ class SavedState(msgspec.Struct, frozen=True):
             )
 
     def below(self, slot: int) -> SavedState:
-        """Return this state without the slots from ``slot`` on. The snapshot stays as it is.
+        """Return this state with its log truncated before ``slot``, as for a point-in-time recovery.
 
-        A dropped slot may carry a fault record that blames a call in a slot that stays. Such fault records are appended
+        A dropped slot may carry a fault record that blames a call in a remaining slot. Such fault records are appended
         in one extra slot, because the calls that they blame never took effect (Rule R21). That slot also gets the
-        digests of the slots that stay, and the reports of differences in them (Rules R25, R26).
+        digests of the remaining slots, and the divergence reports about them (Rules R25, R26). The snapshot is
+        unchanged.
         """
         first_slot = self.first_slot
         values = self.values[: max(0, slot - first_slot)]
@@ -132,7 +135,7 @@ def encode_slot_of_records(
     digests: tuple[SlotDigests, ...] = (),
     differences: tuple[FaultRecord, ...] = (),
 ) -> bytes:
-    """Return the value of a slot that only tells of earlier slots, and has neither commands nor a time."""
+    """Return the value of a slot that contains only records about earlier slots, and no commands or timestamp."""
     batch = Batch(
         stamp_ns=0, wall_ns=0, entries=(), fault_records=fault_records, digests=digests, differences=differences
     )
@@ -140,4 +143,4 @@ def encode_slot_of_records(
 
 
 class EarlierState(SavedState, frozen=True):
-    """Saved state that a user has chosen to go back to. Its objects may have gone on since, so they must not act."""
+    """Saved state that a user has chosen to roll back to. Its objects may have progressed since, so must not act."""

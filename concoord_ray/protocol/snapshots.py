@@ -62,7 +62,7 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     #: Why groups have incomplete data in this snapshot: the first few reasons, each of which names an object.
     gaps: tuple[str, ...] = ()
     sizes: Sizes = Sizes()
-    #: One of those reasons for an object that has no data at all here, although the replica has them; else empty.
+    #: One of those reasons, for an object whose data are entirely missing here but in the replica's memory; else empty.
     only_in_memory: str = ""
 
 
@@ -82,13 +82,13 @@ def header(data: bytes | ChunkedBytes) -> SnapshotHeader:
 
 
 def format_of(snapshot: bytes) -> int:
-    """Return the format of a snapshot whose header is sound."""
+    """Return the format number of a snapshot whose header is valid."""
     _, version, _ = _PREFIX.unpack_from(snapshot)
     return int(version)
 
 
 def split_header(chunks: ChunkedBytes) -> tuple[SnapshotHeader, int]:
-    """Return the header, and where the rest begins."""
+    """Validate and decode a snapshot's header. Return it with the offset of the body. Raises SnapshotUnusable."""
     prefix = chunks.cut(0, _PREFIX.size)
     if len(prefix) < _PREFIX.size or not prefix.startswith(_MAGIC):
         raise SnapshotUnusable("These bytes are not a snapshot.")

@@ -1,15 +1,15 @@
-"""Tags: the names under which this package's own classes and functions appear in pickles.
+"""Tags: the stable names under which this package's classes and functions appear in pickles.
 
-Pickle normally refers to a class by its module and name. Snapshots outlive releases, so our classes declare a
-tag instead, as in ``@stored("Lock")``. They can then be moved and renamed freely. After a release these rules hold:
+Pickle normally refers to a class by its module and name. Snapshots outlive releases, so our classes declare a tag
+instead, as in ``@stored("Lock")``. They can then be moved and renamed freely. After a release these rules hold:
 
-- A tag is never changed, removed, or given to something else.
-- If a class gets other attributes, raise its ``version``. The class must still accept the older attributes, through
-  defaults on the class or through ``__setstate__``. A release refuses versions that it does not know. Keep that even
-  for releases whose snapshots are no longer read: a quarantined object or an item passes through later ones as it is.
-- So the version must stay if callers send the class, as they do a shipped one, to ensembles of the last release. The
-  ``STATE_FORMAT`` keeps new attributes of such a class from that release.
-- A new ``__setstate__`` of a shipped class must need no call's context, which ``snapshots.packs`` does not give it.
+- A tag is never changed, removed, or reused.
+- If a class's attributes change, increment its ``version``. The class must still accept the older attributes, through
+  defaults on the class or through ``__setstate__``. Keep that support even for releases whose snapshots are no longer
+  read: a quarantined object or an item passes through later releases unchanged.
+- A release refuses versions that it does not know. So the version must stay if callers send the class, as they do a
+  built-in one, to ensembles of the previous release. ``STATE_FORMAT`` shields that release from the new attributes.
+- A new ``__setstate__`` of a built-in class must not need a call context, which ``snapshots.packs`` does not provide.
 - A function keeps its parameters, and a method that is saved as a callback keeps its name.
 - A public name without a tag stays importable from its module, by which users' pickles name it.
 
@@ -42,7 +42,7 @@ _IMPORTED_ON_DEMAND = (
 
 
 class _Tagged(NamedTuple):
-    """The class or function that has a tag, and its present version."""
+    """The class or function that has a tag, and its current version."""
 
     code: Any
     version: int
@@ -54,12 +54,12 @@ _by_name: dict[tuple[str, str], tuple[str, int]] = {}
 
 
 def stored(tag: str, *, version: int = 1) -> Callable[[_Code], _Code]:
-    """Return a decorator that gives a class or function its tag. It raises ValueError if the tag is taken."""
+    """Return a decorator that registers a class or function under a tag. It raises ValueError if the tag is taken."""
 
     def declare(code: _Code) -> _Code:
         name = code.__module__, code.__name__
         holder = _by_tag.get(tag)
-        # If the holder has the same module and name, that module is merely being loaded again.
+        # If the registered code has the same module and name, that module is merely being reloaded.
         if holder is not None and _by_name.get(name) != (tag, holder.version):
             raise ValueError(f"{code.__name__} needs another tag than {tag!r}, which {holder.code!r} has.")
         _by_tag[tag] = _Tagged(code, version)

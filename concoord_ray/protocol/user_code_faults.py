@@ -1,6 +1,6 @@
-"""Fault records: which user code has crashed, hung or differed between replicas, and where in the log.
+"""Fault records: which user code has crashed, hung or diverged between replicas, and where in the log.
 
-A fault does not by itself settle a call's outcome (Rule R20). Only a record of it in the log does, by quarantining the
+A fault does not by itself decide a call's outcome (Rule R20). Only a fault record in the log does, by quarantining the
 object on every replica (Rule R21).
 """
 
@@ -15,12 +15,11 @@ from concoord_ray.paxos.messages import Member
 #: Values of ``FaultRecord.entry`` for faults before a slot's first entry, while timers fire, and after its last entry.
 BEFORE_ENTRIES = -1
 AFTER_ENTRIES = 1 << 31
-#: ``FaultRecord.slot`` of a fault in a read or a snapshot. The leader sets the real slot when it proposes the fault
-#: record.
+#: ``FaultRecord.slot`` of a fault in a read or a snapshot. The leader sets the real slot when it proposes the record.
 OUTSIDE_LOG = -1
-#: The beginning of the ``cause`` of a call that has raised only here.
+#: The prefix of the ``cause`` of a call that has raised on this replica, but not on the leader.
 RAISES_IN_REPLAY = "returned when it was called, and raises when it is replayed"
-#: The ``method`` of an upgrade that has raised only here.
+#: The ``method`` of an upgrade that has raised on this replica, but not on the leader.
 THE_UPGRADE = "the upgrade"
 
 
@@ -33,24 +32,24 @@ class FaultKind(IntEnum):
     CONSTRUCTOR = 1
     #: ``__del__``. The object must never be finalized.
     FINALIZER = 2
-    #: ``__getstate__``, or other code that pickling runs. Snapshots must leave the object's data out.
+    #: ``__getstate__``, or other code that pickling runs. Snapshots must omit the object's data.
     PICKLING = 3
-    #: Loading the object's data from a snapshot. It must not be tried again before the object is resumed.
+    #: Loading the object's data from a snapshot. It must not be retried before the object is resumed.
     UNPICKLING = 4
-    #: Replaying the answered calls of a quarantined object. The object stays quarantined.
+    #: Replaying the retained calls of a quarantined object. The object stays quarantined.
     REPLAY = 5
     #: A hook of a primitive, such as the one for an ended session. Hooks stop running only if the group is frozen.
     HOOK = 6
-    #: A method that has run to its end, but has left another reply and another state than on the leader (Rule R27).
+    #: A method that has completed, but whose reply and resulting state both diverge from the leader's (Rule R27).
     REPLY = 7
-    #: A cache of ``functools`` with a result that no snapshot can hold. The result is dropped, and the object goes on.
+    #: A ``functools`` cache with a result that cannot be saved. The result is evicted, and the object keeps serving.
     CACHE = 8
-    #: An object has another state than on the leader. That quarantines nothing: see ``Batch.differences``. Its
-    #: ``method`` is the attribute that differs, as in "self.model", or empty if that is unknown.
+    #: An object's state diverges from the leader's. That quarantines nothing: see ``Batch.differences``. The record's
+    #: ``method`` is the divergent attribute, as in "self.model", or empty if unknown.
     STATE = 9
-    #: Our own reading of a result or a state, to compare replicas. It is given up, and the object goes on.
+    #: Digesting a result or a state, to compare replicas. The check is abandoned, and the object keeps serving.
     CHECK = 10
-    #: Unpickling the result of an outgoing call. Its await raises, and the object goes on: see ``costs_only_result``.
+    #: Unpickling an outgoing call's result. Its await raises, and the object keeps serving: see ``fails_only_ref``.
     RESULT = 11
 
 
@@ -68,12 +67,11 @@ class FaultRecord(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_fiel
     slot: int = OUTSIDE_LOG
     entry: int = BEFORE_ENTRIES
     kind: FaultKind = FaultKind.OTHER
-    #: Whether the fault is missing code or data. Another replica may have what is missing, and this replica may have
-    #: had it before a restart.
+    #: Whether the fault is missing code or data, which another replica may have, or this one had before a restart.
     is_missing_code: bool = False
     #: Calls from ``slot`` up to this slot may have been answered before the fault was found.
     answered_below: int = 0
-    #: Whether those calls were probably answered. They are then stored, and run when the objects resume (Rule R22).
+    #: Whether those calls were probably answered. They are then retained, and run when the objects resume (Rule R22).
     keeps_calls: bool = False
     #: The replica whose state all others restore (Rule R23), or None.
     source: Member | None = None
@@ -86,11 +84,11 @@ class FaultRecord(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_fiel
 
 
 def costs_only_result(fault: FaultRecord) -> bool:
-    """Return whether a fault is that of a call's result, on which no answer or order can depend yet."""
+    """Return whether a fault is in unpickling a call's result, on which no reply or outgoing call can depend yet."""
     return fault.kind is FaultKind.RESULT and not fault.answered_below and fault.source is None
 
 
 def may_follow_from_difference(fault: FaultRecord) -> bool:
-    """Return whether a fault is that of a method or timer which has raised only here, perhaps in another state."""
+    """Return whether a fault is a method or timer that raised only on this replica, perhaps due to divergent state."""
     is_of_call = fault.kind is FaultKind.OTHER and fault.method not in ("__init__", THE_UPGRADE)
     return is_of_call and fault.cause.startswith(RAISES_IN_REPLAY)

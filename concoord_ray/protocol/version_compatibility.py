@@ -1,12 +1,12 @@
-"""Releases, and what each has added to the commands of callers.
+"""Compatibility between releases: what each release has added to the commands of callers.
 
 Callers and ensembles of neighbouring releases work together, so what callers send, receive and unpickle only grows. A
-new field goes at the end of its record, and has a default that means what the last release did. An older ensemble
-drops the fields that it does not know, and would so do something else than it was asked. Therefore every addition is
-listed in ``ADDITIONS``, and a caller holds back a command that needs a later release than the leader's.
+new field goes at the end of its record, with a default that means the previous release's behaviour. An older ensemble
+ignores unknown fields, and would therefore do something other than what was asked. So every addition is listed in
+``ADDITIONS``, and a caller refuses to send a command that needs a later release than the leader's.
 
-``tests/formats/callers.json`` records what the callers of the last release know. A test fails if that changes, or
-if an addition is not listed here. A pickle has no room for more: the records in handles and results, such as
+``tests/formats/callers.json`` records what the callers of the previous release know. A test fails if that changes, or
+if an addition is not listed here. Pickled records are not extensible: the records in handles and results, such as
 ``ObjectInfo``, cannot get another field.
 """
 
@@ -25,7 +25,7 @@ from concoord_ray.protocol.commands import Create, ObjectInfo
 
 #: The release of this package.
 RELEASE = "1.0.0rc4"
-#: The release before it. This one serves its callers, calls its ensembles, and updates them while they run.
+#: The previous release. This release serves its callers, calls its ensembles, and updates them while they run.
 LAST_RELEASE = "1.0.0rc3"
 #: The oldest release whose backups and final snapshots this one reads. It stays the same in every 1.x.
 OLDEST_RELEASE = "0.9.0"
@@ -42,8 +42,8 @@ class Addition(NamedTuple):
 
 
 #: A key is a command (``"Flush"``), a field of a command or of a record in it (``"Delete.is_trial"``), a method of a
-#: shipped class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``). A field counts only if it has
-#: another value than its default, and a keyword only if it is neither None nor False.
+#: built-in class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``). A field counts only if its
+#: value is not the default, and a keyword only if it is neither None nor False.
 ADDITIONS: dict[str, Addition] = {}
 
 
@@ -51,8 +51,8 @@ ADDITIONS: dict[str, Addition] = {}
 def is_older(release: str, other: str) -> bool:
     """Return whether ``release`` came before ``other``.
 
-    A patch changes no rule, so 1.0.0 is not older than 1.0.1. A candidate is a release of its own, so that the next one
-    can still change a rule: 1.0.0rc1 is older than 1.0.0rc2, and that is older than 1.0.0.
+    A patch changes no rule, so 1.0.0 is not older than 1.0.1. A release candidate counts as a separate release, so that
+    the next can still change a rule: 1.0.0rc1 is older than 1.0.0rc2, which is older than 1.0.0.
     """
     return _rank_of(release) < _rank_of(other)
 
@@ -74,12 +74,12 @@ def too_old_error(origin: object) -> OtherVersion:
 
 
 def addition_in(info: ObjectInfo | Create, method: str, keywords: Mapping[str, Any]) -> str:
-    """Return the key in ``ADDITIONS`` of a shipped class's method, or of a keyword that its call gives; or empty."""
+    """Return the key in ``ADDITIONS`` of a built-in class's method, or of a keyword that its call passes; or empty."""
     given = [f"({name})" for name, value in keywords.items() if value is not None and value is not False]
     for suffix in ("", *given):
         key = f"{info.class_name}.{method}{suffix}"
         if key in ADDITIONS:
-            # A user's class may have the name of a shipped one. Only a user's own method has a help text.
+            # A user's class may have the name of a built-in class. Only a user-defined method has a help text.
             return "" if method in info.about.help else key
     return ""
 
@@ -93,7 +93,7 @@ def refusal_of(command: msgspec.Struct, release: str) -> OtherVersion | None:
 
 
 def _refusal_of_addition(added: Addition | None, release: str) -> OtherVersion | None:
-    """Return the error for the use of an addition with an ensemble of ``release``; None if that has it."""
+    """Return the error for using an addition with an ensemble of ``release``; None if that release supports it."""
     if added is None or not added.feature or not is_older(release, added.release):
         return None
     return OtherVersion(

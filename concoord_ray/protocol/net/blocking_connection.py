@@ -52,6 +52,7 @@ class BlockingConnection:
             self._sock.close()
 
     def _shake_hands(self, handshake: ConnectorHandshake) -> None:
+        """Run the authentication handshake to completion, or raise its error."""
         if self._sock.getsockname() == self._sock.getpeername():  # A port without a listener can connect to itself.
             raise ConnectionRefusedError("nobody listens there")
         self.send(handshake.start())

@@ -1,16 +1,16 @@
 """One connection: its handshake, then frames in both directions, with coalesced writes and a bounded send queue.
 
 Each read from the socket leads to one call of ``Handler.received``, with every payload that the read completed. All
-frames that are sent in one turn of the event loop go out in one ``transport.write``; a lone frame may skip the queue
-(``send_now``). Large payloads leave in pieces, so that small ``urgent`` frames can overtake them. Otherwise heartbeats
-would wait behind 50 MB, the peer would take the sender for dead, and the next leader would send the 50 MB again.
+frames that are sent in one iteration of the event loop go out in one ``transport.write``; a lone frame may skip the
+queue (``send_now``). Large payloads are sent in pieces, so that small ``urgent`` frames can overtake them. Otherwise
+heartbeats would wait behind 50 MB, the peer would presume the sender dead, and the next leader would resend the 50 MB.
 
 Invariants:
 
 - ``Handler.opened`` comes first, ``Handler.closed`` exactly once and last, ``Handler.received`` only in between and
   never after ``close()``.
-- Frames arrive in the order in which they were sent, without gaps, until the connection ends; only urgent ones may
-  overtake others, and each other. Frames that are lost with a connection are sent again by the layers above.
+- Frames arrive in the order in which they were sent, without gaps, until the connection ends; only urgent frames may
+  overtake any other frame. Frames that are lost with a connection are resent by the layers above.
 - If more than ``_MAX_SEND_BUFFER_BYTES`` wait to be sent, the transport's own buffer included, the connection is
   aborted.
 """
@@ -47,10 +47,11 @@ logger = loop_safe_logger(__name__)
 
 
 class WriteCoalescer:
-    """Delays the writes of an event loop's connections, so that the frames of one turn are written together.
+    """Delays the writes of an event loop's connections, so that the frames of one iteration are written together.
 
-    Frames sent while a read is being handled are written when its handler returns, all others at the end of the turn.
-    Writing right after the handler saves a pass through the selector, which is a third of an echo's latency on uvloop.
+    Frames sent while a read is being handled are written when its handler returns, all others at the end of the
+    iteration. Writing right after the handler saves a pass through the selector: a third of an echo's latency on
+    uvloop.
 
     A coalescer must not reference its loop, since the loop is its key in a ``WeakKeyDictionary``.
     """
@@ -63,7 +64,7 @@ class WriteCoalescer:
         self.waiting: list[Connection] = []
 
     def arm(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Schedule a flush at the end of the loop's turn."""
+        """Schedule a flush at the end of the loop's current iteration."""
         self.armed = True
         loop.call_soon(self._end)
 
@@ -103,7 +104,7 @@ def coalescer_of(loop: asyncio.AbstractEventLoop) -> WriteCoalescer:
 
 #: Size of one write while more data is queued. Smaller writes add overhead, and larger ones delay urgent frames.
 _PIECE_BYTES = 128 << 10
-#: ``has_room`` is False while more than this is queued. Senders that can hold data back then wait.
+#: Backpressure: ``has_capacity`` is False while more than this is queued. Senders that can delay data then wait.
 _SEND_WINDOW_BYTES = 16 << 20
 #: A connection with more than this in its send queue is aborted.
 _MAX_SEND_BUFFER_BYTES = 256 << 20
@@ -119,7 +120,7 @@ class Handler(Protocol):
         """Handle the payloads that one read completed, in order."""
 
     def closed(self, connection: Connection) -> None:
-        """Note the end of a connection, whichever side has ended it, and for whatever reason."""
+        """Handle the end of a connection, whichever side has ended it, and for whatever reason."""
 
 
 class SendPosition(NamedTuple):
@@ -163,7 +164,7 @@ class Connection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._parser = FrameParser(max_frame_bytes)
         self._max_frame_bytes = max_frame_bytes
-        self._whole_bytes = min(max_frame_bytes, _PIECE_BYTES)  # The longest payload that leaves in one piece.
+        self._whole_bytes = min(max_frame_bytes, _PIECE_BYTES)  # The longest payload that is sent in one piece.
         # The send queue. In both lists, length headers alternate with payloads or pieces. ``_urgent`` is written first.
         # ``_queued_bytes`` is the size of both lists together.
         self._outgoing: deque[bytes | memoryview] = deque()
@@ -174,7 +175,7 @@ class Connection(asyncio.Protocol):
         self._written_bytes = 0
         self._queue_limit_bytes = _MAX_SEND_BUFFER_BYTES
         self._coalescer = coalescer_of(self._loop)
-        self._waiting = False  # for the flush at the end of the turn
+        self._waiting = False  # Whether the coalescer has a flush pending for this connection.
         self._writing_paused = False
         self._closing = False
         self._close_timer: asyncio.TimerHandle | None = None
@@ -209,14 +210,14 @@ class Connection(asyncio.Protocol):
 
     @property
     def has_room(self) -> bool:
-        """Whether at most ``_SEND_WINDOW_BYTES`` wait. Senders that can hold data back do so while this is False."""
+        """Whether at most ``_SEND_WINDOW_BYTES`` are queued. Senders that can delay data do so while this is False."""
         waiting = self._queued_bytes
         if self._writing_paused:
             waiting += self._transport.get_write_buffer_size()
         return waiting <= _SEND_WINDOW_BYTES
 
     def when_room(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` once, in a later turn of the loop, when the send queue has been written.
+        """Call ``callback`` once, in a later iteration of the loop, when the send queue has been written.
 
         This replaces any earlier callback that has not been called yet.
         """
@@ -232,7 +233,7 @@ class Connection(asyncio.Protocol):
             self.data_received(data)
 
     def send(self, payload: Payload, *, urgent: bool = False) -> bool:
-        """Queue one frame. It is written when the running handler returns, or at the end of the loop's turn.
+        """Queue one frame. It is written when the running handler returns, or at the end of the loop's iteration.
 
         An ``urgent`` frame overtakes the ordinary queue if more than ``_PIECE_BYTES`` are queued, and joins the end of
         that queue otherwise. So it may also overtake an earlier urgent frame that has joined the ordinary queue.
@@ -281,7 +282,7 @@ class Connection(asyncio.Protocol):
         return True
 
     def flush(self) -> None:
-        """Write the queued frames now. Calling this after the last ``send`` is optional, and saves a loop turn."""
+        """Write the queued frames now. This is optional after the last ``send``, and saves a loop iteration."""
         self._waiting = False
         self._write()
         self._tell_room()
@@ -299,7 +300,7 @@ class Connection(asyncio.Protocol):
     # Called by the transport.
 
     def data_received(self, data: bytes) -> None:
-        """Parse one read and hand its payloads to the handler."""
+        """Parse one read, pass its payloads to the handler, and then write the frames that the handler has sent."""
         if self._closing:
             return
         try:
@@ -309,7 +310,7 @@ class Connection(asyncio.Protocol):
             return
         if not payloads:
             return
-        coalescer = self._coalescer  # This is ``WriteCoalescer.run`` written out, since it runs for every read.
+        coalescer = self._coalescer  # This is ``WriteCoalescer.run`` inlined, since it runs for every read.
         was_armed = coalescer.armed
         coalescer.armed = True
         try:
@@ -334,11 +335,11 @@ class Connection(asyncio.Protocol):
         self._tell_room()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Clean up and tell the handler, whichever side ended the connection."""
+        """Clean up and notify the handler, whichever side ended the connection."""
         self._closing = True
         if self._close_timer is not None:
             self._close_timer.cancel()
-        self._transport.abort()  # else Python 3.10 keeps a TLS transport that the peer closed as open
+        self._transport.abort()  # Otherwise Python 3.10 treats a TLS transport that the peer closed as open.
         self._drop_queue()
         try:
             self._handler.closed(self)
@@ -349,9 +350,9 @@ class Connection(asyncio.Protocol):
     # Internal.
 
     def _write(self) -> None:
-        """Write what is queued until the transport's buffer is full."""
-        # Not transport.writelines: in asyncio of 3.12, where it would save the copy, it ignores the high-water mark
-        # (CVE-2024-12254), on which the bound of the send buffer rests.
+        """Write queued frames, urgent frames first, until the transport's buffer is full."""
+        # Do not use ``transport.writelines``: in Python 3.12, where it would save the copy, it ignores the high-water
+        # mark (CVE-2024-12254), which bounds the send buffer.
         while self._queued_bytes and not self._writing_paused:
             if self._urgent or self._queued_bytes > _PIECE_BYTES:
                 data = self._take_piece()
@@ -367,7 +368,7 @@ class Connection(asyncio.Protocol):
         """Remove and return all urgent frames, followed by about ``_PIECE_BYTES`` of the ordinary queue."""
         parts: list[bytes | memoryview] = [*self._urgent]
         self._urgent.clear()
-        self._written_bytes -= self._urgent_bytes  # ``_write`` adds the whole piece, but these must not count.
+        self._written_bytes -= self._urgent_bytes  # ``_write`` adds all of the result, but urgent bytes do not count.
         self._urgent_bytes = 0
         size = 0
         while self._outgoing and size < _PIECE_BYTES:
@@ -444,8 +445,7 @@ class HandshakeTransport(asyncio.Protocol):
         self._is_over = False
         self._buffer = b""
         self._transport: asyncio.Transport | None = None
-        # The timeout starts here, not in connection_made: with TLS that is called only after the peer's first round
-        # trips.
+        # Start the timeout now, since with TLS ``connection_made`` is called only after the first round trips.
         loop = asyncio.get_running_loop()
         late = HandshakeFailed(f"the handshake did not finish within {HANDSHAKE_TIMEOUT_S} s.")
         self._timer = loop.call_later(HANDSHAKE_TIMEOUT_S, self._fail, RefusalReason.TIMEOUT, late)
@@ -475,7 +475,7 @@ class HandshakeTransport(asyncio.Protocol):
             self._transport.write(frame(first))
 
     def data_received(self, data: bytes) -> None:
-        """Handle one read, perhaps with the first frames after the handshake."""
+        """Split a read into handshake frames, and process them. Any bytes after the last go to the new connection."""
         data = self._buffer + data
         while len(data) >= HEADER_BYTES and not self._is_over:
             length = int.from_bytes(data[:HEADER_BYTES], "big")
@@ -513,7 +513,8 @@ class HandshakeTransport(asyncio.Protocol):
     # Internal.
 
     def _step(self, payload: bytes, rest: bytes) -> None:
-        assert self._transport is not None  # it brought the payload
+        """Process one handshake message. On success, hand the transport and the unread bytes to a ``Connection``."""
+        assert self._transport is not None  # The payload arrived over it.
         step = self._handshake.receive(payload)
         if step.reply is not None:
             self._transport.write(frame(step.reply))

@@ -1,4 +1,4 @@
-"""Keep one connection to an address open: dial, and dial again with a growing delay whenever it is lost."""
+"""Keep one connection to an address open, by reconnecting with exponential backoff whenever it is lost."""
 
 from __future__ import annotations
 
@@ -36,10 +36,7 @@ logger = loop_safe_logger(__name__)
 
 
 class Backoff:
-    """Delays between ``min_s`` and ``max_s``; each is drawn at random between ``min_s`` and a ceiling that doubles.
-
-    The delays grow exponentially, with jitter so that many processes do not retry in step.
-    """
+    """Exponential backoff with jitter: each delay is random between ``min_s`` and a ceiling that doubles."""
 
     def __init__(self, min_s: float, max_s: float) -> None:
         self._min_s = min_s
@@ -53,7 +50,7 @@ class Backoff:
         return self._random.uniform(self._min_s, self._ceiling_s)
 
     def reset(self) -> None:
-        """Start again with short delays, after a success."""
+        """Return to short delays, after a success."""
         self._ceiling_s = self._min_s
 
 
@@ -89,7 +86,7 @@ class Dialer:
         #: The error with which the peer refused the last attempt; None after any other outcome. After a refusal the
         #: dialer retries only every ``_REFUSED_RETRY_S``.
         self.refusal: ConcoordError | None = None
-        #: Since when, by the loop's clock, no attempt has even got a TCP connection; None if the last one has.
+        #: Since when, by the loop's clock, no attempt has even established TCP; None if the last attempt did.
         self._unreached_since_s: float | None = None
         #: For how long the address had been unreachable when the last attempt ended; 0 during the first attempt, and
         #: None if the last attempt has reached it.
@@ -115,7 +112,7 @@ class Dialer:
         self._task.add_done_callback(_log_crash)
 
     def close(self) -> None:
-        """Close the connection and stop dialing, for good."""
+        """Close the connection and stop dialing permanently."""
         if self._task is not None:
             self._task.cancel()
         if self.connection is not None:
@@ -131,7 +128,7 @@ class Dialer:
             logger.warning("a connection of %s to %s did not close in time", self._identity, self.address)
 
     async def _keep_connected(self, address: Address) -> None:
-        """Dial, wait until the connection is lost, pause, and dial again."""
+        """Dial, wait until the connection is lost, back off, and repeat. A refusal is retried much more slowly."""
         loop = asyncio.get_running_loop()
         backoff = Backoff(_RECONNECT_MIN_S, _RECONNECT_MAX_S)
         while True:
@@ -141,7 +138,7 @@ class Dialer:
                 opened_s = loop.time()
                 self._last_failure = ""
                 await self._idle.wait()
-                # A connection that is lost soon counts as a failed attempt.
+                # A short-lived connection counts as a failed attempt, and does not reset the backoff.
                 if loop.time() - opened_s >= _RECONNECT_MAX_S:
                     backoff.reset()
             else:
@@ -149,7 +146,7 @@ class Dialer:
             await asyncio.sleep(backoff.next_s() if self.refusal is None else _REFUSED_RETRY_S)
 
     async def _attempt(self, address: Address) -> HandshakeOutcome:
-        """Dial once and run the handshake."""
+        """Dial once, run the handshake, and return its outcome. Track how long the address has been unreachable."""
         loop = asyncio.get_running_loop()
         done: asyncio.Future[HandshakeOutcome] = loop.create_future()
 
@@ -159,7 +156,7 @@ class Dialer:
                 self._idle.clear()
             if not done.cancelled():
                 done.set_result(outcome)
-            elif self.connection is not None:  # The dialer was closed in the same turn of the loop.
+            elif self.connection is not None:  # The dialer was closed in the same iteration of the loop.
                 self.connection.close()
 
         make_handshake = partial(ConnectorHandshake, self._identity, self._secret, self._expected)
@@ -177,20 +174,21 @@ class Dialer:
                 self._unreached_since_s = since_s
                 self.unreached_s = loop.time() - since_s
             if outcome.connection is not None:
-                await connecting  # cancelling it now would close the transport
+                await connecting  # Cancelling this task now would close the transport.
             return outcome
         except asyncio.CancelledError:
             handshaking.abandon(RefusalReason.LEFT, HandshakeFailed("the dialer was closed."))
             raise
         finally:
             connecting.cancel()
-            await asyncio.wait([connecting])  # Its socket is closed in later turns of the loop.
+            await asyncio.wait([connecting])  # Its socket is closed in later iterations of the loop.
 
     def _gone(self, _: Connection) -> None:
         self.connection = None
         self._idle.set()
 
     async def _connect(self, address: Address, handshaking: HandshakeTransport) -> None:
+        """Establish TCP, and TLS if configured, for ``handshaking``. Report a failure by abandoning that handshake."""
         timeout_s = HANDSHAKE_TIMEOUT_S if self._tls is not None else None
         try:
             checked_port(address.port)
@@ -210,8 +208,9 @@ class Dialer:
             handshaking.abandon(RefusalReason.LEFT, ConfigurationError(f"{address} is not an address: {error}."))
 
     def _log_failure(self, error: Exception) -> None:
+        """Log a failed attempt, at a level that keeps routine and repeated failures from flooding the log."""
         text = str(error)
-        # Members restart all the time, so one that is unreachable or dying is no warning; a refusal has to be fixed.
+        # Members restart routinely, so an unreachable or dying member merits no warning. A refusal has to be fixed.
         is_away = isinstance(error, OSError) or isinstance(error.__cause__, ConnectionError)
         if text == self._last_failure:
             level = logging.DEBUG

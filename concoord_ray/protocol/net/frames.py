@@ -1,7 +1,10 @@
-"""Frames: how payloads are delimited in a stream of bytes.
+"""Length-prefixed framing: how payloads are delimited in a stream of bytes.
 
-Connections between processes use them, and so does the socket between a replica and its executor. This module does
-no I/O and imports neither ``asyncio`` nor ``ssl``, which an executor should not have to load.
+A payload is sent as one frame or, if large, in *pieces*, between which other frames may pass. An ``Attached`` payload
+is a *head* (an encoded message) followed by one large value in pieces. Flag bits in the length mark pieces and heads.
+
+Connections between processes use this format, and so does the socket between a replica and its executor. This module
+does no I/O and imports neither ``asyncio`` nor ``ssl``, which an executor should not have to load.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ _length_at = struct.Struct(">I").unpack_from
 class Attached(msgspec.Struct, frozen=True):
     """A payload in two parts: an encoded message in which one large value was left empty, and that value.
 
-    The value is sent from the bytes object that the sender already has, and arrives as a bytes object of its own. So
+    The value is sent from the bytes object that the sender already has, and arrives as a separate bytes object. So
     neither encoding nor decoding the message copies it.
     """
 
@@ -83,7 +86,7 @@ def cut(payload: Payload, piece_bytes: int) -> Iterator[bytes | memoryview]:
 
 #: The first bytes that a TLS client sends.
 TLS_HELLO = b"\x16\x03"
-#: The answer of a port without TLS to ``TLS_HELLO``, by which the client tells it from a server that has died.
+#: The reply of a port without TLS to ``TLS_HELLO``, by which the client distinguishes it from a dead server.
 NO_TLS = b"This port has no TLS.\n"
 
 
@@ -134,8 +137,8 @@ class FrameParser:
     def __init__(self, max_payload_bytes: int = sys.maxsize) -> None:
         self._max_payload_bytes = max_payload_bytes
         self._max_frame_bytes = min(max_payload_bytes, LARGEST_FRAME_BYTES)
-        #: ``_partial_length`` has the first bytes of an incomplete length, and ``_chunks`` has those of an incomplete
-        #: frame or piece. At most one of the two is non-empty.
+        #: ``_partial_length`` holds the first bytes of an incomplete length, and ``_chunks`` the first bytes of an
+        #: incomplete frame or piece. At most one of the two is non-empty.
         self._partial_length = b""
         self._chunks: list[bytes | memoryview] = []
         self._missing_bytes = 0
@@ -193,10 +196,10 @@ class FrameParser:
         return payloads
 
     def read_rest(self, read_into: Callable[[memoryview], int]) -> list[Payload]:
-        """Read the rest of an incomplete frame or piece into its final memory, and return the payload that it ends.
+        """Read the remainder of an incomplete frame or piece into its final buffer, and return any completed payload.
 
-        This saves a copy, and half of the fresh pages. It is for a reader that may block, and that trusts its peer with
-        the memory for the length that it has announced. ``read_into`` is like ``socket.recv_into``.
+        This saves a copy, and half of the page faults. It is for a reader that may block, and that trusts its peer
+        enough to allocate the announced length up front. ``read_into`` is like ``socket.recv_into``.
 
         Raises EOFError if the stream ends first.
         """
@@ -204,7 +207,7 @@ class FrameParser:
         if not self._missing_bytes:
             return payloads
         position = sum(map(len, self._chunks))
-        # Of all buffers that can be written, only this one becomes a bytes object without a copy.
+        # ``BytesIO`` is the only writable buffer that can become a bytes object without a copy.
         whole = io.BytesIO(bytes(position + self._missing_bytes))
         whole.writelines(self._chunks)
         with whole.getbuffer() as memory:
@@ -246,9 +249,9 @@ class FrameParser:
         self._chunks.clear()
 
     def _keep(self, chunk: bytes | memoryview) -> None:
-        """Add a chunk of an unfinished payload to ``_pieces``.
+        """Add a chunk of an unfinished payload to ``_pieces``, without letting it pin a much larger read buffer.
 
-        A chunk is copied into a buffer if it is small, or is a view of less than a quarter of its underlying buffer.
+        A chunk is copied if it is small, or is a view of less than a quarter of its underlying buffer.
         """
         pieces = self._pieces
         size = len(chunk)

@@ -37,10 +37,10 @@ import msgspec
 from concoord_ray.errors import ConcoordError, ConfigurationError, OtherVersion, ProtocolViolation, Unauthorized
 from concoord_ray.paxos.messages import Member, Role
 
-#: The protocol that callers and gateways speak. It stays, since their messages only grow
+#: The protocol that callers and gateways speak. It does not change, since their messages are only ever extended
 #: (``protocol.version_compatibility``).
 PROTOCOL_VERSION = 4
-#: The protocol that members speak among themselves. Each release has a new one, so members of two releases never mix.
+#: The protocol between members. Each release has a new version, so members of two releases never mix.
 MEMBER_PROTOCOL = 13
 #: Part of every proof, so that no other use of the secret can yield one.
 _PROOF_DOMAIN = "concoord_ray release"
@@ -54,7 +54,7 @@ _MAX_PORT = 65535
 
 
 class PeerIdentity(msgspec.Struct, frozen=True):
-    """The identity that a process claims. Its proof in the handshake covers all of it, so it can get no new field."""
+    """The identity that a process claims. The handshake's proofs cover every field, so no field may be added."""
 
     ensemble: Annotated[str, msgspec.Meta(min_length=1, max_length=_LONGEST_ENSEMBLE)]
     member: Member
@@ -244,7 +244,7 @@ class ConnectorHandshake:
         return _encode(Hello(self._identity, self._nonce))
 
     def receive(self, payload: bytes) -> Step:
-        """Handle a payload from the listener, which must send a ``Challenge``."""
+        """Verify the listener's ``Challenge`` (versions, identity and proof), and reply with this side's ``Proof``."""
         message = _read(payload, self._awaits)
         self._awaits = None
         if isinstance(message, Step):
@@ -261,7 +261,7 @@ class ConnectorHandshake:
             listener_nonce=message.nonce,
             binding=self.binding,
         )
-        # This comes before the proof, so that a probe without the secret can tell members apart.
+        # Check the member before the proof, so that a probe without the secret can distinguish members.
         if self._expected is not None and listener.member != self._expected:
             text = f"dialed {self._expected}, but {listener.member} answered: ask the directory where it is now."
             return Step(error=WrongMember(text), refusal=RefusalReason.OTHER_MEMBER)
@@ -300,6 +300,7 @@ class ListenerHandshake:
         return self._admit(self._transcript, message)
 
     def _challenge(self, hello: Hello) -> Step:
+        """Answer a ``Hello`` with this listener's nonce and proof, or refuse it if versions or ensembles differ."""
         connector = hello.identity
         self._identity = self._identity.in_connection_from(connector.member)
         mismatch = _mismatch(self._identity, connector)

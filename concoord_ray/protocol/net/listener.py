@@ -1,4 +1,4 @@
-"""Accept connections, and keep unauthenticated peers from using up a member's sockets or its log."""
+"""Accept and authenticate connections, and prevent unauthenticated peers from exhausting a member's sockets or log."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 _BACKLOG = 1024
 _LOG_INTERVAL_S = 1.0
 _MAX_HANDSHAKES = 128
-#: A handshake that is younger than this is never closed to make room for another.
+#: A handshake that is younger than this is never evicted in favour of a new handshake.
 _PATIENCE_S = 0.5
 #: Pause after a failed accept, most often for want of file descriptors.
 _ACCEPT_PAUSE_S = 0.5
@@ -45,7 +45,7 @@ class Listener:
     """Accepts connections on one socket, and authenticates their peers.
 
     At most ``_MAX_HANDSHAKES`` handshakes run at once, counted from the accept (TLS included), each for at most
-    ``HANDSHAKE_TIMEOUT_S``. When one more peer comes, the oldest handshake is closed if it has run for ``_PATIENCE_S``;
+    ``HANDSHAKE_TIMEOUT_S``. At the limit, the oldest handshake is evicted if it has run for ``_GRACE_PERIOD_S``;
     otherwise the new connection is closed. So even thousands of silent connections cannot block real peers. Refusals
     are logged at most once a second, with counts, so that unauthenticated peers cannot fill the disk.
     """
@@ -99,7 +99,7 @@ class Listener:
             task.cancel()
         for connection in list(self._connections):
             connection.close()
-        if self._connecting:  # Their sockets are closed in later turns of the loop.
+        if self._connecting:  # Their sockets are closed in later iterations of the loop.
             await asyncio.wait(self._connecting, timeout=CLOSE_TIMEOUT_S)
         # Connections abort themselves after CLOSE_TIMEOUT_S. Wait twice as long, so that the loop can report that.
         try:
@@ -109,11 +109,11 @@ class Listener:
         self._log.flush()
 
     def _start_accepting(self, listening: socket.socket) -> None:
-        # Not a task in loop.sock_accept, which loses a socket if it is cancelled at the wrong moment.
+        # Avoid ``loop.sock_accept``, which leaks a socket if it is cancelled at the wrong moment.
         asyncio.get_running_loop().add_reader(listening, self._accept, listening)
 
     def _accept(self, listening: socket.socket) -> None:
-        """Accept every connection that waits."""
+        """Accept the pending connections, subject to the handshake limit. Pause after an error, such as EMFILE."""
         for _ in range(_BACKLOG):
             try:
                 accepted, _ = listening.accept()
@@ -132,9 +132,9 @@ class Listener:
                 self._admit(accepted)
 
     def _make_room(self) -> bool:
-        """Make room for another handshake, and return whether there is room now.
+        """Return whether another handshake may start, after evicting the oldest handshake if necessary.
 
-        At ``_MAX_HANDSHAKES`` the oldest handshake is closed, if it has run for at least ``_PATIENCE_S``.
+        Only a handshake that has run for ``_GRACE_PERIOD_S`` is evicted, so silent peers cannot lock out real peers.
         """
         if len(self._handshakes) < _MAX_HANDSHAKES:
             return True
@@ -145,6 +145,7 @@ class Listener:
         return True
 
     def _admit(self, accepted: socket.socket) -> None:
+        """Start the handshake on an accepted socket, and track it until it yields a connection or fails."""
         address = _peer_address(accepted)
 
         def settled(outcome: HandshakeOutcome) -> None:
@@ -164,7 +165,7 @@ class Listener:
 
         def done(_: object) -> None:
             self._connecting.discard(task)
-            if task.cancelled():  # possibly before it ran at all
+            if task.cancelled():  # The task may never have run, and so may not have closed the socket.
                 accepted.close()
 
         task.add_done_callback(done)
@@ -178,7 +179,7 @@ class Listener:
             await loop.connect_accepted_socket(
                 lambda: handshaking, accepted, ssl=self._tls, ssl_handshake_timeout=timeout_s
             )
-        except OSError as error:  # ssl.SSLError is one, as are timeouts and resets
+        except OSError as error:  # This includes ssl.SSLError, timeouts and resets.
             accepted.close()
             handshaking.abandon(RefusalReason.TLS, TLSFailed(f"TLS: {error}"))
 
@@ -231,5 +232,5 @@ class _RefusalLog:
 def _peer_address(accepted: socket.socket) -> Address | None:
     try:
         return Address(*accepted.getpeername()[:2])
-    except OSError:  # it has closed already
+    except OSError:  # The peer has already closed the connection.
         return None

@@ -1,7 +1,8 @@
 """Keep the user's log handlers off a client's event loop.
 
-A handler that calls the ensemble would wait for the very loop that it runs on. One that is stuck would keep the loop
-from renewing the session's lease. So every module that logs on that loop takes its logger from ``loop_safe_logger``.
+A handler that calls the ensemble would wait for the very loop that it runs on. A handler that hangs would prevent the
+loop from renewing the session's lease. So every module that logs on that loop gets its logger from
+``loop_safe_logger``, which queues the records for another thread.
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ import traceback
 
 logger = logging.getLogger(__name__)
 
-#: At most this many records wait for the handlers. Further ones are dropped, and counted.
+#: At most this many records wait for the handlers. Further records are dropped, and counted.
 _MOST_RECORDS = 1000
 #: In each second, the loop waits this long at most for the handlers.
 _PATIENCE_S = 0.05
 
-#: On a client's own thread, the attribute ``logs`` is its ``LoopLogs``.
+#: On a client's loop thread, the attribute ``logs`` is its ``LoopLogs``.
 _this_thread = threading.local()
 
 
@@ -36,7 +37,7 @@ class LoopLogs:
         self.has_ended = threading.Event()
 
     def begin(self) -> None:
-        """Take the records of the calling thread from now on."""
+        """Divert the records of the calling thread to this queue from now on."""
         _this_thread.logs = self
         loop_safe_logger("asyncio")  # The loop itself logs there.
 
@@ -45,7 +46,7 @@ class LoopLogs:
         self._records.put(None)
 
     def add(self, record: logging.LogRecord) -> None:
-        """Queue a record, and wait briefly. A warning is then usually logged before the call that it is about ends."""
+        """Queue a record, and wait briefly for its handlers, so that a warning usually precedes the end of its call."""
         if self._records.qsize() >= _MOST_RECORDS:
             self._n_dropped += 1
             return
@@ -60,7 +61,7 @@ class LoopLogs:
         self._patience_s -= time.monotonic() - began_s
 
     def handle_all(self) -> None:
-        """Pass the records to their handlers, until ``end``."""
+        """Pass the queued records to their handlers, and report dropped records, until ``end`` is called."""
         n_reported = 0
         for record, handled in iter(self._records.get, None):
             try:

@@ -1,8 +1,8 @@
 """All connections of one process: those that it dials and keeps open, and those that it has accepted.
 
-The messenger says which members to stay connected to, and addresses its messages to members; ``Peers`` chooses the
-connection. It prefers a connection that this process dialed to one that it accepted, so that each direction between two
-members has its own connection.
+The messenger (the layer above) says which members to stay connected to, and addresses its messages to members;
+``Peers`` chooses the connection. It prefers a dialed connection to an accepted connection, so that each direction
+between two members has a dedicated connection.
 
 Each member dials at most one connection to this process. If the member dials again, the earlier connection is closed:
 the member has lost it, perhaps unnoticed by this process, and would not receive anything sent over it. If the two
@@ -61,7 +61,7 @@ class PeerHandler(Protocol):
         """Handle payloads received from ``member``."""
 
     def peer_has_room(self, then: Callable[[], None]) -> None:
-        """Run ``then``, the callback given to ``Peers.when_room``, now that the member's send queue has drained."""
+        """Run ``then``, the callback given to ``Peers.when_drained``, now that the member's send queue has drained."""
 
     def peer_disconnected(self, member: Member) -> None:
         """Handle the end of a connection with ``member``. Another connection with that member may still be open."""
@@ -203,7 +203,7 @@ class Peers(Handler):
         return [connection.descriptor() for connections in self._open.values() for connection in connections]
 
     async def close(self) -> None:
-        """Close every connection and the listener, for good."""
+        """Close every connection and the listener permanently."""
         self._is_closing = True
         for dialer in self._dialers.values():
             dialer.close()
@@ -214,12 +214,12 @@ class Peers(Handler):
 
     @property
     def limits(self) -> dict[str, float]:
-        """The share of ``max_client_connections`` that is in use."""
+        """The fraction of ``max_client_connections`` that is in use."""
         return {"max_client_connections": self._clients / self._max_clients}
 
     @cached_property
     def certificates(self) -> tuple[tuple[int, int], ...]:
-        """The ``tls.validities`` of the certificate that this process has loaded, whatever its file has now."""
+        """The ``tls.validities`` of the certificate that this process has loaded, even if its file has changed."""
         return validities(*self._tls) if self._tls else ()
 
     @override

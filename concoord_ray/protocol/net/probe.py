@@ -1,7 +1,7 @@
 """Probe a server without the ensemble's secret: is it a member, and do its TLS settings match this process's?
 
-A connection with wrong TLS settings mostly just closes, as if the server had died, and Ray retries it for minutes. So
-``check_tls`` serves for Ray's GCS too.
+A connection with wrong TLS settings usually just closes, as if the server had died, and Ray retries it for minutes. So
+``check_tls`` is used for Ray's GCS too.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ _REFUSALS_OF_MEMBER = (RefusalReason.UNAUTHORIZED, RefusalReason.PROTOCOL, Refus
 
 
 def is_member(address: Address, member: Member, ensemble: str, timeout_s: float) -> bool:
-    """Return whether a member answers at ``address`` in time, and does not say that it is another than ``member``.
+    """Return whether a member answers at ``address`` in time, and does not identify itself as other than ``member``.
 
-    The port of a dead member may have gone to any other, also to one of the cluster that asks.
+    An open port proves nothing: a dead member's port may have been reused, even by a member of the probing cluster.
     """
     contexts = load_tls_contexts()
     handshake = ConnectorHandshake(PeerIdentity(ensemble, Member(Role.CLIENT, 0, 0)), secrets.token_bytes(32), member)

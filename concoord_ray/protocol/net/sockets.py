@@ -1,4 +1,4 @@
-"""Sockets: binding, TCP options that detect dead peers, and the event loops of the package's own threads.
+"""Sockets: binding, TCP options that detect dead peers, and the event loops of the package's internal threads.
 
 Data that waits to be sent is queued in ``connection``, where urgent frames can overtake it, and not in the kernel.
 
@@ -46,7 +46,7 @@ Serve = Callable[[asyncio.Event], Awaitable[None]]
 
 
 class ServerThread:
-    """Runs a server on a daemon thread, with an event loop of its own."""
+    """Runs a server on a daemon thread, with a dedicated event loop."""
 
     def __init__(self, name: str, serve: Serve, loop: asyncio.AbstractEventLoop | None = None) -> None:
         self._loop = loop or new_event_loop()
@@ -119,14 +119,14 @@ def bind_first(host: str, ports: Sequence[int]) -> socket.socket:
 def reserve(host: str, ports: Sequence[int]) -> tuple[socket.socket, tuple[int, ...]]:
     """Reserve one of ``ports`` at random. Return the socket that holds it, and all ports, the reserved one first.
 
-    Ray checks that a port is free, and then gives it to a worker, which dies if it cannot listen there a moment later.
-    A reserved port fails Ray's check, but anybody can still listen at it. So a worker that has just got the port keeps
-    it, and ``bind_first``, which comes a while later, goes on to the next one.
+    This avoids a race with Ray, which checks that a port is free and then gives it to a worker that dies if it cannot
+    listen there a moment later. A reserved port fails Ray's check, but any process can still listen on it. So a worker
+    that has just been given the port keeps it, and the later ``bind_first`` continues with the next port.
     """
     shuffled = random.Random().sample(ports, len(ports))  # A stale address should rarely lead to another member.
     reservation = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
     for place, port in enumerate(shuffled):
-        with contextlib.suppress(OSError):  # It is in use.
+        with contextlib.suppress(OSError):  # The port is in use.
             reservation.bind((host, port))
             shuffled.insert(0, shuffled.pop(place))
             break
@@ -154,7 +154,7 @@ def tune(transport: asyncio.BaseTransport) -> None:
 
 
 def notice_death(sock: socket.socket, timeout_s: float) -> None:
-    """Let the kernel end a TCP connection whose peer acknowledges nothing for ``timeout_s``."""
+    """Make the kernel close a TCP connection whose peer acknowledges nothing for ``timeout_s``, as if its node died."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     # The idle time and the probes add up to ``timeout_s``. The kernel counts in whole seconds, at least one.
     interval_s = max(1, round(timeout_s / (_KEEPALIVE_PROBES + 1)))

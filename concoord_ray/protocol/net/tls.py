@@ -49,22 +49,22 @@ def load_tls_contexts() -> TlsContexts | None:
 
 
 def validities(listening: ssl.SSLContext, dialing: ssl.SSLContext) -> tuple[tuple[int, int], ...]:
-    """Return the Unix times between which the contexts' certificate is valid, and those of its CA's newest.
+    """Return the validity periods, in Unix time, of the contexts' certificate and of its CA's newest certificate.
 
-    ``ssl`` shows only the certificate of a peer, so the two contexts shake hands in memory. The result is empty if they
-    cannot: real connections then fail too, and say why.
+    ``ssl`` exposes only a peer's certificate, so the two contexts run a handshake in memory. The result is empty if
+    that fails: real connections then fail too, and report the reason.
     """
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()
     client = dialing.wrap_bio(incoming=to_client, outgoing=to_server)
     server = listening.wrap_bio(incoming=to_server, outgoing=to_client, server_side=True)
     with contextlib.suppress(ssl.SSLError, ValueError):
-        for side in (client, server) * 3:  # Three turns each are enough for TLS 1.2 and 1.3.
+        for side in (client, server) * 3:  # Three round trips are enough for TLS 1.2 and 1.3.
             with contextlib.suppress(ssl.SSLWantReadError):
                 side.do_handshake()
         own: Any = client.getpeercert()
         issuers = [_validity(ca) for ca in dialing.get_ca_certs() if ca["subject"] == own["issuer"]]
-        issuers.sort(key=lambda validity: validity[1])  # By their ends.
+        issuers.sort(key=lambda validity: validity[1])  # By expiry.
         return _validity(own), *issuers[-1:]
     return ()
 
@@ -84,6 +84,7 @@ def channel_binding(transport: asyncio.BaseTransport) -> bytes:
 
 
 def _context(purpose: int) -> ssl.SSLContext:
+    """Return a mutual-TLS context for one side of a connection, from the files that Ray's TLS variables name."""
     context = ssl.SSLContext(purpose)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.check_hostname = False
