@@ -1,4 +1,8 @@
-"""Turn a replica's requests into calls of the state machine, and exceptions into faults."""
+"""The executor's request handler: turns its replica's requests into state machine calls, and exceptions into faults.
+
+A **job** is one ``Execute`` request: decided slots to apply, then reads to serve. The **marker** is shared memory that
+records which user code is running, so that a fault can be blamed on an object and lead to its quarantine.
+"""
 
 from __future__ import annotations
 
@@ -41,8 +45,8 @@ from concoord_ray.runtime.pickling.garbage_collector import without_collections
 from concoord_ray.runtime.pickling.state.state import named
 from concoord_ray.runtime.safe_repr import text_of
 
-#: Once a job (an ``Execute`` request) has taken this long, it ends after the current slot. The replies so far can then
-#: be sent, and a crash in a later slot does not hold them up.
+#: Once a job has taken this long, it ends after the current slot. The replies so far can then be sent, and a crash in a
+#: later slot does not delay them.
 _JOB_S = 0.25
 _WARNING_CHARACTERS = 1000
 
@@ -58,7 +62,7 @@ class RequestHandler:
         self._has_kept_garbage = False
 
     def handle(self, request: ExecutorRequest, respond: Callable[[ExecutorResponse], None]) -> None:
-        """Handle a request, and pass its responses to ``respond``."""
+        """Handle a request, and pass its responses to ``respond``. Any exception becomes a ``RequestFailed``."""
         try:
             if type(request) is Execute:
                 respond(self._execute(request))
@@ -72,9 +76,9 @@ class RequestHandler:
             respond(RequestFailed(_fault_of(error)))
 
     def trim(self) -> bool:
-        """Return free memory to the system, and return whether that is done for now (see ``Trimmer.trim``).
+        """Return free memory to the system, and return whether trimming is complete for now (see ``Trimmer.trim``).
 
-        Deleted objects and replaced classes have cycles, which Python would not collect at rest. So this collects them.
+        Deleted objects and replaced classes form cycles, which an idle Python would not collect, so this collects them.
         """
         deletion = self.machine.deletion
         is_trimmed = self._trimmer.trim(collects=deletion.has_garbage and not self._has_kept_garbage)
@@ -83,7 +87,11 @@ class RequestHandler:
         return is_trimmed
 
     def _execute(self, job: Execute) -> Executed:
-        """Execute a job's slots, and then its reads. The job may end early, and the replica sends the rest again."""
+        """Apply a job's slots, and then serve its reads.
+
+        The job may end early, and the replica then resends the remainder. Slots with repeated timers or
+        object-to-object calls are timed, so that such background work can be limited in favour of clients' calls.
+        """
         machine = self.machine
         applied = None
         state = machine.state
@@ -96,7 +104,7 @@ class RequestHandler:
             gc.freeze()
             gc.disable()
         if job.values:
-            # In the sandbox the clock is slow to read, and a single slot needs none.
+            # In the sandbox the clock is slow to read, and a single slot needs no deadline.
             until_s = time.monotonic() + _JOB_S if len(job.values) > 1 else math.inf
             for value in job.values:
                 batch = decode_batch(value)
@@ -114,7 +122,7 @@ class RequestHandler:
             if not job.wants_replies:
                 applied.replies.clear()
         MARKER.slot = OUTSIDE_LOG
-        # A read must see all slots of its job, and no difference from the leader's state that the log has not reported.
+        # Serve reads only if all slots of the job are applied, and the state has no unreported divergence (Rule R27).
         if job.reads and state.next_slot == end_slot and not (applied and applied.events and applied.differences):
             for MARKER.entry, reading in enumerate(job.reads):
                 MARKER.session = reading.entry.session
@@ -126,7 +134,7 @@ class RequestHandler:
         return Executed(applied=applied, replies=replies, names=names)
 
     def _take_turn(self, batch: Batch, n_timers: int, job: Execute) -> None:
-        """Execute a slot with repeated timers, and report how long calls have had to wait for it."""
+        """Apply a slot with a time slice of repeated timers, and report its duration, so the leader can pace them."""
         machine = self.machine
         applied = machine.outbox.applied
         n_earlier_replies = len(applied.replies)
@@ -136,7 +144,7 @@ class RequestHandler:
         applied.events.append(TurnTaken(n_timers, took_ns, len(applied.replies) - n_earlier_replies))
 
     def _describe_sampled(self, sampled: list[tuple[int, int]]) -> tuple[dict[int, str], dict[int, str]]:
-        """Return the descriptions of those objects and sessions in the slow log's samples that still exist."""
+        """Return descriptions of the objects and sessions that the slow log has sampled, if they still exist."""
         effects = self.machine.effects
         objects = {}
         sessions = {}
@@ -147,19 +155,20 @@ class RequestHandler:
                 sessions[session] = effects.describe(session)
         return objects, sessions
 
-    @without_collections()  # Or one would scan the whole state before it is frozen.
+    @without_collections()  # A collection would scan the whole state before ``gc.freeze`` exempts it.
     def _restore(self, request: Restore) -> Executed:
+        """Replace the state with the snapshot whose pieces have been received."""
         data = ChunkedBytes(self._pieces)
         self._pieces = []
         self.machine.restore(data, request.skip)
-        # Otherwise the garbage collector scans a million new objects three times, for some 0.2 s each. The price: a
-        # cycle among these objects is collected only after a deletion (``trim``). That is too late for a ref's value.
+        # Freeze, or the garbage collector scans a million new objects three times, for some 0.2 s each. A cycle among
+        # them is then collected only after a deletion (``trim``), which is too late if a ref pins a value in Ray.
         if not watched:
             gc.freeze()
         return Executed(self.machine.take_applied(), [])
 
     def _save(self, request: Save, respond: Callable[[ExecutorResponse], None]) -> None:
-        """Take a snapshot, and respond with its pieces and then with ``Saved``."""
+        """Take a snapshot without the groups known to fail pickling. Respond with its pieces, and then ``Saved``."""
         machine = self.machine
         state = machine.state
         still_frozen = [fault for fault in request.earlier if state.is_frozen(fault.objects[0])]
@@ -174,8 +183,8 @@ class RequestHandler:
     def _collect_warnings(self) -> dict[str, str]:
         """Return a dict that collects the first warning from each "file:line". Call this inside ``catch_warnings``.
 
-        A library may warn of a value that its pickle leaves out. Deprecations say nothing about the data, and
-        neither does an unclosed resource, such as a library's event loop that a fork drops.
+        A library may warn that its pickle omits a value, so the snapshot may be incomplete. Deprecations say nothing
+        about the data, and neither does an unclosed resource, such as a library's event loop that a fork drops.
         """
         texts: dict[str, str] = {}
 
@@ -192,7 +201,7 @@ class RequestHandler:
 
 
 def _is_of_objects(batch: Batch) -> bool:
-    """Return whether a batch has the calls that objects make of each other, or their answers."""
+    """Return whether a batch contains object-to-object calls, or their replies."""
     first = batch.entries[0]
     return first.session > OBJECT_SESSIONS or (first.session == NO_SESSION and type(command_of(first)) is Deliver)
 
@@ -204,7 +213,7 @@ def _fault_of(error: BaseException) -> FaultRecord:
     if type(error) is SnapshotUnusable:
         return FaultRecord((), "", str(error))
     position = MARKER.position()
-    # The marker keeps the last user code that ran. That is to blame only if it belongs to the entry that has failed.
+    # The marker shows the last user code that ran. Blame that code only if it belongs to the entry that has failed.
     if position.object_id and (position.slot, position.entry) == (MARKER.slot, MARKER.entry):
         return position.fault(f"raised {type(error).__name__}: {text_of(error)}")
     return FaultRecord((), "", "".join(traceback.format_exception(error)))

@@ -1,8 +1,9 @@
 """The executor process: the only process of a replica that runs user code.
 
-It has one thread, so that it is safe to fork, and handles one request of its replica at a time.
-``supervision.executor_process`` is the replica's end of the connection, and ``supervision.supervisor`` decides what to
-request.
+It has one thread, so that it is safe to fork, and handles one request of its replica at a time. A fork serves as a
+standby to roll back to after a crash, or takes a snapshot. Each process has its own socket, and its own **marker**:
+shared memory that shows the replica which user code is running. ``supervision.executor_process`` is the replica's end
+of the connection, and ``supervision.supervisor`` decides what to request.
 """
 
 from __future__ import annotations
@@ -60,9 +61,10 @@ class _ReplicaConnection:
     """The blocking connection to the replica, and the file for this process's marker and crash report."""
 
     def __init__(self, socket_descriptor: int, marker_descriptor: int) -> None:
+        """Take over the socket, and map the marker file, which also receives this process's traceback on a crash."""
         self._socket = socket.socket(fileno=socket_descriptor)
         self._socket.settimeout(None)
-        self._socket.set_inheritable(False)  # Or a program that user code starts would keep it open after a crash.
+        self._socket.set_inheritable(False)  # Otherwise a subprocess of user code would keep it open after a crash.
         self._marker_descriptor = marker_descriptor
         self._parser = FrameParser()
         #: Requests that have arrived and were not handled yet, still encoded.
@@ -75,7 +77,7 @@ class _ReplicaConnection:
         faulthandler.enable(marker_descriptor, all_threads=False)
 
     def receive(self) -> ExecutorRequest:
-        """Wait for the next request. Raises EOFError if the replica has closed the connection."""
+        """Block for the next request, and store any descriptors sent with it for ``fork``. Raises EOFError on close."""
         while not self._received:
             data, ancillary, _, _ = self._socket.recvmsg(READ_BYTES, 64)
             if not data:
@@ -101,12 +103,12 @@ class _ReplicaConnection:
         MARKER.memory = bytearray(SIZE_BYTES)
 
     def fork(self, usage: Usage, *, is_trimmed: bool) -> _ReplicaConnection:
-        """Handle ``Fork``. Returns this connection in the parent, and a new one in the child."""
+        """Fork, and report the child's pid. Return this connection in the parent, and a new connection in the child."""
         self._children = [pid for pid in self._children if not _has_ended(pid)]
         try:
             pid = os.fork()
         except OSError:
-            pid = 0  # In ``Forked``, that says that the system has refused.
+            pid = 0  # In ``Forked``, 0 means that the fork failed.
         else:
             if pid == 0:
                 os.close(self._marker_descriptor)
@@ -126,7 +128,7 @@ def _has_threads() -> bool:
         return threading.active_count() > 1
     names = []
     for thread in threads:
-        with contextlib.suppress(OSError):  # It has ended.
+        with contextlib.suppress(OSError):  # The thread has exited.
             names.append((thread / "comm").read_bytes())
     return len(names) - names.count(_ALLOCATOR_THREAD) > 1
 
@@ -141,12 +143,12 @@ def _has_ended(pid: int) -> bool:
 
 
 def _note_collection(phase: str, _: Any) -> None:
-    """Show in the marker whether the garbage collector runs, since a finalizer may crash or hang in any call."""
+    """Record in the marker whether the garbage collector runs, since a finalizer may crash or hang in any call."""
     MARKER.collecting(is_running=phase == "start")
 
 
 def main(socket_descriptor: int, marker_descriptor: int) -> None:
-    """Serve the replica until it closes the connection. Standard input has the arguments of ``RequestHandler``.
+    """Serve the replica until it closes the connection. Standard input supplies the arguments of ``RequestHandler``.
 
     Standard input then stays open for as long as the replica lives. The replica's executor processes form one process
     group, and the first of them to see standard input close kills the whole group. Otherwise an executor that is stuck
@@ -156,14 +158,14 @@ def main(socket_descriptor: int, marker_descriptor: int) -> None:
     # If one of these signals were sent to the process group, it would end the standby too.
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
-    sys.breakpointhook = lambda *_, **__: None  # A debugger has no terminal here, and would hold up all calls.
+    sys.breakpointhook = lambda *_, **__: None  # A debugger has no terminal here, and would block all calls.
     Inside.is_executor = True
     capture_output()
     keep_until_trimmed()
     with SANDBOX, contextlib.suppress(EOFError, OSError):
         handler = RequestHandler(*pickle.load(sys.stdin.buffer))
         connection = _ReplicaConnection(socket_descriptor, marker_descriptor)
-        os.register_at_fork(after_in_child=lambda: connection.leave())  # noqa: PLW0108  # Each fork has another.
+        os.register_at_fork(after_in_child=lambda: connection.leave())  # noqa: PLW0108  # Forks rebind ``connection``.
         warn_of_side_effects(handler.machine)
         gc.freeze()
         gc.callbacks.append(_note_collection)

@@ -1,11 +1,12 @@
-"""The actors that methods create, and their handles.
+"""The Ray actors that replicated methods create, and their handles.
 
-An actor's life is one outgoing call, with two results. The first is Ray's handle, and the second comes when the actor
-has ended. So whatever holds for a running call holds for an actor: its class, arguments and options are in the outbox,
-a new term gets them again, ahead of the actor's own calls, and to cancel the call or to delete its object ends it.
+An actor's life is one call in its object's outbox, with two results. The first is Ray's handle, and the second arrives
+when the actor has ended. So the rules for a running call apply: its class, arguments and options are in the outbox, a
+new dispatcher (the actor that submits calls) recreates it before its method calls, and cancelling the call or deleting
+the object ends it.
 
-The state has a ``CreatedActor`` as the handle. That stays the same when the actor restarts, and Ray's handle does not.
-As with refs, only a read looks whether Python has freed the last one. The dispatcher then ends the actor.
+The state holds a ``CreatedActor`` as the handle, which unlike Ray's handle stays the same when the actor is recreated.
+As with refs, only a read checks whether Python has freed the last handle. The dispatcher then ends the actor.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from concoord_ray.runtime.safe_repr import identity
 
 #: The size of Ray's ids of actors.
 _ID_BYTES = 16
-#: An outbox knows Ray's handles again for so many actors that have ended or restarted, and more if it is large.
+#: An outbox still recognizes Ray's handles of this many ended or recreated actors, and more if the outbox is large.
 _FORMER_IDS = 1000
 
 #: The handles that this process has not freed.
@@ -41,11 +42,11 @@ _handles: WeakValueDictionary[int, CreatedActor] = WeakValueDictionary()
 @stored("ActorLife")
 @dataclass(slots=True, eq=False)
 class ActorLife(OutboxCall):
-    """The call that creates an actor. It is unfinished until the actor has ended for good."""
+    """The call that creates an actor. It is unfinished until the actor has ended permanently."""
 
     @property
     def birth(self) -> Ref:
-        """The ref of Ray's handle for the actor's present process, or of the reason why it has none."""
+        """The ref of Ray's handle for the actor's current process, or of the error that prevented its creation."""
         return self.results[0]
 
     @property
@@ -77,11 +78,12 @@ class ActorLife(OutboxCall):
 
     @override
     def note_result(self, index: int, result: RefResult) -> None:
+        """When the actor starts (index 0), index it by Ray's id. When it ends (index 1), free its arguments."""
         if index:  # A handle may outlive its actor, and must not keep the values of its arguments.
             self.arguments = self.code = b""
             self.refs = []
         elif result.kind is ResultKind.VALUE:
-            self.n_fruitless_losses = 0  # Its creation has not killed the dispatcher.
+            self.n_fruitless_losses = 0  # The creation did not kill the dispatcher, so it is not a poison call.
             outbox = self.outbox
             if outbox.actors is None:
                 outbox.actors = {}
@@ -98,13 +100,13 @@ def _forget_former_ids(actors: dict[bytes, ActorLife]) -> None:
 
 
 def _rays_handle(birth: RefResult) -> ActorHandle:
-    handle: ActorHandle = pickle.loads(birth.payload)  # It has only bytes and texts.
+    handle: ActorHandle = pickle.loads(birth.payload)  # It contains only bytes and strings.
     return handle
 
 
 @stored("CreatedActor")
 class CreatedActor(OwnedHandle):
-    """The handle of an actor that a method has created. The actor lives while the state has one of these."""
+    """The handle of an actor that a method has created. The actor lives while the state contains such a handle."""
 
     __slots__ = ("__weakref__", "_life")
 
@@ -116,7 +118,7 @@ class CreatedActor(OwnedHandle):
         _handles[identity(self)] = self
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Give only the id, for the comparison of states. Our picklers use ``concoord_reduce``."""
+        """Reduce to the id only, for comparing states. Our picklers use ``concoord_reduce``."""
         return _unpickled_by_user, (self._actor_id,)
 
     def __copy__(self) -> CreatedActor:
@@ -181,11 +183,11 @@ def create_actor(
 
 
 def own_handle(outbox: CallOutbox, actor_id: bytes) -> CreatedActor | None:
-    """Return the handle of an outbox's actor, given by Ray's id, as when a caller passes it back. None for others."""
+    """Map Ray's actor id back to the outbox's handle, as when a caller passes the actor back. None for other actors."""
     life = (outbox.actors or {}).get(actor_id)
     return None if life is None else _handle_for(life)
 
 
 def lives_with_handles() -> set[int]:
-    """Return the identity of each ``ActorLife`` of which this process has a handle. Only a read may ask."""
+    """Return the identity of each ``ActorLife`` with a live handle. Non-deterministic, so only a read may call this."""
     return {identity(handle._life) for handle in list(_handles.values())}

@@ -1,7 +1,7 @@
 """Prepare a call of a replicated object, in a process or in another object: its arguments, and its idempotency key.
 
-The pickles of equal arguments differ between processes, so the ensemble cannot compare them. It compares fingerprints
-instead. The caller computes the fingerprint, so all replicas see the same one.
+A retry with the same key must have the same arguments. The pickles of equal arguments differ between processes, so the
+ensemble compares fingerprints instead. The caller computes the fingerprint, so all replicas see the same value.
 """
 
 from __future__ import annotations
@@ -35,9 +35,10 @@ def sent_arguments(
     used: list[Any] | None = None,
     objects: Callable[[], Any] = dict,
 ) -> bytes:
-    """Encode the arguments for a method with these flags and stored parameters. Append any handles to ``used``.
+    """Encode the arguments for a method with these flags, and append any handles among them to ``used``.
 
-    ``objects`` is as for ``values.encode``.
+    Values that a container merely stores (``stored``) become opaque bytes that replicas need not unpickle, and a work
+    queue's deliveries are reduced to their receipts. ``objects`` is as for ``values.encode``.
     """
     if stored and not PLAIN_TYPES.issuperset(map(type, (*args, *kwargs.values()))):
         from concoord_ray.runtime.pickling.values.opaque_values import make_arguments_opaque  # noqa: PLC0415
@@ -72,7 +73,7 @@ def call_key(
     The fingerprint is the same whether an argument is given by position or by name. It is also the same whether a
     default value of one of the ``PLAIN_TYPES`` is passed or left out.
 
-    ``own`` has the calling object, if the caller is one, as in ``values.Objects``.
+    ``local`` contains the calling object, if the caller is a replicated object, as in ``values.Objects``.
 
     Raises IdempotencyError if the arguments have no fingerprint.
     """
@@ -98,7 +99,7 @@ def call_key(
 
 @functools.lru_cache(maxsize=1024)
 def _signature(sent: Help | None, class_name: str, method: str) -> Signature | None:
-    """Return a method's signature. Shipped classes send no ``Help``, since every process can import them."""
+    """Return a method's signature. Built-in classes send no ``Help``, since every process can import them."""
     from concoord_ray.runtime.signatures import method_help, signature_of  # noqa: PLC0415  # Slow to import.
 
     if sent is None:
@@ -113,10 +114,10 @@ def _is_default(value: Any, parameter: Parameter) -> bool:
 
 
 def _stand_in_for(own: Mapping[int, Any], value: Any) -> list[Any] | None:
-    """Return what stands for a handle or a class in a fingerprint, or None for any other value.
+    """Return a process-independent substitute for a handle or a class in a fingerprint, or None for any other value.
 
-    For a handle that is its object's id, without the ensemble's id, which changes in a recovery. For a class it is the
-    name, to which ``fingerprint`` adds the module.
+    A handle becomes its object's id, without the ensemble's id, which changes in a recovery. So does the calling object
+    (``local``). A class becomes its name, to which ``fingerprint`` adds the module.
     """
     if isinstance(value, type):
         is_own = any(info.class_name == value.__name__ for _, info in own.values())

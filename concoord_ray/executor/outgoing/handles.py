@@ -1,12 +1,13 @@
-"""The handle that replicated code has of a replicated object: its methods, and its blocks of ``async with``.
+"""The handle through which replicated code calls another replicated object: its methods and ``async with`` blocks.
 
-A handle has only an id or a key. It asks the table of objects for all else, so it never goes stale in a snapshot. Its
-calls go into the ``mailbox`` of the object whose code is running.
+A handle stores only an object id, or the key of an object in a **family** (a collection with one object per key). It
+looks up everything else in the object table, so it never goes stale in a snapshot. Its calls go into the ``mailbox`` of
+the running object, and from there through the log. A **block** acquires a **grant**, such as a lock, and releases it.
 
-If a callee is deleted, or an upgrade has removed its method, the call is made all the same, and the log refuses it.
-With an error at once, a loop that catches errors would never wait, and would hold up every call of the ensemble.
+If a callee is deleted, or an upgrade has removed its method, the call is still made, and is refused when it executes.
+With an immediate error, a loop that catches errors would never yield, and would block every call of the ensemble.
 
-A suspended coroutine of this module is in snapshots, and goes on using the module's globals by their names.
+Snapshots contain suspended coroutines of this module, which continue to use the module's globals by name.
 """
 
 from __future__ import annotations
@@ -44,9 +45,9 @@ _GIVES_BACK = int(MethodFlag.GIVES_BACK)
 _FAMILY_METHODS = {"__contains__": CONTAINS, "contains": CONTAINS, "configure": CONFIGURE}
 #: Options of Ray that make no difference to a call that executes exactly once.
 _IGNORED_OPTIONS = frozenset({"concurrency_group", "enable_task_events", "max_task_retries", "name"})
-#: The methods whose results are for ``async with``. Of a deleted object, the table cannot tell them.
+#: The methods whose results are for ``async with``. For a deleted object, the object table cannot identify them.
 _BLOCK_METHODS = frozenset({"holding", "leading", "processing", "read", "write"})
-#: The block over a deleted object. The log refuses its first call, whichever that is.
+#: A placeholder block for a deleted object. Its first call is refused, whatever the method's name.
 _REFUSED_BLOCK = BlockCalls("acquire", "release")
 _IN_A_TASK = "Do that in a function with @ray.remote, and write 'await task.remote(...)'."
 
@@ -58,7 +59,7 @@ def handle_for(ensemble: str, target: int | FamilyKey | ObjectInfo, _mark: str =
 
 
 def _operator(name: str) -> Any:
-    """Return the attribute for an operator. To use the operator calls it, which says what to write instead."""
+    """Return the attribute for an operator. Using the operator calls it, which raises an error with advice."""
     return property(lambda handle: StoredMethod(handle, name))
 
 
@@ -113,10 +114,11 @@ class StoredHandle(Reference, AlwaysPicklable):
         return keyed_name(info.name, key_text) if key_text else info.name
 
     def __getattr__(self, name: str) -> Any:
+        """Resolve a remote method: a ``StoredMethod``, a block factory, or a stub if only client processes have it."""
         if name.startswith(("_", "concoord_")) and name not in OPERATORS:
             raise AttributeError(f"In a replicated method, a handle has only its object's public methods, not {name!r}")
         info = self.concoord_info()
-        if info is None:  # The object is deleted, and the call will say so.
+        if info is None:  # The object is deleted, so the call will fail with that error.
             return StoredMethod(self, name)
         if self._is_family(info):
             return self._method_of_family(name)
@@ -212,7 +214,7 @@ class StoredHandle(Reference, AlwaysPicklable):
 
 
 def look_up(name: str, ensemble: object) -> StoredHandle:
-    """Do ``concoord.get`` in a method."""
+    """Implement ``concoord.get`` inside a replicated method: return the handle of a named object of this ensemble."""
     if ensemble is not None:
         raise ConfigurationError(
             f"get({name!r}, ensemble=...): a replicated method finds only the objects of its own ensemble, so leave "
@@ -250,7 +252,7 @@ class _StoredProxy:
 
 
 class _OnlyInProcesses:
-    """Stands for a method that a process's handle makes of many calls, such as ``watch``."""
+    """A stub for a method that a client process implements with several calls, such as ``watch``. It always raises."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -295,7 +297,11 @@ class StoredMethod(AlwaysPicklable):  # noqa: PLW1641  # The dataclass makes the
     key: str | None = None
 
     def __call__(self, *args: Any, **kwargs: Any) -> StoredHandle | StoredBlock:
-        """Raise TypeError, unless the object is deleted, and may have been a family or have had such a block."""
+        """Reject a direct, blocking call, with advice to use ``.remote()``.
+
+        A deleted object may have been a family or have had such a block, so those uses return a handle or a block,
+        whose call then fails through the log.
+        """
         if self.handle.concoord_callable() is None:
             if self.name == "__getitem__":
                 return self.handle._for_key(*args)
@@ -324,7 +330,7 @@ class StoredMethod(AlwaysPicklable):  # noqa: PLW1641  # The dataclass makes the
     def options(
         self, *, timeout: float | None = None, idempotency_key: str | None = None, **ray_options: Any
     ) -> StoredMethod:
-        """Return this method with a timeout, by the ensemble's clock, or with an idempotency key."""
+        """Return this method with a timeout, in ensemble time, or with an idempotency key."""
         if unknown := sorted(ray_options.keys() - _IGNORED_OPTIONS):
             raise TypeError(
                 f"In a replicated method, {self.name}.options() takes timeout and idempotency_key, not {unknown[0]}."
@@ -337,12 +343,12 @@ class StoredMethod(AlwaysPicklable):  # noqa: PLW1641  # The dataclass makes the
         """Make the call, and return its ref."""
         caller = _running_caller(is_blocked=False, has_timeout=self.timeout_s is not None)
         ref = self.send(caller, args, kwargs, is_direct=False)
-        if self.key is None:  # With a key, the repeat of a cancelled caller wants this call's result.
+        if self.key is None:  # With a key, cancellation does not propagate: the caller's retry needs this result.
             ref.starter = current().effects.tasks_of(caller.mailbox.object_id).running_starter()
         return ref
 
     def aio(self, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
-        """Return a coroutine that makes the call. To cancel it cancels the call."""
+        """Return a coroutine that makes the call. Cancelling the coroutine cancels the call."""
         caller = _running_caller(is_blocked=True, has_timeout=self.timeout_s is not None)
         info = self.handle.concoord_info()
         is_condition = info is not None and isinstance(info.about.in_caller.get("wait_for"), WaitLoop)
@@ -359,7 +365,11 @@ class StoredMethod(AlwaysPicklable):  # noqa: PLW1641  # The dataclass makes the
         block: BlockId | None = None,
         releases: Acquire | None = None,
     ) -> CallRef:
-        """Put the call into its caller's mailbox. ``block`` and ``releases`` are given for a block's own calls."""
+        """Encode the call, append it to its caller's mailbox, and return its ref.
+
+        ``is_direct`` is False for ``.remote()``, which has Ray's errors. ``block`` and ``releases`` are given for a
+        block's acquire and release; any other release is paired with the task's latest acquire.
+        """
         mailbox = caller.mailbox
         info = self.handle.concoord_callable()
         flags = self._flags_in(info)
@@ -392,8 +402,9 @@ class StoredMethod(AlwaysPicklable):  # noqa: PLW1641  # The dataclass makes the
         kwargs: dict[str, Any],
         block: BlockId | None,
     ) -> Call:
+        """Build the ``Call`` command for the log. The calling object is passed as its handle, if it is an argument."""
         object_id, key_text = self.handle.concoord_key()
-        if info is None:  # The log will refuse the call.
+        if info is None:  # The object is deleted, so the call will be refused, and needs no arguments.
             return Call(object_id, self.name, caller.owner, b"", site=caller.site)
         used: list[Reference] = []
         own = partial(current().effects.sender().own_instance, caller.mailbox.object_id)
@@ -407,17 +418,17 @@ class StoredMethod(AlwaysPicklable):  # noqa: PLW1641  # The dataclass makes the
             site=caller.site,
             family_keys=family_keys(used, info.methods, ((object_id, key_text),) if key_text else ()),
             block=block,
-            was_read=True,  # If the method is a read, it has to be run as one.
+            was_read=True,  # A read-only method must run as a read, although it goes through the log.
         )
 
 
 def _is_like_lock(info: ObjectInfo) -> bool:
-    """Return whether an object's grants are released. A container hands out items, which their taker keeps."""
+    """Return whether an object's grants must be released. A container instead hands out items, which callers keep."""
     return not info.about.stores and any(flags & _GIVES_BACK for flags in info.methods.values())
 
 
 def _resolved(argument: Any) -> Any:
-    """Return an argument, or the value of one that is a ref of Ray's, as Ray does."""
+    """Replace a top-level ObjectRef argument with its value, as Ray does. Return any other argument unchanged."""
     return argument.present_value() if type(argument) is Ref else argument
 
 
@@ -426,7 +437,7 @@ async def _call(send: Any) -> Any:
 
 
 async def _wait_with_lock(send: Any) -> Any:
-    """Await a condition's wait. If that is cancelled, raise only with the lock, as asyncio does."""
+    """Await a condition's ``wait``. If cancelled, reacquire the lock before raising, as ``asyncio.Condition`` does."""
     ref = send()
     ref.ends_with_await = False
     cancellation = None
@@ -449,7 +460,7 @@ async def _wait_with_lock(send: Any) -> Any:
 @stored("StoredBlock")
 @dataclass(slots=True, eq=False)
 class StoredBlock(AlwaysPicklable):
-    """The result of ``lock.holding(...)`` and the like, for ``async with``. It can be entered again and again."""
+    """The result of ``lock.holding(...)`` and the like, for ``async with``. It is reusable."""
 
     handle: StoredHandle
     calls: BlockCalls
@@ -476,7 +487,7 @@ class StoredBlock(AlwaysPicklable):
 
     @property
     def args(self) -> tuple[Any, ...]:
-        """The first arguments of both calls."""
+        """The positional arguments of both the acquire and the release."""
         return () if self.others is None else (self.others,)
 
     def enter(self, manager: object) -> Awaitable[Any]:
@@ -486,7 +497,7 @@ class StoredBlock(AlwaysPicklable):
 
 @stored("block_with")
 def block_with(block: StoredBlock, method: str, /, timeout: Any = None, **kwargs: Any) -> StoredBlock:
-    """Do a method such as ``holding``."""
+    """Implement a block method such as ``holding``: return ``block`` with the validated arguments."""
     if kwargs.get("detach"):
         raise TypeError(
             f"A replicated method has no {method}(detach=True). Its block outlasts every failure, so await the work "
@@ -509,12 +520,13 @@ class _Entered(AlwaysPicklable):
 
 
 async def _enter(block: StoredBlock, manager: object, caller: _Caller) -> Any:
+    """Enter an ``async with`` block: acquire its grant, and push it on the task's stack for ``leave_block``."""
     mailbox = caller.mailbox
     acquire = Acquire(mailbox.era, mailbox.last_seq + 1)
     is_exact = block_calls.is_exact(block.calls, block.kwargs)
     block_id = BlockId(caller.owner, acquire.seq, is_exact=is_exact, job=NO_JOB, is_named=True)
     entered = _Entered(block, manager, block_id, acquire)
-    del acquire, block_id  # The await would pickle these on trial.
+    del acquire, block_id  # Otherwise the await would pickle these locals in a dry run.
     method = StoredMethod(block.handle, block.calls.enter)
     entered.grant = await method.send(caller, block.args, block.kwargs, block=entered.id)
     if not block_calls.is_grant(block.calls, entered.grant):
@@ -524,7 +536,7 @@ async def _enter(block: StoredBlock, manager: object, caller: _Caller) -> Any:
 
 
 def _block_around(caller: _Caller, handle: StoredHandle) -> BlockId | None:
-    """Return the ``Call.block`` of a call that a task makes inside of its own blocks over the callee."""
+    """Return the ``Call.block`` of a call that a task makes inside its open blocks on the callee; None outside."""
     entered = caller.mailbox.blocks and caller.mailbox.blocks.get(handle, {}).get(caller.owner)
     if not entered:
         return None
@@ -534,7 +546,7 @@ def _block_around(caller: _Caller, handle: StoredHandle) -> BlockId | None:
 
 
 def _take_entered(caller: _Caller, handle: StoredHandle, manager: object) -> _Entered:
-    """Remove and return the task's innermost block of a manager. An exit stack may leave that of another task."""
+    """Pop the innermost entered block of ``manager``. Prefer the running task's: an exit stack may exit another's."""
     by_owner = caller.mailbox.blocks.get(handle, {})
     for owner in chain((caller.owner,), by_owner):
         stack: list[_Entered] = by_owner.get(owner, [])
@@ -550,7 +562,7 @@ def _take_entered(caller: _Caller, handle: StoredHandle, manager: object) -> _En
 
 
 def leave_block(handle: StoredHandle, manager: object, error: BaseException | None) -> Awaitable[None]:
-    """Send a block's release at once, so that no cancellation can come before it."""
+    """Exit an ``async with`` block. The release is sent before the first await, so no cancellation can prevent it."""
     caller = _running_caller(is_blocked=True)
     entered = _take_entered(caller, handle, manager)
     block = entered.block
@@ -567,12 +579,13 @@ def leave_block(handle: StoredHandle, manager: object, error: BaseException | No
 async def _await_release(
     entered: _Entered, caller: _Caller, release: CallRef | None, error: BaseException | None
 ) -> None:
+    """Await a block's release. Raise its failure, unless the block raised ``error``, which then only gets a note."""
     try:
         if release is not None:
             await release
     except Exception as failure:
         block = entered.block
-        if isinstance(failure, NoSuchObject) and block.others:  # The release of several locks is refused as a whole.
+        if isinstance(failure, NoSuchObject) and block.others:  # One deleted lock fails them all, so release each.
             for lock in filter(StoredHandle.concoord_info, (block.handle, *block.others)):
                 StoredMethod(lock, "release").send(caller, (), {"token": entered.grant})
         if error is None:
@@ -581,7 +594,7 @@ async def _await_release(
 
 
 def _as_lost(handle: StoredHandle, failure: Exception) -> Exception:
-    """Return the error of a release; as GrantLost if it shows that the grant had ended, or may have."""
+    """Return the error of a release, converted to GrantLost if it shows that the grant had ended, or may have."""
     text = f"{handle!r} was no longer held at the end of its block: {failure}"
     if type(failure) in LOST_BY:
         return LOST_BY[type(failure)](text)

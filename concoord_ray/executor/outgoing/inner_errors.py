@@ -1,10 +1,12 @@
-"""Keep the error of a method's own call from passing for that of the call which runs the method.
+"""Prevent the error of a method's nested call from being mistaken for an error of the outer call.
 
 Say that ``deposit`` adds to a balance, and then awaits an audit object that was deleted. If its caller got that
-NoSuchObject, it would refund coins that have arrived. So an error that **denies** a call any effect is marked as
-**inner** where a method gets it: from a call, a block, a lookup or a task. If it escapes, it becomes OutcomeUnknown.
+NoSuchObject, it would refund coins that have arrived. So a **denial**, an error which means that a call had no effect,
+is marked as **inner** where a method receives it: from a call, a block, a lookup or a task. If it escapes from the
+method, it becomes OutcomeUnknown.
 
-What the user raises has no mark, and passes. So does the error of a constructor, which is undone with its calls.
+Errors that the user raises are unmarked, and propagate unchanged. So does the error of a constructor, which is rolled
+back with its calls.
 """
 
 from __future__ import annotations
@@ -22,13 +24,13 @@ _DENIALS = (
     errors.Overloaded,
     errors.Quarantined,
     errors.QuorumLost,
-    errors.ResultTooLarge,  # It would say that the outer method has run to its end.
+    errors.ResultTooLarge,  # It would imply that the outer method has completed.
     errors.SessionExpired,
 )
 
 
 def mark_denials(error: BaseException) -> BaseException:
-    """Return the error of a ref, marked as inner if it is a denial. In a group, each member is treated so."""
+    """Return the error of a ref, marked as inner if it is a denial. An exception group is marked recursively."""
     raised = unwrapped(error)
     if is_group(raised):
         for member in GROUP.exceptions.__get__(raised):
@@ -39,7 +41,7 @@ def mark_denials(error: BaseException) -> BaseException:
 
 
 def for_caller(error: BaseException, method: str) -> BaseException:
-    """Return the error that the caller gets if ``error`` escapes from ``method``."""
+    """Return the error for the caller if ``error`` escapes from ``method``: an inner denial becomes OutcomeUnknown."""
     raised = unwrapped(error)
     told: BaseException
     if is_group(raised):
@@ -48,7 +50,7 @@ def for_caller(error: BaseException, method: str) -> BaseException:
         if all(new is old for new, old in zip(replaced, members, strict=True)):
             return error
         told = GROUP(GROUP.message.__get__(raised), replaced)
-    elif issubclass(type(raised), tuple(errors.LOST_BY.values())):  # Its other class speaks of the release.
+    elif issubclass(type(raised), tuple(errors.LOST_BY.values())):  # Its second base class describes the inner release.
         told = GrantLost(*raised.args)
         told.__cause__ = error
     elif "is_inner" in vars(BaseException)["__dict__"].__get__(raised):

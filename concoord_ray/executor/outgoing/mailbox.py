@@ -1,7 +1,8 @@
-"""The mailbox of one object: its calls of other replicated objects, from ``.remote()`` until their answers are back.
+"""The mailbox of one replicated object: its **open** (unanswered) calls of other replicated objects.
 
-The mailbox is a part of the object's data, and has only what the object's code sees: refs, timeouts and blocks.
-``calls.object_calls`` follows a call through the log.
+The object is a client with its own session: each call is a command with a ``seq``, and its reply returns through the
+log as a ``Deliver`` (``calls.object_calls``). The mailbox is part of the object's replicated data, and holds only what
+the object's code sees: refs, timeouts, and the ``async with`` blocks in which it holds a **grant**, such as a lock.
 """
 
 from __future__ import annotations
@@ -37,17 +38,17 @@ from concoord_ray.runtime.pickling.ray_types.task_errors import errors_of_ray, t
 from concoord_ray.runtime.pickling.values.exceptions import error_text, load_exception
 from concoord_ray.runtime.pickling.values.values import Objects, encode
 
-#: The limit on the ``_room_for`` all open calls of one object. It allows 131,072 small ones.
+#: The quota for the ``_charged_bytes`` of all open calls of one object. It allows 131,072 small calls.
 MOST_BYTES = 512 << 20
-#: The limits for the objects of one class together, and for all objects.
+#: The quotas for the objects of one class together, and for all objects.
 MOST_BYTES_OF_CLASS = 768 << 20
 MOST_BYTES_OF_ALL = 1024 << 20
 _LEAST_BYTES = 4 << 10
-#: The most errors that wait to be read. Beyond that the oldest is reported, although its ref may still be awaited.
+#: The maximum number of unread errors. Beyond that the oldest is reported, although its ref may still be awaited.
 _MOST_UNREAD = 1000
-#: The most acquires outside of blocks that are remembered. Some are never released, as when a semaphore is a signal.
+#: The maximum number of tracked acquires outside of blocks. Some are never released, as when a semaphore is a signal.
 _MOST_ACQUIRES = 1000
-#: The result of ``sys.getrefcount`` for a value that only one container has.
+#: The result of ``sys.getrefcount`` for a value that only one container references.
 _ONE_REFERENCE = 2
 _TAKES = int(MethodFlag.TAKES)
 _GIVES_BACK = int(MethodFlag.GIVES_BACK)
@@ -59,22 +60,22 @@ _OF_OTHER_PAST = OutcomeUnknown(
 
 
 class Sender(Protocol):
-    """The part of the state machine that takes an object's commands to the log."""
+    """The part of the state machine that submits an object's commands to the log."""
 
     def mailbox_of(self, object_id: int) -> Mailbox:
         """Return an object's mailbox. Raises TypeError if its code may not call other objects."""
 
     def own_instance(self, object_id: int) -> Objects:
-        """Return what turns ``self`` into the object's handle, when arguments are pickled."""
+        """Return the substitution that turns ``self`` into the object's handle when arguments are pickled."""
 
     def send(self, object_id: int, command: Command, after: tuple[int, ...] = ()) -> int:
-        """Have a command proposed, and return its seq. Raises FrameTooLarge."""
+        """Queue a command for the leader to propose, and return its seq. Raises FrameTooLarge."""
 
     def check_room(self, object_id: int, label: str, used_bytes: int, room_bytes: int) -> None:
-        """Raise Overloaded if the open calls of all objects, or of this one's class, leave no room for one more."""
+        """Raise Overloaded if one more call would exceed the quota of all objects, or of this object's class."""
 
     def note_room(self, object_id: int, used_bytes: int) -> None:
-        """Record the size of an object's open calls."""
+        """Record the total size of an object's open calls."""
 
     def note_call(self, object_id: int, call: Call, arguments: Any) -> None:
         """Add a call to the digests by which replicas and replays are compared."""
@@ -88,9 +89,9 @@ class CallRef(Ref):
 
     source: Any
     seq = 0
-    #: Whether the call is cancelled when the last await of the ref is.
+    #: Whether cancelling the last await of the ref also cancels the call.
     ends_with_await = False
-    #: Whether an error is raised as it is, as by ``.aio()``, and not as one of Ray's.
+    #: Whether an error is raised directly, as by ``.aio()``, and not wrapped in one of Ray's errors.
     is_direct = False
 
     @override
@@ -114,6 +115,7 @@ class CallRef(Ref):
 
     @override
     def error(self) -> BaseException:
+        """Return the exception to raise: unwrapped if ``is_direct``, otherwise in the form that ``ray.get`` raises."""
         assert self.outcome is not None
         if self.outcome.kind is ResultKind.RAISED:
             call = current()
@@ -126,7 +128,7 @@ class CallRef(Ref):
         if self.is_direct:
             return error
         combined = task_error(self.name, self.outcome.text, error)
-        # Some classes allow no subclass, such as pydantic's ValidationError. An ``except`` must still catch them.
+        # Some classes cannot be subclassed, such as pydantic's ValidationError. An ``except`` must still catch them.
         return combined if isinstance(combined, type(error)) or isinstance(error, StopIteration) else error
 
     @override
@@ -150,7 +152,7 @@ class CallRef(Ref):
 
 @stored("Acquire")
 class Acquire(NamedTuple):
-    """Names the call that has got a grant. A release is refused if the object has lost all its grants since."""
+    """Identifies the call that acquired a grant. A release is refused if the mailbox was reset since (``era``)."""
 
     era: int
     seq: int
@@ -159,7 +161,7 @@ class Acquire(NamedTuple):
 @stored("OpenCall")
 @dataclass(slots=True, eq=False)
 class OpenCall(KeepsTimes):
-    """One call whose answer has not come back."""
+    """One call whose reply has not arrived."""
 
     ref: CallRef
     #: The callee's handle, which keeps the callee alive.
@@ -170,16 +172,16 @@ class OpenCall(KeepsTimes):
     made_ns: int
     room_bytes: int
     timeout: Alarm | None = None
-    #: The seq of the call's last ``Cancel``, which may change the answer. 0 if it has none.
+    #: The seq of the call's last ``Cancel``, which may change the reply. 0 if it has none.
     cancel_seq: int = 0
     #: Whether the call acquires something that a later call is to release.
     expects_release: bool = False
-    #: Whether the object has cancelled the call, so that an error is no news.
+    #: Whether the object has cancelled the call, so that an error is expected, and is not reported.
     is_meant_to_fail: bool = False
 
     @property
     def takes(self) -> bool:
-        """Whether the call takes something for the object, such as an item or a lock."""
+        """Whether the call acquires something for the object, such as an item or a lock."""
         return bool(self.flags & _TAKES)
 
     @override
@@ -189,7 +191,7 @@ class OpenCall(KeepsTimes):
 
 @stored("CallTimeLimit")
 class _TimeLimit(Primitive):
-    """Cancels a call when its ``timeout`` is over."""
+    """Cancels a call when its ``timeout`` expires."""
 
     def __init__(self, mailbox: Mailbox, seq: int) -> None:
         self._mailbox = mailbox
@@ -205,29 +207,32 @@ class Mailbox(AlwaysPicklable):
     """The open calls of one object, in the order in which they were made."""
 
     def __init__(self, object_id: int) -> None:
-        #: In a copy this stays the id of the original, until ``start_over``.
+        #: In a copy this remains the id of the original, until ``reset``.
         self.object_id = object_id
         self.last_seq = 0
-        #: Counts the calls of ``start_over``.
+        #: The mailbox's epoch, which each ``reset`` increments. The name is saved in snapshots.
         self.era = 0
         self.calls: dict[int, OpenCall] = {}
         #: The calls that have failed, and whose errors no code has read; by the ids of their refs.
         self.unread: dict[str, OpenCall] = {}
-        #: The blocks of ``async with`` that are entered: by their handle, then by their task, the innermost last.
+        #: The entered ``async with`` blocks: by their handle, then by their task, the innermost last.
         self.blocks: dict[Any, dict[str, list[Any]]] = {}
-        #: The handle and the task of each other acquire that is not released yet.
+        #: The handle and the task of each acquire outside of a block that is not released yet.
         self._acquires: dict[Acquire, tuple[Any, str]] = {}
         self._used_bytes = 0
 
     @property
     def used_bytes(self) -> int:
-        """The size that the open calls count as."""
+        """The total size that the open calls are charged against the quotas."""
         return self._used_bytes
 
     # For the object's code.
 
     def call(self, handle: Any, label: str, command: Call, flags: int, releases: Acquire | None) -> OpenCall:
-        """Send a call. Raises Overloaded or FrameTooLarge, and then sends nothing."""
+        """Admit a call against the quotas, send it, and track it as open. Raises Overloaded or FrameTooLarge unsent.
+
+        For a release, ``releases`` identifies the acquire whose grant it ends.
+        """
         room_bytes = _room_for(command)
         # A release is never refused: the open calls may be waiting for it.
         if self.calls and self._used_bytes + room_bytes > MOST_BYTES and not flags & _GIVES_BACK:
@@ -237,7 +242,7 @@ class Mailbox(AlwaysPicklable):
             )
             raise inner(Overloaded(text))
         sender = current().effects.sender()
-        # Nor is an object's only call, if it is small. So a flood does not reach those that await their calls in turn.
+        # Nor is an object's only call, if small. So a flood does not affect objects that await one call at a time.
         if (self.calls or room_bytes > _LEAST_BYTES) and not flags & _GIVES_BACK:
             sender.check_room(self.object_id, label, self._used_bytes, room_bytes)
         after: tuple[int, ...] = ()
@@ -255,17 +260,17 @@ class Mailbox(AlwaysPicklable):
 
     def _send(self, command: Command, after: tuple[int, ...] = ()) -> int:
         seq: int = current().effects.sender().send(self.object_id, command, after)
-        self.last_seq += 1  # Not ``seq``: that would hide a gap, which has to lead to ``start_over``.
+        self.last_seq += 1  # Not ``seq``: that would hide a gap, which must trigger ``reset``.
         if not seq % MADE_PER_TIMEOUT:
             MARKER.extend()
         return seq
 
     def limit_time(self, call: OpenCall, timeout_s: float) -> None:
-        """Have a call cancelled if it has no answer in time."""
+        """Set an alarm that cancels a call unless it is answered in time."""
         call.timeout = current().effects.alarm(_TimeLimit(self, call.ref.seq), timeout_s)
 
     def take_acquire(self, handle: Any, owner: str) -> Acquire | None:
-        """Forget and return the acquire that a release is for: the task's own last one, or else the object's."""
+        """Remove and return the acquire that a release matches: the task's latest, or else the object's latest."""
         of_handle = [acquire for acquire, (acquired, _) in self._acquires.items() if acquired == handle]
         own = [acquire for acquire in of_handle if self._acquires[acquire][1] == owner]
         if not of_handle:
@@ -275,21 +280,21 @@ class Mailbox(AlwaysPicklable):
         return acquire
 
     def send_cancel(self, ref: CallRef, *, timed_out: bool = False, regains_lock: bool = False) -> None:
-        """Cancel a call unless it has ended, or is a release. The log decides whether that is in time."""
+        """Cancel a call unless it has ended, or is a release. The log order decides whether that is in time."""
         call = self.calls.get(ref.seq)
         if call is not None and call.ref is ref and not call.is_meant_to_fail and not call.flags & _GIVES_BACK:
             call.cancel_seq = self._send(Cancel(ref.seq, timed_out=timed_out, regains_lock=regains_lock))
             call.is_meant_to_fail = regains_lock or not timed_out
 
     def give_up(self, ref: CallRef, error: Exception) -> None:
-        """End a ref with an error, and have its call withdrawn, or its grant given back."""
+        """Fail a ref with ``error``, and cancel its call, so that it leaves its queue or its grant is released."""
         self.send_cancel(ref)
         ref.settle(_failure(error))
 
     # For the refs.
 
     def cancel(self, ref: Any, keywords: dict[str, bool]) -> None:
-        """Do ``ray.cancel``."""
+        """Implement ``ray.cancel``."""
         if keywords["force"]:
             raise ValueError("force=True is not supported for the calls of replicated objects.")
         self.send_cancel(ref)
@@ -306,18 +311,18 @@ class Mailbox(AlwaysPicklable):
     # For the state machine.
 
     def accepts(self, seq: int, executed_seq: int) -> bool:
-        """Return whether the answer that a call had when ``executed_seq`` was the object's last command is final."""
+        """Return whether a reply is final: the call has no ``Cancel`` after ``executed_seq``, which could change it."""
         return seq not in self.calls or self.calls[seq].cancel_seq <= executed_seq
 
     def receive(self, answer: Deliver) -> bool:
-        """Give a call its answer. Return False if the call stays open, since a cancellation has crossed the answer."""
+        """Deliver a reply to its open call. Return False if the call stays open, as a ``Cancel`` raced the reply."""
         call = self.calls.get(answer.seq)
-        if call is None:  # The log has the answer twice.
+        if call is None:  # A duplicate ``Deliver``.
             return True
-        call.ref.cancel_if_given_up()  # The callback that does this may have been put off.
+        call.ref.cancel_if_given_up()  # The callback that does this may have been deferred.
         if answer.outcome is Outcome.REFUSED and call.takes and call.ref.outcome is None:
             error = _refusal(answer.payload)
-            if isinstance(error, (ResultTooLarge, OutcomeUnknown)):  # The object will never see what it has taken.
+            if isinstance(error, (ResultTooLarge, OutcomeUnknown)):  # Undo the acquire: its result will never arrive.
                 self.give_up(call.ref, error)
         if not self.accepts(answer.seq, answer.executed_seq):
             return False
@@ -332,6 +337,7 @@ class Mailbox(AlwaysPicklable):
             del self._acquires[next(iter(self._acquires))]
 
     def _finish(self, call: OpenCall, result: RefResult) -> None:
+        """Close a call and settle its ref. Retain an error that no code awaits or expects, so it can be reported."""
         ref = call.ref
         del self.calls[ref.seq]
         self._used_bytes -= call.room_bytes
@@ -344,19 +350,19 @@ class Mailbox(AlwaysPicklable):
                 self.unread[ref.id] = call
 
     def start_over(self, object_id: int, last_seq: int) -> None:
-        """Fail the open calls and give up all grants, since the log knows another past of this object."""
+        """Fail the open calls and abandon all grants, since the object's state no longer matches its logged session."""
         for call in list(self.calls.values()):
             self._finish(call, _failure(_OF_OTHER_PAST))
         self.object_id = object_id
         self.last_seq = last_seq
         self.era += 1
-        if last_seq:  # Otherwise the log has nothing of it.
+        if last_seq:  # Otherwise the log has no entry of this session.
             self._send(CloseSession())
 
     def find_unheeded(self) -> Iterator[str]:
-        """Yield the ids of the refs whose errors are to be reported: mostly those that the object has dropped.
+        """Yield the ids of the refs whose errors should be reported: mostly refs that the object has dropped.
 
-        Replicas may differ in when Python frees a value. So this may only lead to a proposal.
+        Replicas may differ in when Python frees a value. So the result may only lead to a proposal, not change state.
         """
         n_too_many = len(self.unread) - _MOST_UNREAD
         for index, (ref_id, call) in enumerate(self.unread.items()):
@@ -365,7 +371,7 @@ class Mailbox(AlwaysPicklable):
 
 
 def _room_for(command: Call) -> int:
-    """Return the size that a call counts as. It is a power of two, since equal values' pickles may differ a little."""
+    """Return the size charged for a call, rounded up to a power of two, since equal values' pickles may differ."""
     return max(_LEAST_BYTES, 1 << len(command.args).bit_length())
 
 

@@ -1,4 +1,10 @@
-"""The outbox of one object: its outgoing calls, from ``.remote()`` until their results are in the log."""
+"""The transactional outbox of one replicated object: its Ray calls, from ``.remote()`` until the results are logged.
+
+The outbox is replicated state, and never calls Ray itself. The **dispatcher** of the object's Ray job, an actor whose
+successive instances are numbered by **term**, fetches a **request** (``Order``) for each call, acknowledges it, submits
+the call, and reports the results. If a dispatcher is lost, its unfinished calls are resubmitted in the next term. When
+the object moves to another job, its existing calls are **left** with the previous job's dispatcher.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +38,11 @@ from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteTask
 from concoord_ray.runtime.pickling.references import Reference, mentions_objects
 from concoord_ray.runtime.pickling.values.values import Objects, ValuePickler, encode
 
-#: The most unfinished calls of one object.
+#: The maximum number of unfinished calls of one object.
 MOST_CALLS = 250_000
-#: The most errors that wait to be read. Beyond that the oldest is reported, although its ref may still be awaited.
+#: The maximum number of unread errors. Beyond that the oldest is reported, although its ref may still be awaited.
 _MOST_UNREAD = 1000
-#: The beginnings of the names of the modules whose lines would tell a user nothing.
+#: The name prefixes of the modules that are skipped when looking for the user's source line.
 _MACHINERY = f"{PACKAGE}.", "asyncio.", "contextlib"
 
 
@@ -51,17 +57,17 @@ class OutboxCall(KeepsTimes):
     made_ns: int
     file: str
     line: int
-    #: As in ``CallSpec``. The call has its task's code, so that an upgrade changes it only for a repeat.
+    #: As in ``CallSpec``. The call stores its task's code, so that an upgrade changes the code only for a resubmission.
     target: Any = None
     code: bytes = b""
     arguments: bytes = b""
-    #: The ``Ref``s in the arguments, and the handles of created actors. The call keeps those alive.
+    #: The ``Ref``s in the arguments, and the handles of created actors. The call keeps them alive.
     refs: list[Any] = field(default_factory=list)
-    #: By index, the results that are in the object store and are awaited. Their values have yet to come.
+    #: By index, the awaited results that are in the object store, and whose values have yet to be fetched.
     fetching: dict[int, Ref] = field(default_factory=dict)
     cancel: dict[str, bool] | None = None
     revision: int = 0
-    #: Whether the present dispatcher may have the call, and whether it has said so.
+    #: Whether the current dispatcher may have received the call, and whether it has acknowledged it.
     is_offered: bool = False
     is_received: bool = False
     is_repeat: bool = False
@@ -83,13 +89,13 @@ class OutboxCall(KeepsTimes):
 
     @property
     def is_meant_to_fail(self) -> bool:
-        """Whether the object has cancelled the call or ended its actor, so that an error is no news."""
+        """Whether the object has cancelled the call or ended its actor, so that an error is expected."""
         is_of_own_actor = type(self.target) is tuple and self.target[2] == CREATED
         is_killed = is_of_own_actor and self.refs[-1].concoord_is_killed()
         return is_killed or self.cancel is not None or self.name == "__ray_terminate__"
 
     def order(self, object_id: int) -> Order:
-        """Return the call's order."""
+        """Build the dispatcher's request: the submission until it is acknowledged, values to fetch, and any cancel."""
         submission = None
         if self.target is not None and not self.is_received:
             submission = CallSpec(
@@ -107,26 +113,26 @@ class OutboxCall(KeepsTimes):
         return Order(object_id, self.id, self.revision, submission, fetch, self.cancel)
 
     def note_offer(self) -> None:
-        """Record that the order is in an answer, so that the call may run from now on."""
+        """Record that the request is in a reply to the dispatcher, so that the call may run from now on."""
         self.is_offered = True
 
     def use_task(self, task: RemoteTask) -> None:
-        """Have the call run another version of its task."""
+        """Switch the call to another version of its task."""
         self.target = task.digest
         self.code = task.code
 
     def rename_objects(self, copies: dict[int, CopiedObject]) -> None:
-        """Let the handles among the arguments name other objects, given by the ids that they name so far."""
+        """Redirect the handles in the arguments to copies of their objects. ``copies`` is keyed by the current ids."""
         if self.copies is not None:  # The object is the copy of a copy.
             self.copies = {first_id: copies.get(last.object_id, last) for first_id, last in self.copies.items()}
         elif mentions_objects(self.arguments):
             self.copies = copies
 
     def note_repeat(self) -> None:
-        """Prepare to be submitted again. Only the call that creates an actor has anything to do."""
+        """A hook that runs before the call is resubmitted. Only ``ActorLife`` needs it."""
 
     def note_result(self, index: int, result: RefResult) -> None:
-        """Take note that a ref has got its result. Only the call that creates an actor has anything to do."""
+        """A hook that runs when one of the call's refs gets its result. Only ``ActorLife`` needs it."""
 
     @override
     def _shift_times(self, by_ns: int) -> None:
@@ -134,7 +140,7 @@ class OutboxCall(KeepsTimes):
 
 
 class _ArgumentPickler(ValuePickler):
-    """Leaves the refs out of the bytes, since their calls may end before the bytes are sent."""
+    """Pickles refs as indices into a side list, since their calls may finish before the bytes are sent."""
 
     @override
     def persistent_id(self, obj: Any) -> Any:
@@ -147,18 +153,18 @@ class _ArgumentPickler(ValuePickler):
 
     @override
     def _note_handle(self, handle: Reference) -> None:
-        """List no handle of a replicated object among the refs: all that the task needs of it is in the bytes."""
+        """Do not list handles of replicated objects among the refs: the pickle contains all that the task needs."""
 
 
 @stored("LeftCalls")
 @dataclass(slots=True, eq=False)
 class _LeftCalls:
-    """The calls that stay with the dispatcher of a former job, for as long as its term lasts."""
+    """The calls that stay with the dispatcher of a previous job, for as long as its term lasts."""
 
     term: int
     calls: dict[str, OutboxCall]
     unconfirmed: dict[str, OutboxCall]
-    #: The ``actor_id``s of these calls. Later calls of those actors join them, since Ray orders only one process's.
+    #: The ``actor_id``s of these calls. Later calls of those actors join them, since Ray orders calls only per caller.
     actors: dict[bytes, None]
 
 
@@ -168,22 +174,22 @@ class CallOutbox(Primitive):
 
     #: Once the object has created an actor: the ``actors.ActorLife`` for each of Ray's ids.
     actors: dict[bytes, Any] | None = None
-    #: Those of the calls that former jobs have, by job. This dict is replaced, and never changed.
+    #: The calls that were left with previous jobs, by job. Copy-on-write, since the default is shared.
     _left: dict[str, _LeftCalls] = {}  # noqa: RUF012
-    #: The time of the oldest call that has finished since calls were last lost.
+    #: The creation time of the oldest call that has finished since a dispatcher was last lost.
     _finished_ns: int | None = None
 
     def __init__(self, object_id: int) -> None:
         self.object_id = object_id
         self._calls: dict[str, OutboxCall] = {}
-        #: The calls whose present order the dispatcher of the object's job has not confirmed.
+        #: The calls whose current request the dispatcher of the object's job has not acknowledged.
         self._unconfirmed: dict[str, OutboxCall] = {}
         #: The errors that no code has read, by the id of their ref; each with the name of its task.
         self._unread: dict[str, tuple[str, RefResult]] = {}
         self._n_made = 0
-        #: The ensemble, this object's id there, and the term of the dispatcher that was last offered calls.
+        #: The ensemble, this object's id there, and the term of the dispatcher that was last sent requests.
         self._served_by = "", 0, 0
-        #: The text of each result's key, with a place for the ref's id.
+        #: The format string for each result's key, with a placeholder for the ref's id.
         self._key_format = ""
 
     def __len__(self) -> int:
@@ -195,7 +201,7 @@ class CallOutbox(Primitive):
     # For the object's code.
 
     def call(self, target: Any, parts: tuple[Any, Any, Any], objects: Callable[[], Objects], most_bytes: int) -> Any:
-        """Add a call of a task or an actor's method, with its args, kwargs and options. Return its ref or refs."""
+        """Add a call of a task or an actor's method. ``parts`` is (args, kwargs, options). Return its ref or refs."""
         is_task = type(target) is RemoteTask
         _, _, options = parts
         n_results = options.get("num_returns")
@@ -224,7 +230,11 @@ class CallOutbox(Primitive):
         n_results: int,
         kind: type[OutboxCall] = OutboxCall,
     ) -> OutboxCall:
-        """Do the part of ``call`` that the creation of an actor shares, and return the call."""
+        """Pickle the arguments, and append a task call, actor call or actor creation for the dispatcher to submit.
+
+        Refs among the arguments pass their errors on to the new call, so those errors are not reported as unread.
+        Raises FrameTooLarge or Overloaded.
+        """
         is_task = isinstance(target, RemoteTask)
         refs: list[Any] = []
         arguments = encode(parts, refs, objects, _ArgumentPickler)
@@ -249,7 +259,7 @@ class CallOutbox(Primitive):
         return call
 
     def fetch(self, ref: Ref) -> Ref:
-        """Return a ref that gets the value which ``ref`` has in the object store."""
+        """Ask the dispatcher to fetch the value of ``ref`` from the object store. Return a new ref for that value."""
         call = self._add(ref.name, 1)
         call.fetching[0] = ref
         return call.results[0]
@@ -257,6 +267,10 @@ class CallOutbox(Primitive):
     def _add(
         self, name: str, n_results: int, kind: type[OutboxCall] = OutboxCall, actor_id: bytes | None = None
     ) -> OutboxCall:
+        """Create a call with a deterministic id and its result refs, and queue its request. Raises Overloaded.
+
+        A call of an actor whose earlier calls were left with a previous job joins those calls, to preserve their order.
+        """
         if len(self._calls) >= MOST_CALLS:
             text = (
                 f"This object has {MOST_CALLS} unfinished calls of Ray, and cannot make more until some have ended. "
@@ -267,7 +281,7 @@ class CallOutbox(Primitive):
         self._n_made += 1
         if not self._n_made % MADE_PER_TIMEOUT:
             MARKER.extend()
-        # With the time, an id is not used again even if the object goes back to an earlier state.
+        # The time makes the id unique even if the object is rolled back to an earlier state.
         call_id = f"{self.object_id:x}_{effects.time_ns:x}_{self._n_made:x}"
         results = [Ref(f"{call_id}.{index}", name, self) for index in range(n_results)]
         call = self._calls[call_id] = kind(call_id, name, results, effects.time_ns, *calling_line(depth=4))
@@ -279,7 +293,7 @@ class CallOutbox(Primitive):
         return call
 
     def _revise(self, call: OutboxCall) -> None:
-        """Have the dispatcher told of a call that is new or has changed."""
+        """Queue a request for the dispatcher about a call that is new or has changed."""
         call.revision += 1
         self._unconfirmed_of(self.former_job_of(call.id))[call.id] = call
         current().effects.note_orders(self.object_id)
@@ -295,13 +309,13 @@ class CallOutbox(Primitive):
         self._revise(call)
 
     def cancel_unless_needed(self, ref: Ref) -> None:
-        """Cancel a ref's call, unless that was done before, or another task awaits one of its results."""
+        """Cancel a ref's call, unless it is already cancelled, or another task awaits one of its results."""
         call = self.find_call(ref.id)
         if call is not None and call.cancel is None and not any(result.is_needed for result in call.results):
             self.cancel(ref, {"force": False, "recursive": True})
 
     def key_of(self, ref: Ref) -> str:
-        """Return the key under which the dispatcher has a result."""
+        """Return the key under which the dispatcher holds a result."""
         key = self._key_format.format(ref.id)
         job = self.former_job_of(ref.id)
         return key if job is None else str(RefKey.parse(key)._replace(job=job))
@@ -313,7 +327,10 @@ class CallOutbox(Primitive):
     # For the state machine.
 
     def move_to(self, object_id: int, key_format: str) -> None:
-        """Record the present id and job of the object, as in its keys. The calls so far stay with their job."""
+        """Record the object's current id and job. If the job has changed, leave existing calls with the previous job.
+
+        The previous job's dispatcher may already be running those calls, and a call has one dispatcher at a time.
+        """
         self.object_id = object_id
         last_job = RefKey.parse(self._key_format or key_format).job
         self._key_format = key_format
@@ -331,7 +348,7 @@ class CallOutbox(Primitive):
         self._served_by = "", 0, 0
 
     def former_job_of(self, ref_id: str) -> str | None:
-        """Return the former job that has a ref's call, or None."""
+        """Return the previous job with which a ref's call was left, or None."""
         for job, left in self._left.items():
             if ref_id.partition(".")[0] in left.calls:
                 return job
@@ -342,11 +359,11 @@ class CallOutbox(Primitive):
 
     @property
     def former_terms(self) -> dict[str, int]:
-        """For each former job that has calls: the term of the dispatcher that they were left with, or 0."""
+        """For each previous job that has calls: the term of the dispatcher that they were left with, or 0."""
         return {job: left.term for job, left in self._left.items()}
 
     def take_back(self, job: str, *, is_orderly: bool) -> None:
-        """Give the calls of a former job to the present one, since their dispatcher has ended."""
+        """Move the calls of a previous job to the current job, since their dispatcher has ended."""
         calls = self._left[job].calls
         self._forget_former(job)
         self._lose(calls, is_orderly=is_orderly)
@@ -356,7 +373,7 @@ class CallOutbox(Primitive):
         self._left = {other: left for other, left in self._left.items() if other != job}
 
     def number_after(self, former: CallOutbox) -> None:
-        """Use no id of the object's former outbox, whose results may still come."""
+        """Continue the numbering of the object's previous outbox, whose results may still arrive."""
         self._n_made = former._n_made
 
     def fail(self, call: OutboxCall, result: RefResult) -> None:
@@ -365,7 +382,7 @@ class CallOutbox(Primitive):
             self._finish(call, index, result)
 
     def serve_by(self, ensemble: str, term: int, orderly_terms: list[int]) -> None:
-        """If this is another dispatcher than the last, have it offered all calls. Those that the last had are lost."""
+        """On a change of dispatcher, requeue all calls. Those sent to the previous dispatcher count as lost."""
         last_ensemble, last_id, last_term = self._served_by
         is_same_object = (last_ensemble, last_id) == (ensemble, self.object_id)
         if is_same_object and last_term >= term:
@@ -376,12 +393,16 @@ class CallOutbox(Primitive):
         self._lose(self._unconfirmed, is_orderly=is_orderly)
 
     def _lose(self, calls: dict[str, OutboxCall], *, is_orderly: bool) -> None:
-        """Prepare calls for another dispatcher."""
+        """Reset calls for resubmission by the next dispatcher, and count a loss for each unless ``is_orderly``.
+
+        Consecutive losses without progress identify a poison call, which may be what kills the dispatchers.
+        """
         for call in calls.values():
             if call.is_offered and call.target is not None:
                 call.is_repeat = True
                 call.n_losses += not is_orderly
-                # A call that only waits for its turn is not to blame. There is an end to the calls that are as old.
+                # If a call at least as old has finished, this call may merely be queued, so reset its count. Only
+                # finitely many calls are that old, so a poison call is still detected eventually.
                 if self._finished_ns is not None and self._finished_ns <= call.made_ns:
                     call.n_fruitless_losses = 0
                 call.n_fruitless_losses += not is_orderly
@@ -391,12 +412,12 @@ class CallOutbox(Primitive):
         self._finished_ns = None
 
     def next_calls(self, limit: int, former_job: str | None = None) -> list[OutboxCall]:
-        """Return the first calls whose orders a dispatcher lacks: that of the object's job, or of a former one."""
+        """Return the first calls with unacknowledged requests, for the object's job or for a previous job."""
         is_known = former_job is None or former_job in self._left
         return list(islice(self._unconfirmed_of(former_job).values(), limit)) if is_known else []
 
     def find_call(self, ref_id: str) -> OutboxCall | None:
-        """Return the call of a ref, if that is unfinished."""
+        """Return the call of a ref, or None if the call has finished."""
         return self._calls.get(ref_id.partition(".")[0])
 
     @property
@@ -405,8 +426,12 @@ class CallOutbox(Primitive):
         return list(self._unread)
 
     def take_news(self, term: int, news: CallNews) -> list[Ref]:
-        """Apply what the dispatcher has told. Return refs with the errors to report."""
-        _, _, present_term = self._served_by  # A replay of kept calls may have brought a later one.
+        """Apply the dispatcher's acknowledgements and results.
+
+        Return refs for the errors to report because no code will read them: those of dropped refs that were not passed
+        to another process, and the oldest beyond ``_MAX_UNREAD``.
+        """
+        _, _, present_term = self._served_by  # A replay of retained calls may have set a later term.
         for call_id, revision in news.received:
             job = self.former_job_of(call_id)
             is_of_term = term == (present_term if job is None else self._left[job].term)
@@ -428,7 +453,11 @@ class CallOutbox(Primitive):
         return errors
 
     def _finish(self, call: OutboxCall, index: int, result: RefResult) -> None:
-        """Give a ref its result, unless it has one. The call ends with its last result."""
+        """Settle a ref with its result, ignoring duplicates, and remove the call after its last result.
+
+        An awaited value that is still in the object store is fetched first. An error that no code awaits or expects is
+        retained, so that it can be reported.
+        """
         ref = call.results[index]
         if ref.outcome is not None:
             return
@@ -460,8 +489,8 @@ class CallOutbox(Primitive):
 
 
 def calling_line(depth: int) -> tuple[str, int]:
-    """Return the file and the line of the user's code that is running. At least ``depth`` frames are ours."""
-    frame: FrameType | None = sys._getframe(depth)  # To look at a frame takes a while.
+    """Return the file and line of the running user code. At least ``depth`` frames are known to be internal."""
+    frame: FrameType | None = sys._getframe(depth)  # Skip those frames, since inspecting a frame is slow.
     while frame is not None and str(frame.f_globals.get("__name__")).startswith(_MACHINERY):
         frame = frame.f_back
     return ("", 0) if frame is None else (frame.f_code.co_filename, frame.f_lineno)

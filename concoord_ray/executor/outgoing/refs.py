@@ -1,8 +1,9 @@
-"""``Ref``: the ``ObjectRef`` that replicated code has, for the result of its own call or for a caller's value.
+"""``Ref``: the ``ObjectRef`` of replicated code, for the result of an outgoing Ray call or for a caller's value.
 
-Like Ray's, a ref is no future. Each await gets a future of its own, and a copy of the value. So a ``wait_for`` that
-times out leaves the call running, and the ref can be awaited again. Only a caller's cancellation goes on from an await
-to the ref's call (``coroutines.tasks``).
+Like Ray's refs, a ref is not a future. Each await gets a new future, and a copy of the value. So a ``wait_for`` that
+times out leaves the call running, and the ref can be awaited again. Only a caller's cancellation propagates from an
+await to the ref's call (``coroutines.tasks``). Results arrive through the log from the **dispatcher**, the actor that
+submits the calls. A large result stays in Ray's object store (``STORED``) until it is awaited.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _SHIELD_IT = (
     "A caller's timeout or cancellation also cancels the calls that its method has made and awaits. If you keep a ref "
     "for later callers, write 'await asyncio.shield(ref)'."
 )
-#: The refs of this process on whose end something depends: those that keep values in the object store, or have failed.
+#: The refs in this process whose deallocation matters: those that pin values in the object store, or have failed.
 watched: WeakValueDictionary[int, Ref] = WeakValueDictionary()
 
 
@@ -48,7 +49,7 @@ class RefSource(Protocol):
     """The outbox whose call has a ref as its result."""
 
     def key_of(self, ref: Ref) -> str:
-        """Return the key under which the dispatcher has the result."""
+        """Return the key under which the dispatcher holds the result."""
 
     def note_read(self, ref: Ref) -> None:
         """Record that the ref's error need not be reported."""
@@ -79,27 +80,28 @@ class Ref(ReplicatedRef):
     _IF_UNREADABLE = "Return plain data, or pass the ref on without awaiting it."
 
     def __init__(self, ref_id: str, name: str = "", source: RefSource | None = None) -> None:
+        """Create an unresolved ref. ``settle`` later gives it a result, and wakes its awaits."""
         self.id = ref_id
-        #: The task or method whose result this is, and the outbox of the call. One that has arrived has neither.
+        #: The task or method whose result this is, and the outbox of the call. A ref from a caller has neither.
         self.name = name
         self.source = source
-        #: The number of the async call that has made this one, and whose cancellation reaches it; or else 0.
+        #: The number of the async call that made this ref's call, and whose cancellation propagates to it; or else 0.
         self.starter = 0
         #: None while the call is unfinished.
         self.outcome: RefResult | None = None
-        #: Whether another outgoing call has got the ref, and with it any error.
+        #: Whether the ref was passed to another outgoing call, which then inherits any error.
         self.is_passed_on = False
         #: The futures of the awaits, and the one that ``asyncio.wait`` looks at.
         self._waiting: list[Any] = []
         self._shared: Any = None
-        #: The object that has the ref. It is only reported, and replicas may differ in it.
+        #: The object that holds the ref. It is only for reports, and may differ between replicas.
         call = executing()
         self.holder_id = 0 if call is None else call.object_id
 
     @classmethod
     def arrived(cls, key: str, result: RefResult | None, result_id: str = "") -> Ref:
         """Return the ref for a value in the object store. The arguments are the fields of a ``SentRef``."""
-        if result is None:  # Only the object that has made the call will hear of its end.
+        if result is None:  # Only the object that has made the call will be notified of its result.
             raise TypeError(_AWAIT_IT)
         ref = cls(result_id or RefKey.parse(key).name)
         ref.settle(result)
@@ -109,7 +111,7 @@ class Ref(ReplicatedRef):
 
     @property  # type: ignore[misc]
     def __class__(self) -> Any:
-        """Let ``isinstance(ref, ray.ObjectRef)`` be true. Code that asks has imported Ray."""
+        """Make ``isinstance(ref, ray.ObjectRef)`` true. Code that makes this check has imported Ray."""
         return getattr(sys.modules.get("ray"), "ObjectRef", Ref)
 
     def __repr__(self) -> str:
@@ -131,7 +133,7 @@ class Ref(ReplicatedRef):
 
     @property
     def _result_id(self) -> str:
-        """The id, if this is the result of an outgoing call; and else ""."""
+        """The id, if this is the result of an outgoing call; otherwise ""."""
         return self.id if "." in self.id else ""
 
     def binary(self) -> bytes:
@@ -139,7 +141,7 @@ class Ref(ReplicatedRef):
         return bytes.fromhex(self.hex())
 
     def future(self) -> Any:
-        """Return a new future of the value."""
+        """Return a new future of the value, for one await. A value in the object store is fetched by the dispatcher."""
         call = current()
         if self.outcome is not None and self.outcome.kind is ResultKind.STORED:
             return call.effects.outbox_of(call.object_id).fetch(self).future()
@@ -147,7 +149,7 @@ class Ref(ReplicatedRef):
         if self.outcome is not None:
             self._resolve(future)
             return future
-        while self._waiting and self._waiting[-1].done():  # A loop may time out on one ref for days.
+        while self._waiting and self._waiting[-1].done():  # Prune, since a loop may time out on one ref for days.
             self._waiting.pop()
         self._waiting.append(future)
         if self.starter:
@@ -158,15 +160,15 @@ class Ref(ReplicatedRef):
     as_future = concoord_future = future
 
     def present_value(self) -> Any:
-        """Return the value, or raise the error, for another object's argument. Raises TypeError if it is not here."""
+        """Return the value, or raise the error, to pass it to another object. Raises TypeError if not available yet."""
         if self.outcome is None or self.outcome.kind is ResultKind.STORED:
             raise TypeError(_AWAIT_IT)
         return self.future().result()
 
     def cancel_call(self, *, force: bool = False, recursive: bool = True) -> None:
-        """Do ``ray.cancel``."""
+        """Implement ``ray.cancel``."""
         call = current()
-        # An object's own ref may have come back from a task or a caller. Its id begins with that of the object.
+        # An object's ref may have come back from a task or a caller. Its id then starts with the object's id.
         if self.source is None and not self.id.startswith(f"{call.object_id:x}_"):
             raise TypeError(f"A method can cancel only its own calls, and {self!r} is another's. Cancel it there.")
         call.effects.changing()
@@ -174,18 +176,18 @@ class Ref(ReplicatedRef):
         source.cancel(self, {"force": bool(force), "recursive": bool(recursive)})
 
     def cancel_unless_needed(self) -> None:
-        """Pass on the cancellation of the call that has made this one, and that has awaited it."""
+        """Propagate the cancellation of the async call that has made and awaited this ref's call."""
         assert self.source is not None
         self.source.cancel_unless_needed(self)
 
-    # From Python 3.11 on, ``asyncio.wait`` takes what it is given for futures.
+    # From Python 3.11 on, ``asyncio.wait`` treats its arguments as futures.
 
     def _as_shared_future(self) -> Any:
         self._shared = self._shared or self.future()
         return self._shared
 
     def add_done_callback(self, callback: Callable[[Any], object]) -> None:
-        """Have a function called with a future of the value, when that is done."""
+        """Call a function with a future of the value, once that future is done."""
         self._as_shared_future().add_done_callback(callback)
 
     def remove_done_callback(self, callback: Callable[[Any], object]) -> Any:
@@ -193,7 +195,7 @@ class Ref(ReplicatedRef):
         return self._as_shared_future().remove_done_callback(callback)
 
     def done(self) -> Any:
-        """Return whether the value or the error is there."""
+        """Return whether the value or the error is available."""
         return self._as_shared_future().done()
 
     def cancel(self, msg: object = None) -> Any:
@@ -221,7 +223,7 @@ class Ref(ReplicatedRef):
 
     @property
     def is_needed(self) -> bool:
-        """Whether the value would wake some code. Unlike in ``is_awaited``, a left-over future does not count."""
+        """Whether the value would wake some code. Unlike in ``is_awaited``, an abandoned future does not count."""
         return any(future.wakes_other_than(self) for future in self._waiting)
 
     @property
@@ -230,13 +232,13 @@ class Ref(ReplicatedRef):
         return self.outcome is not None and self.outcome.kind in (ResultKind.RAISED, ResultKind.FAILED)
 
     def kept_keys(self) -> list[str]:
-        """Return the keys of the values in the object store that the ref needs: its own, or those in its value."""
+        """Return the keys of the values that the ref pins in the object store: its value, or the refs nested in it."""
         if self.outcome is None:
             return []
         return [self.outcome.text] if self.outcome.kind is ResultKind.STORED else keys_in(self.outcome.payload)
 
     def settle(self, result: RefResult) -> None:
-        """Give the ref its result, and wake those that wait. If any does, the result must not be ``STORED``."""
+        """Set the result, and wake the awaiting futures. If there are any, the result must not be ``STORED``."""
         self.outcome = result
         self._watch()
         waiting = self._waiting
@@ -263,7 +265,7 @@ class Ref(ReplicatedRef):
             future.set_exception(error)
 
     def _with_advice(self, error: Any) -> Any:
-        """Return the ref's error. If a caller's cancellation may have caused it, add how to prevent that."""
+        """Return the ref's error. If a caller's cancellation may have caused it, append advice to shield the ref."""
         raised: Any = unwrapped(error)
         if (
             self.starter
@@ -294,7 +296,7 @@ class Ref(ReplicatedRef):
             return call.effects.load_result(call.object_id, self.id, self.outcome.payload)
         except FatalResult as fatal:
             unreadable = self._unreadable(f"that {fatal}")
-            # Otherwise each later await would stop the executors again.
+            # Replace the result, or each later await would crash or hang the executors again.
             self.outcome = RefResult(ResultKind.FAILED, encode(unreadable), str(unreadable))
         except BaseException as error:  # User code may raise anything, and a library may be missing.
             if is_out_of_memory(error):
@@ -311,7 +313,7 @@ class Ref(ReplicatedRef):
     # Pickles.
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Give only the id, for the comparison of states. Our picklers use the next two methods."""
+        """Reduce to the id only, for comparing states. Our picklers use ``reduce_to_store`` and ``to_send``."""
         return _unpickled_by_user, (self.id,)
 
     @override
@@ -323,7 +325,7 @@ class Ref(ReplicatedRef):
     def to_send(self) -> SentRef:
         if self.outcome is not None and self.outcome.kind is ResultKind.STORED:
             return SentRef(self.outcome.text, self.outcome, self._result_id)
-        # A ref from another object has its value with it, so no dispatcher is ever asked for its key.
+        # A ref from another object carries its value, so no dispatcher is ever asked for its key.
         key = str(RefKey("", "", self.id)) if self.source is None else self.source.key_of(self)
         return SentRef(key, self.outcome, self.id)
 

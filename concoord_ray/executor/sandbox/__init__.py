@@ -1,12 +1,12 @@
-"""The sandbox, in which ordinary Python does the same on every replica.
+"""The sandbox, which makes ordinary Python deterministic across replicas.
 
 **Clocks and random numbers** are the same on every replica:
 
-1. The leader puts the time and fresh entropy into each batch. ``effects.random_seeds`` adds a name for the
-   call that depends on no other call.
-2. The ``sandbox`` has replaced the functions of ``time``, ``datetime``, ``random`` and ``os.urandom`` in place
-   (``stdlib_patches``). A replacement answers from the current call; imports, log lines and other threads get the real
-   function (``sandbox_scope``).
+1. The leader puts the time and fresh entropy into each batch. ``effects.random_seeds`` adds a name for the call that
+   depends on no other call.
+2. The ``sandbox`` has patched the functions of ``time``, ``datetime``, ``random`` and ``os.urandom`` in place
+   (``stdlib_patches``). A replacement takes its values from the current call; imports, logging and other threads get
+   the real function (``sandbox_scope``).
 3. The global generators of NumPy and PyTorch cannot be intercepted. So the state machine is given a function,
    ``on_user_code``, that seeds them before each piece of user code (``library_generators``). The core itself patches
    nothing.

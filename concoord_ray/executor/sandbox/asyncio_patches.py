@@ -1,7 +1,7 @@
-"""Patches of asyncio: its objects hash by a number, and no library can change the class of its futures.
+"""Patches of asyncio: its objects get deterministic hashes, and no library can change the class of its futures.
 
-Queues, locks and futures hash as users' classes do (``runtime.hash_numbers``). The tasks and futures that our event
-loop creates have numbers of their own.
+A hash by address would order sets differently on each replica. So queues, locks and futures hash by a replicated
+number, as users' classes do (``runtime.hash_numbers``). The tasks and futures of our event loop have their own numbers.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ def _hash(obj: Any) -> int:
 
 
 def _may_be_state(obj: Any) -> bool:
-    """Return False for what other threads and event loops use. They may have it in a set by its address."""
+    """Return False for objects of other threads and event loops, which may already be in a set, hashed by address."""
     if sandboxed_call() is None:
         return False
     return not hasattr(obj, "get_loop") or type(obj.get_loop()).__module__.startswith(f"{PACKAGE}.")
 
 
 class _HashPatch:
-    """Gives ``_hash`` to ``Future``, which is written in C, and to its subclasses in asyncio."""
+    """Installs ``_hash`` on ``Future``, which is written in C, and on its subclasses in asyncio."""
 
     def __init__(self, cls: type[object]) -> None:
         self._method = Assignment(cls, "__hash__", _hash)
@@ -56,7 +56,7 @@ class _HashPatch:
         self._method.undo()
 
 
-#: Two of the C functions that a class may have for its hash.
+#: Two values of ``tp_hash``: the C function that hashes by address, and the one that calls ``__hash__``.
 _BY_ADDRESS = tp_hash(object).value
 _CALLS_METHOD = tp_hash(HashedInPython).value
 
@@ -83,7 +83,7 @@ def asyncio_class_patches(asyncio: Any) -> Iterator[Patch]:
 
 @contextlib.contextmanager
 def without_running_loop() -> Iterator[None]:
-    """Hide the objects' event loop from a module that a method imports. The module may run or patch a loop."""
+    """Hide the replicated event loop while a method imports a module, which may run or patch a loop."""
     native: Any = sys.modules.get("_asyncio")
     if not hasattr(native, "_set_running_loop"):
         yield

@@ -1,4 +1,4 @@
-"""The executor's ``sys.stdout`` and ``sys.stderr``, which give a call what it prints (``protocol.printed_text``).
+"""The executor's ``sys.stdout`` and ``sys.stderr``, which capture a call's output (``protocol.printed_text``).
 
 ``logging`` and ``warnings`` write to these streams too. The descriptors 1 and 2 stay as they are, so the output of C
 code, and all that is written outside of calls, goes to the console of each replica.
@@ -17,7 +17,7 @@ from concoord_ray.runtime.context import executing
 
 
 def capture_output() -> None:
-    """Replace the two streams for good. Call it on the thread that executes calls, before any user code runs."""
+    """Replace the two streams permanently. Call it on the thread that executes calls, before any user code runs."""
     sys.stdout = _as_text(_CapturedStream(1))
     sys.stderr = _as_text(_CapturedStream(2))
 
@@ -37,7 +37,7 @@ class _CapturedStream(io.FileIO):
 
     @override
     def write(self, data: Any) -> int:
-        # A library's own thread writes for no call, and must not touch the state machine.
+        # A library's background thread belongs to no call, and must not touch the state machine.
         call = executing() if get_ident() == self._thread else None
         if call is not None and call.effects.take_output(call, bytes(data), is_stderr=self._is_stderr):
             return memoryview(data).nbytes

@@ -1,7 +1,7 @@
-"""The functions of ``time`` and ``datetime``, as replicated code sees them.
+"""Deterministic replacements for the functions of ``time`` and ``datetime``, as replicated code sees them.
 
 The wall clock is that of ``concoord.now()``, and the monotonic clocks are ensemble time. Both stand still during a
-call, and are later in the next. The local time zone is UTC, since the replicas' machines may be in different zones.
+call, and are later in the next call. The local time zone is UTC, since the replicas may be in different zones.
 
 Each replacement takes the call, the real function, and then that function's own arguments.
 """
@@ -93,7 +93,7 @@ class _BoundReplacement(partial[Any]):
     __name__: str
 
     def __get__(self, instance: Any, _: type | None = None) -> Any:
-        """As a class attribute, bind only if the method is not bound yet. ``partial`` depends on Python's version."""
+        """As a class attribute, bind only if not bound yet. The behaviour of ``partial`` varies by Python version."""
         is_bound = len(self.args) > 1  # The first is the real method.
         return self if instance is None or is_bound else MethodType(self, instance)
 
@@ -133,9 +133,9 @@ def clock_patches() -> list[Patch]:
 
 
 def bound_clocks() -> Iterator[Any]:
-    """Yield the bound methods that exist already, as after ``Field(default_factory=datetime.now)``.
+    """Yield the clock methods that are already bound, as after ``Field(default_factory=datetime.now)``.
 
-    The patches of their classes do not reach them. This looks at all objects of the process.
+    Patching their classes does not affect them. This scans all objects of the process.
     """
     for referrer in gc.get_referrers(datetime, date):
         if type(referrer) is BuiltinFunctionType and referrer.__name__ in ("now", "utcnow", "today"):

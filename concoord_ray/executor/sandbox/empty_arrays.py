@@ -1,6 +1,6 @@
-"""Make ``numpy.empty`` and its relatives in NumPy and PyTorch give zeros.
+"""Make ``numpy.empty`` and its relatives in NumPy and PyTorch return zeros.
 
-They would give whatever the memory held before, which differs between replicas. Zeros are as valid as that, so all
+They would return uninitialized memory, which differs between replicas. Zeros are an equally valid result, so all
 callers get them, and not only replicated code.
 """
 
@@ -18,7 +18,7 @@ from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch, Redi
 
 
 def _is_uninitialized(array: Any) -> bool:
-    """Return whether NumPy has left a new array's memory as it was. It fills an array of objects with None."""
+    """Return whether NumPy has left a new array uninitialized. It fills an array of objects with None."""
     return isinstance(array, sys.modules["numpy"].ndarray) and not array.dtype.hasobject
 
 

@@ -1,7 +1,7 @@
 """Give ``None`` the constant hash that it has since Python 3.12.
 
-Earlier versions hash it by its address, which differs between processes. So would the order of every set with a
-``None`` in it, or with a tuple or a frozen dataclass that has one.
+Earlier versions hash it by its address, which differs between processes. So would the order of every set that contains
+``None``, directly or in a tuple or frozen dataclass. The fix overwrites the C-level ``tp_hash`` slot of its type.
 
 A dict that already has ``None`` as a key would no longer find it. So an executor runs this module before it imports
 anything else, even this package or ``site`` (``supervision.executor_process``).
@@ -24,12 +24,12 @@ class HashedInPython:
 
 
 def tp_hash(cls: type) -> ctypes.c_void_p:
-    """Return the word of a class that has the address of its hash function."""
+    """Return a writable view of a class's ``tp_hash`` slot, the pointer to its hash function."""
     return ctypes.c_void_p.from_address(id(cls) + _TP_HASH * ctypes.sizeof(ctypes.c_void_p))
 
 
 def can_set_hashes() -> bool:
-    """Return whether ``tp_hash`` is the word that decides a hash in this Python. It is tried on a class of our own."""
+    """Return whether writing to ``tp_hash`` changes a class's hash in this Python, by probing a throwaway class."""
 
     class HashProbe:
         pass

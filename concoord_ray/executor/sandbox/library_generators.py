@@ -1,7 +1,8 @@
 """Seed the shared random generators of libraries (``pickling.random_generators``), such as that of ``numpy.random``.
 
-They cannot tell us that they are about to draw, so they are seeded before each piece of user code, once their module is
-imported.
+Their draws cannot be intercepted, so once their module is imported they are seeded before each piece of user code. This
+makes them deterministic across replicas. A generator is identified by its **location**, the name under which it is
+found.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _TORCH_STATE_BYTES = 5056
 
 
 class Seeding(NamedTuple):
-    """The functions that handle one type of generator. Each takes the generator first."""
+    """The operations on one type of generator. Each takes the generator as its first argument."""
 
     get_state: Callable[[Any], Any]
     set_state: Callable[[Any, Any], object]
@@ -52,7 +53,7 @@ def _seed_bits(generator: Any, seed: bytes) -> None:
 
 
 def _seed_torch(generator: Any, seed: bytes) -> None:
-    """Seed a generator of PyTorch with all of ``seed``.
+    """Seed a PyTorch generator with all of ``seed``, by overwriting its Mersenne Twister state.
 
     ``manual_seed`` uses only 32 bits, so two of some 65,000 calls would draw the same numbers. The state of the CPU's
     generator is in the format of PyTorch's checkpoints: a header of 24 bytes, and then 624 words of 8 bytes each.
@@ -92,13 +93,13 @@ class LibraryGenerators:
     """The generators to seed before user code runs."""
 
     def __init__(self) -> None:
-        #: Each generator with its ``Seeding``, by its place.
+        #: Each generator with its ``GeneratorOps``, by location.
         self.by_place: dict[str, tuple[Any, Seeding]] = {}
-        #: The states that they had before they were first seeded, by place.
+        #: The generators' states before they were first seeded, by location.
         self._unseeded_states: dict[str, Any] = {}
 
     def add(self, generators: Iterable[tuple[str, Any]]) -> list[str]:
-        """Take (place, generator) pairs, and return the places that are new."""
+        """Register (location, generator) pairs, and return the locations that are new."""
         new_places = []
         for place, generator in generators:
             # The generator of ``random`` needs no seeding, since ``randomness`` redirects its functions.
@@ -108,7 +109,7 @@ class LibraryGenerators:
         return new_places
 
     def seed(self, draws: Draws, places: Iterable[str]) -> None:
-        """Seed the generators at these places, each with a value of its own from ``draws``."""
+        """Seed the generators at these locations, each with a distinct value derived from ``draws``."""
         for place in places:
             generator, seeding = self.by_place[place]
             if place not in self._unseeded_states:
@@ -116,17 +117,17 @@ class LibraryGenerators:
             seeding.seed(generator, draws.derive(f"/generator/{place}"))
 
     def undo_seeding(self) -> None:
-        """Give the generators the states that they had before they were first seeded."""
+        """Restore the states that the generators had before they were first seeded."""
         states = self._unseeded_states
         self._unseeded_states = {}
         self.set_states(states)
 
     def get_states(self) -> dict[str, Any]:
-        """Return the states of all generators, by place."""
+        """Return the states of all generators, by location."""
         return {place: seeding.get_state(generator) for place, (generator, seeding) in self.by_place.items()}
 
     def set_states(self, states: dict[str, Any]) -> None:
-        """Put back states that ``get_states`` has returned."""
+        """Restore states that ``get_states`` has returned."""
         for place, state in states.items():
             generator, seeding = self.by_place[place]
             seeding.set_state(generator, state)

@@ -1,10 +1,10 @@
 """Make ``logging`` work for a method as it does in an actor, although all objects of all jobs share one process.
 
-- **The job's configuration.** If the caller's job has a ``ray.LoggingConfig``, its level is that of the root logger,
-  and the records go to the caller, whose handler formats them (``caller.job_logs``).
+- **The job's configuration.** If the caller's Ray job has a ``ray.LoggingConfig``, its level acts as the root logger's
+  level, and the records go to the caller, whose handler formats them (``caller.job_logs``).
 - **An object's handlers.** Three objects that each call ``addHandler`` leave three handlers on one logger. Of each
-  class of handler, an object uses those that it has added itself. If it has none, it uses those of one other object,
-  since it may have asked ``if not logger.handlers``.
+  handler class, an object uses the handlers that it has added itself. If it has added none, it uses those of one other
+  object, since it may have skipped ``addHandler`` after checking ``if not logger.handlers``.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ _real_add_handler = logging.Logger.addHandler
 _real_call_handlers = logging.Logger.callHandlers
 _real_is_enabled_for = logging.Logger.isEnabledFor
 
-#: A handler's attribute for the id of the object that has added it. One that an import has added serves all objects.
+#: The attribute of a handler with the id of the object that added it. A handler added by an import serves all objects.
 _ADDED_BY = "_concoord_added_by"
-#: Marks a handler of ``basicConfig``, which ``logging.info`` calls too. In an actor with a LoggingConfig it adds none.
+#: Marks a handler from ``basicConfig`` (which ``logging.info`` calls too). An actor with a LoggingConfig gets none.
 _IS_BASIC = "_concoord_is_basic"
 
 
 class _LoggerPatch(NamedTuple):
-    """Replaces a method of ``logging.Logger``, but never a mock, which a test's thread may begin or end at any time."""
+    """Replaces a method of ``logging.Logger``, but never a mock, which a test thread may start or stop at any time."""
 
     name: str
     real: Callable[..., object]
@@ -72,11 +72,12 @@ def _is_enabled_for(logger: logging.Logger, level: int) -> bool:
 
 
 def _has_own_level(logger: logging.Logger) -> bool:
-    """Return whether a logger's level does not come from the root logger."""
+    """Return whether a logger's effective level is set below the root logger, rather than inherited from it."""
     return logger.parent is not None and (logger.level != logging.NOTSET or _has_own_level(logger.parent))
 
 
 def _call_handlers(logger: logging.Logger, record: logging.LogRecord) -> None:
+    """Replace ``Logger.callHandlers``: use the running object's handlers, and honour its caller's LoggingConfig."""
     call = sandboxed_call()
     if call is None:
         _real_call_handlers(logger, record)
@@ -84,7 +85,7 @@ def _call_handlers(logger: logging.Logger, record: logging.LogRecord) -> None:
     loggers = list(_propagation(logger))
     handlers = [handler for reached in loggers for handler in _handlers_of(reached, call.object_id)]
     job_level = call.effects.log_level(call)
-    # A LoggingConfig also replaces the handler that Ray's own logger has from its import.
+    # A LoggingConfig also replaces the handler that importing Ray has added to Ray's logger.
     if job_level and loggers[-1].name in ("root", "ray"):
         replaced = logging.getLogger("ray").handlers
         handlers = [handler for handler in handlers if handler not in replaced and not hasattr(handler, _IS_BASIC)]
@@ -97,7 +98,7 @@ def _call_handlers(logger: logging.Logger, record: logging.LogRecord) -> None:
 
 
 def _propagation(logger: logging.Logger | None) -> Iterator[logging.Logger]:
-    """Yield the loggers whose handlers get the records of this one."""
+    """Yield ``logger`` and the ancestors to which its records propagate."""
     while logger is not None:
         yield logger
         logger = logger.parent if logger.propagate else None

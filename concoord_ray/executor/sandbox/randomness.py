@@ -1,8 +1,8 @@
-"""Entropy and random generators, as replicated code sees them.
+"""Deterministic entropy and random generators, as replicated code sees them.
 
-All that a call draws follows from its seed (``Effects.seed``). Each use of the seed goes through SHAKE-256 with a label
-of its own. So one value tells nothing about another, even to somebody who works out the state of a Mersenne Twister,
-and a library that draws on one replica only, to fill a cache, shifts nobody else's entropy.
+All random values of a call derive from its seed (``Effects.seed``), which is the same on every replica. Each use of the
+seed goes through SHAKE-256 with a distinct label (domain separation). So no value reveals another, even if the state of
+a Mersenne Twister is recovered, and a library that draws on one replica only, to fill a cache, affects no other stream.
 
 ``os.urandom`` serves ``secrets``, ``uuid4`` and every NumPy generator that is created without a seed. It and the
 functions of ``random`` cost nothing until they are called. ``library_generators`` seeds the other shared generators.
@@ -29,7 +29,7 @@ _SEED_BYTES = 32
 _UUID_STEPS_TO_1970 = 0x01B21DD213814000
 #: This bit marks the node of such a UUID as random, and not the address of a network card (RFC 9562, section 6.10).
 _RANDOM_NODE = 1 << 40
-#: The generator behind the functions of ``random``, and the class in C that has its state.
+#: The global generator behind the functions of ``random``, and the C class that holds its state.
 _GLOBAL: Any = random.seed.__self__  # type: ignore[attr-defined]
 _TWISTER: Any = random.Random.__base__
 _seed_twister = _TWISTER.seed
@@ -41,14 +41,14 @@ class Draws:
     def __init__(self, seed: bytes) -> None:
         """If ``seed`` is empty, the values are really random."""
         self._seed = seed
-        #: How often each package has taken entropy. Most calls take none, so it is created on first use.
+        #: How often each package has drawn entropy. Most calls draw none, so the counter is created on first use.
         self._counts: Counter[str] | None = None
         self._n_uuids = 0
 
     def derive(self, label: str, size: int = _SEED_BYTES) -> bytes:
         """Return ``size`` bytes that depend only on the seed and on ``label``."""
         if not self._seed:
-            # Leave the sandbox for a moment, or the replaced ``os.urandom`` would ask this method again.
+            # Leave the sandbox for a moment, or the patched ``os.urandom`` would recurse into this method.
             thread = Inside.thread
             Inside.thread = 0
             try:
@@ -65,7 +65,7 @@ class Draws:
         return self.derive(f"/entropy/{package}/{self._counts[package]}", size)
 
     def next_uuid1(self) -> uuid.UUID:
-        """Return a UUID of version 1 with the call's time and a random node. Its time is later than the last one's."""
+        """Return a version 1 UUID with a random node, and the call's time plus a counter that keeps it increasing."""
         self._n_uuids += 1
         steps = time.time_ns() // 100 + _UUID_STEPS_TO_1970 + self._n_uuids
         time_fields = (steps & 0xFFFF_FFFF) << 32 | (steps >> 32 & 0xFFFF) << 16 | steps >> 48
@@ -104,7 +104,7 @@ def _generate_uuid1(real: Callable[[], Any] | None) -> Any:
 
 
 def _own_generator(generator: Any) -> Any:
-    """Return the call's own generator in place of the one behind the functions of ``random``; any other unchanged."""
+    """Substitute the running call's private generator for the global one of ``random``. Return any other unchanged."""
     call = sandboxed_call() if generator is _GLOBAL else None
     return generator if call is None else draws_of(call).generator
 
@@ -119,7 +119,7 @@ def _seed(generator: Any, seed: Any = None, /) -> None:
 
 
 def _method_on_own_generator(name: str) -> Callable[..., Any]:
-    """Return a method that runs the real method ``name`` on the ``_own_generator``."""
+    """Return a method that runs the real method ``name`` on the ``_call_generator``."""
     real = getattr(_TWISTER, name)
     return lambda generator, /, *args: real(_own_generator(generator), *args)
 
@@ -138,13 +138,13 @@ RANDOM_FUNCTIONS = {
 
 
 def redirect_drawing(function: Any) -> Patch:
-    """Return the patch by which ``choice`` and the others draw through this redirected function."""
+    """Return the patch that makes ``random.choice`` and similar functions draw through this redirected function."""
     function.__module__ = "random"  # Where pickle finds the function while it is redirected.
     return Assignment(_GLOBAL, function.__name__, function)
 
 
 def random_patches() -> Iterator[Patch]:
-    """Yield the patches of the class ``random.Random``, and of ``uuid.uuid1``."""
+    """Yield the patches that make ``random.Random``'s seeding and state, and ``uuid.uuid1``, use the running call."""
     yield Assignment(uuid, "_generate_time_safe", partial(_generate_uuid1, vars(uuid).get("_generate_time_safe")))
     yield Assignment(_TWISTER, "seed", _seed)
     for name in ("getstate", "setstate"):

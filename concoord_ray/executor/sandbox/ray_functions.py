@@ -1,6 +1,6 @@
-"""Ray's own functions inside a replicated method: ``cancel`` and ``kill`` work; the others say what to write instead.
+"""Ray's API inside a replicated method: ``cancel`` and ``kill`` work; other functions raise an error with advice.
 
-The decorator refuses most of them already. But it cannot see all, and any of them would connect the executor to Ray.
+``@replicated`` already rejects most uses, but it cannot see all of them, and any would connect the executor to Ray.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _REFUSALS = {
 
 
 class _InMethods:
-    """Replaces a function of Ray for replicated code. Other code gets the function that was there before."""
+    """Replaces a function of Ray for replicated code. Other code gets the previous function, ``outer``."""
 
     def __init__(self, ray: Any, name: str, replacement: Callable[..., Any]) -> None:
         self._ray = ray
@@ -48,10 +48,10 @@ class _InMethods:
 
 
 class _RayPatch:
-    """Puts an ``_InMethods`` in the place of a function of Ray.
+    """Replaces a function of Ray with a ``_RayWrapper``.
 
-    Meanwhile another thread may replace the function too, as ``local()`` and ``mock.patch`` do. That thread keeps the
-    wrapper, and puts it back later. So no wrapper is used twice: it could come to wrap itself.
+    Meanwhile another thread may replace the function too, as ``local()`` and ``mock.patch`` do. That thread saves the
+    wrapper, and restores it later. So no wrapper is used twice: it could end up wrapping itself.
     """
 
     def __init__(self, ray: Any, name: str, replacement: Callable[..., Any]) -> None:
@@ -64,7 +64,7 @@ class _RayPatch:
         wrapper = self._wrapper = self._new_wrapper()
         # This statement calls nothing, so no other thread can replace the function between the read and the write.
         wrapper.outer, self._functions[self._name] = self._functions[self._name], wrapper
-        if type(wrapper.outer) is _InMethods:  # A mock has put it back. Such wrappers must not pile up.
+        if type(wrapper.outer) is _InMethods:  # A mock has restored an old wrapper. Wrappers must not accumulate.
             wrapper.outer = wrapper.outer.outer
 
     def undo(self) -> None:

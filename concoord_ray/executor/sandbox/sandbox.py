@@ -1,8 +1,8 @@
 """The sandbox, in which ordinary Python takes its time and its random numbers from the log.
 
 Inside ``with SANDBOX:`` the functions of ``clocks``, ``randomness``, ``empty_arrays``, ``thread_locks`` and
-``log_records`` are replaced. An executor stays inside for its whole life. A local ensemble enters for each slot and
-each read, and leaves the test's process as it found it.
+``log_records`` are patched. An executor stays inside for its whole life. A local (in-process test) ensemble enters for
+each slot and each read, and leaves the process as it found it. ``Inside.thread`` is the thread that patches affect.
 
 The model is the sandbox of Temporal's TypeScript workflows. It is no defence against hostile code.
 """
@@ -36,14 +36,14 @@ from concoord_ray.runtime.pickling.random_generators import share, well_known
 
 #: Every import of a new module goes through ``_find_and_load`` here: the statement, ``import_module``, and C code.
 _IMPORTER: Any = importlib._bootstrap
-#: By the name of a library: the functions that make its patches, once it is imported.
+#: By the name of a library: the factories of its patches, which run once it is imported.
 _LIBRARY_PATCHES: dict[str, tuple[Callable[[Any], Iterable[Patch]], ...]] = {
     "asyncio": (asyncio_hash_patches, asyncio_class_patches),
     "numpy": (numpy_empty_patches,),
     "torch": (torch_empty_patches, torch_save_patches),
     "ray": (ray_patches,),
 }
-#: For each of these libraries, a name that it gets late in its import.
+#: For each of these libraries, an attribute that is defined late in its import, and so shows that it is ready to patch.
 _LATE_NAMES = {"asyncio": "to_thread", "numpy": "empty_like", "torch": "empty_like", "ray": "cancel"}
 
 
@@ -51,6 +51,7 @@ class Sandbox:
     """A context manager that one thread at a time can be inside. It is reentrant."""
 
     def __init__(self) -> None:
+        """Create the sandbox without patches. They are created lazily, on entry and when a library is imported."""
         self._lock = threading.RLock()
         #: The thread that is inside, or 0.
         self._thread = 0
@@ -59,19 +60,19 @@ class Sandbox:
         self._patches: list[Patch] = []
         #: The functions that have no patch yet. One stays here for as long as a test has put a mock in its place.
         self._unpatched_functions = {**CLOCK_FUNCTIONS, **RANDOM_FUNCTIONS}
-        #: The libraries that have no patches yet, since nobody has imported them.
+        #: The libraries that have no patches yet, since they have not been imported.
         self._unpatched_libraries = _LIBRARY_PATCHES.copy()
         #: The ``id`` of each of the ``bound_clocks`` that has a patch.
         self._patched_clocks: set[int] = set()
         #: The size and the last module of ``sys.modules`` at the last search for bound methods and for generators. The
-        #: size alone would miss a module that has taken the place of another.
+        #: size alone would miss a module that has replaced another.
         self._modules: tuple[int, object] = 0, None
         self._generators = LibraryGenerators()
         #: The modules that the import in progress has loaded so far.
         self._imported: list[str] = []
 
     def __enter__(self) -> None:
-        """Replace the functions. Only this thread notices, and only while it runs replicated code."""
+        """Apply the patches. They affect only this thread, and only while it runs replicated code."""
         self._lock.acquire()
         try:
             if not self._depth:
@@ -85,7 +86,7 @@ class Sandbox:
         self._depth += 1
 
     def __exit__(self, *_: object) -> None:
-        """Put back the functions, and the states of the shared generators."""
+        """On the outermost exit, undo the patches, and restore the states of the shared generators."""
         self._depth -= 1
         try:
             if not self._depth:
@@ -108,7 +109,7 @@ class Sandbox:
             self._generators.seed(draws_of(call), self._generators.by_place)
 
     def _prepare(self) -> None:
-        """Make the patches that are still missing."""
+        """Create the missing patches. This runs on each entry, since mocks may have ended and modules been imported."""
         if not self._patches:
             check_effects()
             importing = Assignment(_IMPORTER, "_find_and_load", self._wrap_import(_IMPORTER._find_and_load))
@@ -140,7 +141,7 @@ class Sandbox:
         patches: list[Patch] = []
         for name in list(self._unpatched_libraries):
             library = sys.modules.get(name)
-            # Without this name it is not imported, or another thread is just importing it.
+            # Without this attribute, the library is not imported, or another thread is still importing it.
             if hasattr(library, _LATE_NAMES[name]):
                 for patches_of in self._unpatched_libraries.pop(name):
                     patches += patches_of(library)
@@ -152,18 +153,23 @@ class Sandbox:
             patch.apply()
 
     def _wrap_import(self, load: Callable[..., Any]) -> Callable[..., Any]:
-        """Return a replacement for ``_find_and_load`` under which it makes no difference when a module is imported."""
+        """Return a replacement for importlib's ``_find_and_load`` that runs imports outside of the sandbox.
+
+        Replicas import a module during different calls, so an import must not affect a call's random values. Newly
+        imported libraries are patched, and their generators seeded.
+        """
 
         def find_and_load(name: str, *args: Any) -> Any:
+            """Import a new module with the real clock and entropy, so that it cannot affect the running call."""
             if name in sys.modules or not self.has_this_thread:
                 return load(name, *args)
-            is_outermost = bool(Inside.thread)  # It is 0 during an import, so nested imports do not begin again.
+            is_outermost = bool(Inside.thread)  # It is 0 during an import, so nested imports skip the setup.
             states = self._begin_import() if is_outermost else None
             try:
                 with without_running_loop():
                     module = load(name, *args)
                 self._imported.append(name)
-                if name == "asyncio":  # The module that has imported it may go on to patch it.
+                if name == "asyncio":  # Patch it now, before the importing module can patch it too.
                     self._patch_new_libraries()
                 return module
             finally:
@@ -179,7 +185,7 @@ class Sandbox:
         return states
 
     def _end_import(self, states: dict[str, Any]) -> None:
-        """Undo what the import has drawn, and seed its generators as if they had been there when the call began."""
+        """Re-enter the sandbox, undo the import's draws, and seed new generators as if they had always existed."""
         Inside.thread = self._thread
         imported = self._imported
         self._imported = []

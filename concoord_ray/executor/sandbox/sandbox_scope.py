@@ -1,8 +1,8 @@
-"""Decide who gets the log's time and random numbers, and who gets the real ones.
+"""Decide which code gets the log's deterministic time and random numbers, and which code gets the real ones.
 
-Only the thread that executes a call gets the log's. Even on that thread the real ones go to code whose results never
-reach the replicated state, and that may run on one replica and not on another: a module while it is being imported,
-``logging``, and the rest of ``_OUTSIDERS``.
+Only the thread that executes a call gets the log's values. Even on that thread, the real values go to code whose
+results never reach the replicated state, and that may run on one replica and not on another: a module while it is being
+imported, ``logging``, and the other ``_EXEMPT_PACKAGES``.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import sys
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import CallContext, sandboxed_call
 
-#: These modules only pass a request on, so the calling code is whoever called them.
+#: These modules only forward a request, so their frames are skipped to find the calling code.
 _GO_BETWEENS = frozenset({"random", "secrets", "uuid"})
 #: The packages that write log lines, wait for real time to pass, or draw names that only this process uses.
 _OUTSIDERS = frozenset(
@@ -26,10 +26,10 @@ _CLIENT = (f"{PACKAGE}.client.", f"{PACKAGE}.testing.")
 
 
 def calling_code() -> tuple[CallContext | None, str]:
-    """Return the call for which a replaced function runs, and the installed package that has called that function.
+    """Return the replicated call for which a patched function runs, and the installed package that has called it.
 
     The call is None if the real function should run. The package is "" for code that was sent by value. Only the
-    replaced function itself may ask this, since the answer depends on its caller's frame.
+    patched function itself may call this, since the result depends on the depth of the stack.
     """
     call = sandboxed_call()
     if call is None:

@@ -1,7 +1,7 @@
 """Warn of a method that uses a file, connects, or starts a program or a thread, as a library may do for it.
 
-Every replica does that, and does it again in a replay. The decorator reads only the user's own code, so an audit hook
-(PEP 578) watches what happens. It misses native code that asks the operating system itself.
+Every replica repeats such a side effect, and so does every replay. ``@replicated`` checks only the user's code, so an
+audit hook (PEP 578) watches at run time. It misses native code that makes system calls directly.
 
 The warning goes to the caller like anything that the method prints (``protocol.printed_text``), so it shows once, and
 not for each replica. It changes neither the state nor the result.
@@ -44,7 +44,7 @@ _READS = "reads the file"
 
 
 def _safe_text(name: Any) -> str:
-    """Return a path, command or address for a message. No code of the user's runs, since only some replicas ask."""
+    """Return a path, command or address for a message, without running user code: only some replicas call this."""
     is_plain = type(name) in (str, bytes, tuple) or type(name).__module__.startswith("pathlib")
     if not is_plain:
         return _UNKNOWN
@@ -52,6 +52,7 @@ def _safe_text(name: Any) -> str:
 
 
 def _describe_open(path: Any, _mode: Any, flags: int) -> str:
+    """Describe an ``open`` audit event for the warning, or return "" if the access is harmless."""
     is_open_already = type(path) is int
     name = _safe_text(path)
     if is_open_already or _OF_THE_SYSTEM.search(name):
@@ -65,7 +66,7 @@ def _describe_open(path: Any, _mode: Any, flags: int) -> str:
 
 
 def _is_users_file(path: Path) -> bool:
-    """Return whether a path is no folder, and belongs neither to Python nor to an installed package."""
+    """Return whether a path is not a directory, and belongs neither to Python nor to an installed package."""
     try:
         path = path.absolute()
         return not (path.is_dir() or is_installed(str(path)) or any(map(_is_imported_package, path.parents)))
@@ -117,7 +118,7 @@ _EVENTS: dict[str, Callable[..., str]] = {
 
 
 def warn_of_side_effects(machine: StateMachine) -> None:
-    """Watch the calls of a state machine, for the rest of this process's life."""
+    """Install the audit hook that warns of side effects in ``machine``'s calls, for the life of this process."""
     warned: set[tuple[bytes, str, str]] = set()
 
     def hook(event: str, arguments: tuple[Any, ...]) -> None:
@@ -127,7 +128,7 @@ def warn_of_side_effects(machine: StateMachine) -> None:
                 _warn_once(machine, call, _EVENTS[event](*arguments), warned)
 
     sys.addaudithook(hook)
-    if sys.version_info < (3, 12):  # These raise no audit event for a new thread.
+    if sys.version_info < (3, 12):  # These versions raise no audit event for a new thread.
         start = threading.Thread.start
 
         def start_audited(thread: threading.Thread) -> None:
@@ -138,13 +139,13 @@ def warn_of_side_effects(machine: StateMachine) -> None:
 
 
 def _warn_once(machine: StateMachine, call: CallContext, action: str, warned: set[tuple[bytes, str, str]]) -> None:
-    """Warn a call's caller of an action. ``warned`` has the class, the method and the advice of each warning."""
+    """Add a warning about ``action`` to the call's output, once per (class, method, advice), tracked in ``warned``."""
     record = machine.objects.record(call.object_id)
     # A read runs on one replica, and is never replayed.
     if not action or record is None or isinstance(call.effects, ReadOnlyEffects):
         return
     method = MARKER.position().method
-    is_readonly = record.info.methods.get(call.method, 0) & MethodFlag.READONLY  # It may go through the log.
+    is_readonly = record.info.methods.get(call.method, 0) & MethodFlag.READONLY  # A read may go through the log.
     advice = "Do it in a Ray task, or in the caller"
     if action.startswith(_READS):
         advice = "If the file is gone by then, the object is quarantined. Read it in the caller, and pass the data"
@@ -176,7 +177,7 @@ def _frames_of_call() -> Iterator[FrameType]:
 
 
 def torch_save_patches(torch: Any) -> Iterator[Patch]:
-    """Yield the patch by which ``torch.save`` raises the audit event of ``open``. It opens its file in C++."""
+    """Yield a patch that makes ``torch.save`` raise the ``open`` audit event, which its C++ file writer bypasses."""
     writer = getattr(torch._C, "PyTorchFileWriter", None)
     if writer is None:
         return

@@ -1,4 +1,4 @@
-"""Replace functions that are written in C, mostly of the standard library, and put them back.
+"""Reversible patches of functions that are written in C, mostly of the standard library.
 
 Assigning to ``time.monotonic`` would not reach a module that has run ``from time import monotonic`` before, and pickle
 would refuse the function that such a module holds. So ``Redirect`` changes the function object itself, which keeps its
@@ -6,7 +6,7 @@ identity and its pickle. The library ``time-machine`` does much the same, but fo
 the monotonic clock nor for entropy.
 
 This module knows how CPython lays out a builtin function. It checks the layout before it writes, and ``check_effects``
-tries both kinds of patch on things that nobody else uses.
+tests both kinds of patch on private throwaway objects.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _type_modified = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyType_Modified", c
 _ABSENT = object()
 #: ``Py_TPFLAGS_IMMUTABLETYPE``: Python refuses to set an attribute of the class.
 _IMMUTABLE = 1 << 8
-#: After this many runs, the interpreter has specialized a function for what it has met.
+#: After this many runs, the adaptive interpreter has specialized a function's bytecode.
 _WARM_RUNS = 100
 
 
@@ -50,7 +50,7 @@ class Patch(Protocol):
         """Make the change."""
 
     def undo(self) -> None:
-        """Take the change back."""
+        """Revert the change."""
 
 
 class Redirect:
@@ -60,7 +60,10 @@ class Redirect:
     """
 
     def __init__(self, function: Any, replacement: Callable[..., Any]) -> None:
-        """Raises RuntimeError if this interpreter's builtin functions are not laid out as in CPython 3.10 to 3.14."""
+        """Compute the function's C fields with and without the patch, for ``apply`` and ``undo`` to swap.
+
+        Raises RuntimeError if this interpreter's builtin functions are not laid out as in CPython 3.10 to 3.14.
+        """
         fields = _Fields.from_address(id(function) + object.__basicsize__)
         has_known_size = BuiltinFunctionType.__basicsize__ == object.__basicsize__ + ctypes.sizeof(fields)
         # ``__self__`` would hide the class of a static method, such as ``torch.empty``.
@@ -71,7 +74,7 @@ class Redirect:
         definition = _Definition(name, _CALL, _ANY_ARGUMENTS, docstring)
         real = _new_function(fields[_DEFINITION], bound_to, function.__module__)
         stand_in = _stand_in(bound_to, replacement.__get__(real))
-        # Another thread may still be inside the replacement after ``undo``.
+        # Leak these objects: another thread may still be inside the replacement after ``undo``.
         _keep_for_ever((function, definition))
         _keep_for_ever(stand_in)
         self._fields: Any = fields
@@ -85,12 +88,12 @@ class Redirect:
         self._fields[:_MODULE], self._fields[_VECTORCALL] = self._after
 
     def undo(self) -> None:
-        """Let the function be itself again."""
+        """Restore the original function."""
         self._fields[:_MODULE], self._fields[_VECTORCALL] = self._before
 
 
 def _stand_in(bound_to: Any, call: Callable[..., Any]) -> Any:
-    """Return the ``__self__`` of a redirected function: calling it runs ``call``, and pickle takes it for ``bound_to``.
+    """Return the ``__self__`` of a redirected function: calling it runs ``call``, and it pickles like ``bound_to``.
 
     Pickle stores a builtin function by its name if ``__self__`` is a module, and else as an attribute of ``__self__``.
     """
@@ -118,7 +121,7 @@ class Assignment:
         self._set(self._value)
 
     def undo(self) -> None:
-        """Give the attribute its earlier value, or remove it if it had none."""
+        """Restore the attribute's previous value, or remove it if it had none."""
         self._set(self._before)
 
     def _set(self, value: Any) -> None:
@@ -144,7 +147,7 @@ def is_immutable(cls: type) -> bool:
 
 
 def check_effects() -> None:
-    """Raise RuntimeError unless patches reach code that the interpreter has specialized, and can be undone."""
+    """A self-test: raise RuntimeError unless patches affect code that CPython has specialized, and can be undone."""
 
     class Patched:
         answer = "real"
@@ -164,7 +167,7 @@ def check_effects() -> None:
 
 
 class IgnoredWarning:
-    """Hides the warnings whose text begins in a certain way, even under ``-W error``."""
+    """Suppresses the warnings whose text has a given prefix, even under ``-W error``."""
 
     def __init__(self, beginning: str) -> None:
         self._filter = "ignore", re.compile(beginning), Warning, None, 0

@@ -1,6 +1,6 @@
 """Make it an error for a method to wait for a ``threading.Lock``.
 
-No other call runs meanwhile, so nobody could release the lock, and the method would hang until its object is
+No other call runs meanwhile, so nothing could release the lock, and the method would hang until its object is
 quarantined. An ``RLock`` never makes a method wait, since one thread executes all calls.
 """
 
@@ -18,10 +18,10 @@ _real_acquire = Lock.acquire
 
 
 def acquire(lock: Any, /, blocking: bool = True, timeout: float = -1) -> bool:
-    """Do what ``Lock.acquire`` does, without waiting where that would be in vain."""
+    """Replace ``Lock.acquire``: where a replicated method would deadlock, raise, or return False given a timeout."""
     if blocking and lock.locked():
         call, package = calling_code()
-        # A library may have a thread of its own, which is about to release its lock.
+        # If a library is the caller and other threads exist, one of them may be about to release the lock.
         if call is not None and (not package or threading.active_count() == 1):
             if timeout >= 0:  # Waiting would only end in this result.
                 return False

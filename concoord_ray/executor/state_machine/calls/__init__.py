@@ -1,7 +1,7 @@
 """The steps of a call, apart from running its method.
 
-``method_results`` turns a result into an answer. ``idempotent_calls`` executes a call with an idempotency key once.
-``object_calls`` offers the calls between objects to the leader, executes them, and delivers their answers.
-``queued_calls`` holds calls back for ``max_concurrency``.
+``method_results`` turns a result into a reply. ``idempotent_calls`` deduplicates calls by idempotency key.
+``object_calls`` routes object-to-object calls through the log, in batches that ``batch_sizer`` limits. ``queued_calls``
+enforces ``max_concurrency``.
 Deduplication, cancellation and the end of a session are in ``state_machine.core``.
 """

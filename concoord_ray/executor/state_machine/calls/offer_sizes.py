@@ -1,9 +1,9 @@
-"""Decide how many of the objects' entries go into one offer, and so what a client's call may have to wait for.
+"""Adaptive sizing of outbox batches: the object-to-object calls and replies that the leader proposes together.
 
-A process paces its calls by the time that they take (``client.pacing``), and offers follow the same rule: one begins
-with a few entries of a kind, and the time that they have taken decides how many fit into the next.
+Clients' calls wait behind such a batch, so it is limited in entries, bytes and estimated execution time. As in
+``client.pacing``, a new kind of entry starts in a small batch, and its measured cost sizes the next batch.
 
-The sizes are only advice to the leader. No snapshot has them, and replicas may differ in them.
+The sizes are only a hint for the leader. They are not in snapshots, and may differ between replicas.
 """
 
 from __future__ import annotations
@@ -16,59 +16,59 @@ from concoord_ray.executor.state_machine.state import ReplicatedState
 from concoord_ray.protocol.commands import Call, Deliver, Entry
 from concoord_ray.protocol.decoding import command_of
 
-#: The limits of one offer. A larger entry is offered alone.
+#: The limits of one batch. An entry above the byte limit is proposed alone.
 _OFFERED_ENTRIES = 64
 _OFFERED_BYTES = 1 << 20
 _OFFERED_S = 0.05
 _ENVELOPE_BYTES = 40
-#: An offer grows by this much for each entry that clients have had between two offers, up to the second number. Else a
-#: stream of calls that each call another object would outrun those calls.
+#: The entry limit grows by this much per client entry since the last batch, up to ``_MAX_ENTRIES``. Otherwise a stream
+#: of client calls that each call another object would outrun those nested calls.
 _ENTRIES_PER_CLIENTS = 8
 _MOST_ENTRIES = 4096
-#: So many entries are offered however slow they are. For the same reason, so are some more for each call that clients'
-#: entries have made: that call, its answer, and the same for a call that it makes.
+#: A batch may have this many entries, however slow. For the same reason as above, it may have four more per nested call
+#: of a client entry: the request and the reply, both for that call and for one call that it makes in turn.
 _LEAST_ENTRIES = 2
 _ENTRIES_PER_PASSED_ON = 4
-#: An entry of a new kind counts as this long, so that eight calls go together. No entry counts as less than the second.
+#: The assumed cost of a new kind of entry, chosen so that eight fit in a batch; and the minimum cost of any entry.
 _UNKNOWN_S = _OFFERED_S / 8.5
 _LEAST_S = 1e-6
-#: After a pause of this length a kind is measured anew, since the same method may now take longer.
+#: A measured cost expires after this time, since the same method may now take longer.
 _KNOWN_NS = 1_000_000_000
 _MOST_KINDS = 1000
 
-#: The class whose code an entry runs, and the method. An answer has no method.
+#: The class whose code an entry runs, and the method. The method is empty for a reply.
 _Kind = tuple[str, str]
 
 
 class OfferSizes:
-    """Cuts offers to size."""
+    """Limits the size of outbox batches."""
 
     def __init__(self, state: ReplicatedState, config: Config) -> None:
         self._state = state
         self._offered_bytes = min(_OFFERED_BYTES, config.max_payload_bytes // 2)
-        #: Whether somebody calls ``note_time``. The state machine reads no clock itself.
+        #: Whether the executor calls ``record_time``. The state machine itself reads no clock.
         self.is_timed = False
-        #: The most entries of the next offer, and how many of them need not fit into its time.
+        #: The entry limit of the next batch, and how many entries are exempt from its time limit.
         self.n_most = _OFFERED_ENTRIES
         self._n_least = _LEAST_ENTRIES
-        #: Since the last offer: the clients' entries, and the commands that these have made objects send.
+        #: Since the last batch: the number of client entries, and the extra entries earned by their nested calls.
         self._n_of_clients = self._n_passed_on = 0
         #: The seconds that an entry of each kind takes, and the ensemble time at which that was measured.
         self._costs: dict[_Kind, tuple[float, int]] = {}
 
     def note_clients_slot(self, n_entries: int, n_sent: int) -> None:
-        """Record a slot of clients' entries, in which objects have sent so many commands."""
+        """Record a slot with ``n_entries`` client entries, during which objects sent ``n_sent`` commands."""
         self._n_of_clients += n_entries
         self._n_passed_on += min(_ENTRIES_PER_PASSED_ON * n_sent, _ENTRIES_PER_CLIENTS * n_entries)
 
     def note_objects_slot(self) -> None:
-        """Record that an offer is executed, and set the size of the next."""
+        """Record that an outbox batch was executed, and set the limits of the next batch."""
         self.n_most = min(_MOST_ENTRIES, _OFFERED_ENTRIES + _ENTRIES_PER_CLIENTS * self._n_of_clients)
         self._n_least = max(_LEAST_ENTRIES, self._n_passed_on)
         self._n_of_clients = self._n_passed_on = 0
 
     def note_time(self, entries: Sequence[Entry], took_s: float) -> None:
-        """Share the time of an offer's slot among its entries, in proportion to what was expected of them."""
+        """Update the cost estimates, dividing a batch's time among its entries in proportion to their expected cost."""
         kinds = list(map(self._kind_of, entries))
         expected_s = {kind: self._cost_s(kind) for kind in kinds}
         factor = took_s / sum(map(expected_s.__getitem__, kinds))
@@ -78,7 +78,7 @@ class OfferSizes:
             self._costs[kind] = max(_LEAST_S, cost_s * factor), self._state.clock.time_ns
 
     def first_of(self, candidates: Iterable[Entry]) -> list[Entry]:
-        """Return the entries that fit into an offer."""
+        """Return the longest prefix of ``candidates`` that fits the entry, byte and time limits of one batch."""
         entries: list[Entry] = []
         size_bytes = 0
         for entry in islice(candidates, self.n_most):

@@ -1,6 +1,6 @@
-"""Find the objects that differ between replicas, because their code cannot be repeated.
+"""Detect the objects that diverge between replicas because their code is nondeterministic.
 
-``comparison_digests`` reads the objects that are due by ``tables.comparison_schedule``. The digests wait in
-``tables.divergence_checks`` until the log has the leader's. ``tables.differing_objects`` has the objects that the log
-has then reported to differ.
+``comparison_digests`` digests the objects that ``tables.comparison_schedule`` says are due. The digests wait in
+``tables.divergence_checks`` until the leader's digests are in the log. ``tables.differing_objects`` lists the objects
+that the log has then reported as divergent.
 """

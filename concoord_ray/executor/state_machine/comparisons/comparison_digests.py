@@ -1,9 +1,10 @@
-"""Digest the state after a slot, for a comparison between the replicas: which parts of it, and how closely (Rule R25).
+"""Digest parts of the state after a slot, so that replicas can compare them and detect divergence (Rule R25).
 
-- An object that is due (``comparison_schedule``) is sampled: a **budget** bounds how many of its values are read.
-- An object whose answer has differed is **examined**: all of it is read (``Batch.examines``).
-- Every ``digest_interval_slots`` a sample of all objects is taken too. That covers the shipped classes, and other parts
-  of a large state.
+- An object whose user code has run is *due* (``comparison_schedule``), and is sampled: a **budget** bounds how many of
+  its values are read.
+- An object whose reply has diverged gets a **full checksum** (``Batch.examines``).
+- Every ``digest_interval_slots``, a sample of all objects is taken too. That covers the built-in classes, and other
+  parts of a large state.
 - The **variables** of the code that has run are compared too: class attributes, globals and shared caches.
 """
 
@@ -25,15 +26,15 @@ from concoord_ray.protocol.batches import Batch, SlotDigests
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime.pickling.digests.state_digests import WHOLE, Sampler, digest_graph
 
-#: The objects that were called share the first of these budgets, in values, and each gets the second at least.
+#: The due objects share the first budget, counted in values, and each gets at least the second.
 _SHARED_BUDGET = 2000
 _LEAST_BUDGET = 32
 #: A sample of all objects covers at most this many of them, and this many values in each.
 _SAMPLED_OBJECTS = 64
 _SAMPLED_BUDGET = 250
-#: An object that is too large to be examined is sampled with this budget.
+#: An object that is too large for a full checksum is sampled with this budget.
 _TOO_LARGE_BUDGET = 100_000
-#: The budget for each variable, and how many items of a dict count: in a comparison, and in an examination.
+#: The budget for each variable, and how many items of a dict count: in a sample, and in a full checksum.
 _VARIABLE_BUDGET = 16
 _NEWEST_ITEMS = 4
 _EXAMINED_VARIABLE_BUDGET = 2000
@@ -47,9 +48,12 @@ _BUILTIN_TYPES = PLAIN_TYPES | {list, set, deque, bytearray}
 
 
 def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, samples_all: bool) -> None:
-    """Digest what is due or to be examined after a slot; with ``samples_all``, a sample of all other objects too."""
+    """Digest the due objects, and those that need a full checksum. With ``samples_all``, sample other objects too.
+
+    The digests are stored until the leader's digests of the same slot arrive in the log.
+    """
     slot = state.next_slot - 1
-    is_regular = samples_all or batch.compares  # Otherwise the slot only examines.
+    is_regular = samples_all or batch.compares  # Otherwise the slot has only full checksums.
     due = state.comparisons.take_due() if is_regular else []
     state.comparisons.exempt(batch.examines)
     sampled_ids = []
@@ -74,17 +78,17 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
 
     if is_regular:
         state.comparisons.pause(digester.work, state.next_slot)
-        if not state.quarantines.pending:  # Else calls are being skipped that the leader may have executed.
+        if not state.quarantines.pending:  # Otherwise calls are being skipped that the leader may have executed.
             digester.add_counters(state)
     if digester.states:
         state.checks.digests_of(slot, applied).add_states(digester.states, digester.names)
 
 
 def sample_as_logged(state: ReplicatedState, logged: SlotDigests, object_ids: Iterable[int], applied: Applied) -> None:
-    """Sample these objects after a slot with the budgets that the leader has used there.
+    """Sample these objects in a quarantine's replay, with the budgets that the leader logged for that slot.
 
-    The objects that are due share a budget, so a replay in which some of them are frozen reads more of the others.
-    Its own digests could then not be checked against the leader's.
+    The due objects share a budget, so a replay in which some of them are frozen would read more of the others. Its
+    digests could then not be compared with the leader's.
     """
     digester = _Digester(logged.slot)
     for object_id in object_ids:
@@ -119,10 +123,10 @@ class _Digester:
 
     def __init__(self, slot: int) -> None:
         self._sampler = Sampler(slot)
-        #: The ``SlotDigests.states`` and the ``OwnDigests.names``.
+        #: The values for ``SlotDigests.states`` and ``OwnDigests.names``.
         self.states: dict[int, tuple[int, bytes]] = {}
         self.names: dict[int, tuple[str, ...]] = {}
-        #: The ``Sampler.work`` so far. Examinations do not count, since the replica limits their share of the time.
+        #: The total ``Sampler.work``. Full checksums do not count, since the replica rate-limits them separately.
         self.work = 0
 
     def sample(self, record: Record, budget: int) -> None:
@@ -135,12 +139,12 @@ class _Digester:
         self.work += self._add_variables(record, is_examined=False)
 
     def examine(self, record: Record) -> None:
-        """Digest all of an object, and much of each variable of its code."""
+        """Compute the full checksum of an object, and digest a large sample of each variable of its code."""
         digest = digest_graph(record.instance)
         if digest is None:
             self.sample(record, _TOO_LARGE_BUDGET)
         else:
-            self._sampler.digest_of_state(record.instance, _SHARED_BUDGET)  # Only a sample tells attributes apart.
+            self._sampler.digest_of_state(record.instance, _SHARED_BUDGET)  # For the per-attribute checksums.
             self._add_object(record, WHOLE, digest)
         self._add_variables(record, is_examined=True)
 
@@ -151,7 +155,7 @@ class _Digester:
         self.states[object_id] = budget, digest + checksums
 
     def add_counters(self, state: ReplicatedState) -> None:
-        """Digest the ``COUNTERS``. They are never sampled, so their budget is logged as 0."""
+        """Digest the counters that belong to no object. They are read in full, so their budget is logged as 0."""
         counters = (
             state.clock.time_ns,
             state.clock.wall_ns,
@@ -192,7 +196,8 @@ def _find_variables(record: Record, *, is_examined: bool) -> tuple[list[tuple[st
     """Return the name and value of each variable of an object's code, and the number of names that were searched."""
     by_name: dict[str, Any] = {}
     n_names = 0
-    # Of equal names the first counts, because classes that arrived together may share a global only until a restore.
+    # For duplicate names the first code wins, since classes that arrived together may share a global only until a
+    # restore.
     for code in reversed(record.group.codes):
         found = code.find_variables()
         by_name |= found.by_name
@@ -205,10 +210,11 @@ def _find_variables(record: Record, *, is_examined: bool) -> tuple[list[tuple[st
 
 
 def _choose_values(variables: Iterable[tuple[str, Any]], *, is_examined: bool) -> list[_ComparedValue]:
-    """Return what to compare of these variables.
+    """Choose which values of these variables to compare.
 
-    Replicas may differ harmlessly in the keys of a cache or a memo, and in their order. So the newest items of a dict
-    count one by one. Objects count only in an examination, since a read may change them, as it does a decimal context.
+    Replicas may differ harmlessly in the keys of a cache or memo, and in their order, so a dict's newest items are
+    compared individually. Class instances count only in a full checksum, since a read may change them, as it does a
+    decimal context.
     """
     n_items = _EXAMINED_NEWEST_ITEMS if is_examined else _NEWEST_ITEMS
     chosen = []

@@ -1,11 +1,12 @@
-"""The order in which objects get timer ticks, when more of their repeated timers are due than can run.
+"""Fair queueing of the objects that wait for a time slice, when more repeated timers are due than can run.
 
-Objects whose timers have about the same delay share a **lane**. The lanes are served round robin, and so are the
-objects in each. So a timer that rings twice a second does not wait behind thousands that would ring a hundred times,
-an object gains nothing by having many tasks, and none waits for ever. Objects that have just started to repeat have
-separate lanes, like the new flows of FQ-CoDel, so that a call with a few short sleeps passes the pollers too.
+Objects whose timers have about the same delay share a **lane**. The lanes are served round-robin, and so are the
+objects in each lane. A timer that fires twice a second therefore does not wait behind thousands that poll a hundred
+times a second, an object gains nothing by having many tasks, and no object starves. Objects that have just started to
+repeat get separate lanes, like new flows in FQ-CoDel, so that a call with a few short sleeps also overtakes the
+pollers.
 
-The order is only advice to the leader. No snapshot has it, and replicas may differ in it.
+The order is only a hint for the leader. It is not in snapshots, and may differ between replicas.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ from collections import OrderedDict
 from collections.abc import Collection
 from itertools import chain, islice, zip_longest
 
-#: An object is new for this many timer ticks.
+#: An object counts as new for this many time slices.
 _NEW_TURNS = 8
 _MILLISECOND_NS = 1_000_000
 
-#: The number of bits of the delay in milliseconds, and whether the objects are new.
+#: The bit length of the delay in milliseconds, and whether the objects are new.
 _Lane = tuple[int, bool]
 
 
@@ -29,11 +30,11 @@ class FairOrder:
         #: The lanes that have objects, and the objects in each, in the order in which they are served.
         self._lanes: OrderedDict[_Lane, OrderedDict[int, None]] = OrderedDict()
         self._lane_of: dict[int, _Lane] = {}
-        #: The number of each object's timer ticks since ``count_as_new``.
+        #: How often each object was queued for a time slice since ``count_as_new``.
         self._n_turns: dict[int, int] = {}
 
     def add(self, object_id: int, delay_ns: int) -> None:
-        """Queue an object for a timer with this delay, unless it is queued."""
+        """Queue an object in the lane for this delay, unless the object is already queued."""
         if object_id in self._lane_of:
             return
         n_turns = self._n_turns.get(object_id, 0)
@@ -43,7 +44,7 @@ class FairOrder:
         self._lanes.setdefault(lane, OrderedDict())[object_id] = None
 
     def remove(self, object_id: int) -> None:
-        """Take an object out of the queue. Its lane goes to the back."""
+        """Dequeue an object, and move its lane to the back."""
         lane = self._lane_of.pop(object_id)
         del self._lanes[lane][object_id]
         if self._lanes[lane]:
@@ -52,14 +53,14 @@ class FairOrder:
             del self._lanes[lane]
 
     def first(self, count: int) -> list[int]:
-        """Return the objects at the front."""
+        """Return the next ``count`` objects to serve, interleaving the lanes."""
         rounds = zip_longest(*self._lanes.values())
         return list(islice((object_id for object_id in chain.from_iterable(rounds) if object_id is not None), count))
 
     def count_as_new(self, object_id: int) -> None:
-        """Reset an object's count of timer ticks, because a timer that a call has set may begin another series."""
+        """Reset an object's slice count, because a timer that a call has set may start a new series of sleeps."""
         self._n_turns.pop(object_id, None)
 
     def keep_only(self, object_ids: Collection[int]) -> None:
-        """Discard the counts of timer ticks of all other objects, which may be deleted."""
+        """Discard the slice counts of all other objects, which may have been deleted."""
         self._n_turns = {object_id: count for object_id, count in self._n_turns.items() if object_id in object_ids}

@@ -1,4 +1,8 @@
-"""The time that the log has reached, and how far the clocks of users' code are ahead of it."""
+"""The replicated clock, which advances only with the timestamps that the leader puts into batches.
+
+*Ensemble time* is its monotonic time. The clocks that user code reads run slightly ahead of the timestamps: they tick
+after each entry, so that no two calls read the same time. That offset is the *lead*.
+"""
 
 from __future__ import annotations
 
@@ -9,40 +13,39 @@ from concoord_ray.protocol.clocks import SKEW_NS, TICK_NS
 
 
 class LogClock(msgspec.Struct, kw_only=True):
-    """Only the stamps of batches move the time (Rule R13). Ensemble time never falls, nor does what code reads."""
+    """Ensemble time and wall time (Rule R13). Neither ensemble time nor the time that code reads goes backwards."""
 
     #: Ensemble time, and the wall time of ``concoord.now()``.
     time_ns: int
     wall_ns: int
-    #: How far the clocks that users' code reads are ahead of these, so that no two calls read the same time
-    #: (``protocol.clocks``). Snapshots store this field and the next by their names.
+    #: The lead that all user code shares (``protocol.clocks``). Snapshots store this field and the next by name.
     lead_ns: int
-    #: How much further ahead some objects' clocks are. Timers and tasks have no entry, and move only the clocks of
-    #: their object, so that no call's time depends on whether other objects are quarantined.
+    #: The additional lead of individual objects, by id. Timers and tasks have no log entry, and advance only their own
+    #: object's clocks, so that no call's time depends on whether other objects are quarantined.
     own_leads_ns: dict[int, int]
-    #: The ``Batch.horizon_ns`` that came with the last stamp.
+    #: The ``Batch.horizon_ns`` that came with the last timestamp.
     horizon_ns: int | None
 
     def advance(self, batch: Batch) -> None:
-        """Move to the stamps of a batch, and let them catch up with the clocks that users' code reads.
+        """Advance to a batch's timestamps, and reduce the leads by the elapsed time.
 
-        Those clocks would otherwise get further ahead with every entry, and drift away from real time.
+        The leads would otherwise grow with every entry, and the clocks of user code would drift away from real time.
         """
         passed_ns = batch.stamp_ns - self.time_ns
         wall_passed_ns = batch.wall_ns - self.wall_ns
         self.horizon_ns = batch.horizon_ns
-        # After a small step back, as between two leaders' clocks, wall time waits for the clock to catch up.
+        # Ignore a small backward step of wall time, such as the skew between two leaders' clocks.
         if wall_passed_ns > 0 or wall_passed_ns < -SKEW_NS:
             self.wall_ns = batch.wall_ns
         if passed_ns <= 0:
             return
         self.time_ns = batch.stamp_ns
         if wall_passed_ns > 0:
-            # Only the time that has passed on both clocks counts, or one of them would seem to go back.
+            # Subtract only the time that has elapsed on both clocks, or one of them would appear to go backwards.
             left_ns = self.lead_ns - (passed_ns if passed_ns < wall_passed_ns else wall_passed_ns)
             self.lead_ns = left_ns if left_ns > 0 else 0  # Faster than min and max.
             if self.own_leads_ns and left_ns < 0:
-                # The stamps have caught up with the common clocks. The rest counts for those further ahead.
+                # The shared lead is used up, so subtract the remainder from the per-object leads.
                 leads_ns = self.own_leads_ns.items()
                 self.own_leads_ns = {key: lead_ns + left_ns for key, lead_ns in leads_ns if lead_ns > -left_ns}
 
@@ -53,13 +56,13 @@ class LogClock(msgspec.Struct, kw_only=True):
         return self.lead_ns + self.own_leads_ns.get(object_id, 0)
 
     def tick_all(self, by_ns: int = TICK_NS) -> None:
-        """Move on the clocks that all code reads, as after each entry."""
+        """Advance the clocks that all user code reads. This is done after each entry."""
         self.lead_ns += by_ns
 
     def tick(self, object_id: int, by_ns: int = TICK_NS) -> None:
-        """Move on the clocks that the code of an object reads, around code that has no entry of its own."""
+        """Advance one object's clocks, for code that runs without a log entry of its own, such as a timer."""
         self.own_leads_ns[object_id] = self.own_leads_ns.get(object_id, 0) + by_ns
 
     def tick_until_ahead(self, object_id: int, ahead_ns: int) -> None:
-        """Put an object's clocks at least this far ahead, so that a timer does not seem early to its own callback."""
+        """Raise an object's lead to at least ``ahead_ns``, so that a timer does not appear early to its callback."""
         self.tick(object_id, max(0, ahead_ns - self.ahead_ns_of(object_id)))

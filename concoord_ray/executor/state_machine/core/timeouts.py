@@ -1,7 +1,7 @@
-"""Time out the parked calls whose ``deadlines`` have passed.
+"""Time out the parked (blocked) calls whose deadlines have passed, and fire the due alarms (timers).
 
-Such a timeout belongs to the method, as in ``acquire(timeout=5)``, and the primitive chooses the result. It follows
-from a batch's stamp, so it has the same outcome on every replica. A client's timeout is a ``cancellation`` instead.
+Such a timeout belongs to the method, as in ``acquire(timeout=5)``, and the primitive chooses the result. It is driven
+by batch timestamps, so it has the same outcome on every replica. A client-side timeout is a ``cancellation`` instead.
 """
 
 from __future__ import annotations
@@ -23,9 +23,10 @@ class Timeouts:
         self._host = host
 
     def fire_due(self, turn: Iterable[int] | None, ring: Callable[[Alarm], bool]) -> bool:
-        """Time out the due waiters and pass the due alarms to ``ring``, in order. Return whether any has fired.
+        """Time out the due waiters and pass the due alarms to ``fire``, in deadline order. Return whether any fired.
 
-        ``turn`` is as in ``Deadlines.pop_due``. ``ring`` clears the alarm's deadline, and returns whether it has rung.
+        ``time_slice`` lists the objects whose repeating timers may fire in this slot (``Deadlines.pop_due``). ``fire``
+        clears the alarm's deadline, and returns whether the alarm ran. The leader's horizon can defer part of a burst.
         """
         clock = self._state.clock
         until_ns = clock.time_ns if clock.horizon_ns is None else min(clock.time_ns, clock.horizon_ns)
@@ -39,7 +40,7 @@ class Timeouts:
         return has_fired
 
     def time_out_early(self, session: Session, seq: int) -> Answer:
-        """Make the parked call ``seq`` time out now, before its deadline. A call without a timeout goes on waiting."""
+        """Make the parked call ``seq`` time out now, before its deadline. A call without a timeout keeps waiting."""
         waiter = session.parked.get(seq)
         if waiter is not None and waiter.deadline_ns is not None:
             self._time_out(waiter)

@@ -1,7 +1,7 @@
-"""Issue fencing tokens, and the ids that are made of them, from one counter for the whole ensemble (Rule R19).
+"""Issue fencing tokens, and unique ids derived from them, from one counter for the whole ensemble (Rule R19).
 
-So tokens never repeat or fall, even if a lock is deleted and created again. ``protocol.fencing_tokens`` says where
-the counter begins after a recovery.
+Tokens therefore never repeat or decrease, even if a lock is deleted and created again. ``protocol.fencing_tokens`` says
+where the counter starts after a recovery.
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ from __future__ import annotations
 import functools
 import hashlib
 
-#: The numbers from which ``new_ids`` draws. They have 16 digits, so a float or a JSON reader keeps them exactly.
+#: The range of ``new_ids``. These numbers have 16 digits, so a float or a JSON parser represents them exactly.
 _IDS = range(10**15, 9 * 10**15)
 _IDS_PER_TOKEN = 1000
 
 
 class TokenCounter:
-    """Draws tokens."""
+    """The ensemble's counter of fencing tokens."""
 
     def __init__(self, last_token: int) -> None:
         #: The highest fencing token so far.
@@ -27,10 +27,11 @@ class TokenCounter:
         return self.last_token
 
     def new_ids(self, ensemble: str, count: int) -> range:
-        """Return ids that are made of fencing tokens, and so do not repeat even after a restore.
+        """Return ``count`` unique ids. They are derived from fencing tokens, so they do not repeat after a restore.
 
-        Each ensemble starts at a random place in ``_IDS``. Two ensembles that have each drawn a million tokens overlap
-        with a chance of one in four million. So do two runs of one ensemble that begin three months or more apart.
+        Each ensemble starts at a random offset in ``_IDS``. Two ensembles that have each issued a million tokens
+        overlap with a chance of one in four million. So do two runs of one ensemble that start at least three months
+        apart.
         """
         place = _first_place_of(ensemble) + self.last_token * _IDS_PER_TOKEN
         first = _IDS[place % len(_IDS)]
@@ -38,11 +39,11 @@ class TokenCounter:
         return range(first, first + count)
 
     def skip(self, count: int) -> None:
-        """Pass over tokens that callers may have got, although this state does not know of them."""
+        """Skip tokens that callers may have received, although this state has no record of them."""
         self.last_token += count
 
     def skip_to(self, token: int) -> None:
-        """Pass over all tokens up to this one."""
+        """Skip all tokens up to and including this one."""
         self.last_token = max(self.last_token, token)
 
 

@@ -1,9 +1,9 @@
-"""The state machine's services to a running method. The method sees only ``effects``, and the others serve that.
+"""The services that the state machine provides to a running method. ``effects`` is the facade for the other modules.
 
-- ``host`` does for the ``core`` what depends on objects, such as blaming one for a fault in a hook.
+- ``host`` implements the parts of the ``core`` that depend on objects, such as blaming an object for a hook's fault.
 - ``async_calls`` runs the event loop; ``printed_text_buffer`` collects what user code prints.
-- ``outgoing_calls`` passes a method's calls of Ray to a dispatcher; ``call_sender`` numbers those of other objects.
+- ``outgoing_calls`` passes a method's Ray calls to a dispatcher; ``call_sender`` enqueues its calls to other objects.
 - ``random_seeds`` derives random numbers from the log.
-- ``idempotent_answers`` stores the answers for idempotency keys.
-- ``execution_notes`` notes which code has run, and what it has answered or raised.
+- ``idempotent_answers`` stores the replies for idempotency keys.
+- ``execution_recorder`` records which code has run, and what it returned or raised.
 """

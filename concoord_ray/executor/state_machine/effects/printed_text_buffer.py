@@ -1,6 +1,7 @@
-"""Collect what user code prints, until a reply or the end of the job takes it (``protocol.printed_text``).
+"""Buffer what user code prints, so that it can be sent to the caller with the reply (``protocol.printed_text``).
 
-Output is not part of the replicated state. It may differ between replicas, and no snapshot has it.
+A *job* here is one request from the replica to its executor: some slots, or a read. Output that no reply has carried is
+flushed when the job ends. Output is not replicated state: it may differ between replicas, and is not in snapshots.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import REFUSED, encode_message
 from concoord_ray.protocol.printed_text import LooseOutput, Printed, TextKind
 
-#: The most output of all calls in one job of the executor. Later jobs are bounded by ``core.answer_limits``.
+#: The limit on the output of all calls in one job. Across jobs, ``core.answer_limits`` bounds it.
 _JOB_BYTES = 16 << 20
 #: The encoded size of a ``Printed`` without its source and data.
 _PRINTED_BYTES = 16
@@ -40,7 +41,7 @@ class _CallOutput:
     dropped_bytes: int = 0
 
     def append(self, printed: Printed) -> int:
-        """Add a write, and return by how many bytes the output has grown."""
+        """Add a write, merging it with the previous one if possible. Return how many bytes the output has grown."""
         grown_bytes = len(printed.data)
         last = self.parts[-1] if self.parts else None
         if last is not None and (last.source, last.is_stderr, last.kind) == (
@@ -56,7 +57,7 @@ class _CallOutput:
         return grown_bytes
 
     def __bytes__(self) -> bytes:
-        """Return the output as an encoded list of ``Printed``, with a note if some was dropped."""
+        """Return the output as an encoded list of ``Printed``, with a notice if some was dropped."""
         output = [Printed(source, is_stderr, bytes(data), kind) for source, is_stderr, data, kind in self.parts]
         if self.dropped_bytes:
             note = f"{self.dropped_bytes} more bytes of output were dropped, since too much was printed at once."
@@ -65,7 +66,7 @@ class _CallOutput:
 
 
 class OutputBuffer:
-    """The output that the present job of the executor has not passed on yet."""
+    """The output of the executor's current job that has not been sent yet."""
 
     def __init__(self, config: Config, attachments: dict[tuple[int, int], _CallOutput]) -> None:
         #: Whether anything was printed in this job. Check it first, so that calls which print nothing pay nothing.
@@ -90,7 +91,7 @@ class OutputBuffer:
             self._job_bytes += written.append(Printed(printed.source, printed.is_stderr, kept, printed.kind))
 
     def add_output_of_read(self, reply: Reply | None) -> Reply | None:
-        """Add a read's output to its reply. A read that is put off or refused runs again, so its output is dropped."""
+        """Attach a read's output to its reply. A deferred or refused read runs again, so its output is dropped."""
         if reply is not None and reply.outcome is not REFUSED:
             reply = replace(reply, output=bytes(self._calls.pop((reply.session, reply.seq), b"")))
         self.end_job()

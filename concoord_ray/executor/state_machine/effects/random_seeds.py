@@ -1,7 +1,7 @@
 """Derive the seeds of the random values in user code from the entropy that the leader has put into the batch.
 
 Every replica gets the same seeds. A seed does not depend on what other objects have drawn. Otherwise a fault record
-that skips their calls would change random values which this object's callers have seen already.
+that skips their calls in a replay would change random values that this object's callers have already seen.
 """
 
 from __future__ import annotations
@@ -19,30 +19,29 @@ from concoord_ray.runtime.safe_repr import type_name
 
 
 class RandomSeeds:
-    """Gives each use of randomness in a slot a name of its own, from which its seed follows."""
+    """Gives each use of randomness in a slot a unique name, from which its seed is derived."""
 
     def __init__(self, state: ReplicatedState, marker: Marker) -> None:
         self._state = state
         self._marker = marker
-        #: How many generators each object has asked for in this slot, by its id; and how many seeds were taken
-        #: without a session, by entry and object id; and the series of hash numbers that it has begun, by their names.
-        #: The state machine empties this before each slot.
+        #: Per-slot state, which the state machine resets: the number of generators, by object id; the number of seeds
+        #: taken without a session, by (entry, object id); and each series of hash numbers, by its name.
         self.counts: dict[int | tuple[object, ...], Any] = {}
 
     def new_generator(self) -> Random:
-        """Return a generator for ``concoord.random()``. Its name is the slot, the object, and a count."""
+        """Return a generator for ``concoord.random()``, seeded from the slot, the object and a counter."""
         state = self._state
         object_id = current().object_id
         count = self.counts.get(object_id, 0) + 1
         self.counts[object_id] = count
         name = f"{state.ensemble}/{state.next_slot}/{count + (object_id << 32)}"
-        # The numbers of a ``Random`` give its seed away, so the seed is a hash that does not give the entropy away.
+        # The output of a ``Random`` reveals its seed, so use a keyed hash, which does not reveal the entropy.
         return Random(hashlib.blake2b(name.encode(), key=state.entropy).digest())
 
     def seed_for(self, call: CallContext) -> bytes:
-        """Return the leader's entropy, followed by the name of a call and of its stage.
+        """Return the seed for one stage of a call: the leader's entropy, followed by a unique name for that stage.
 
-        Code without a session, such as a timer, has no seq for its name. It is counted within its entry and object.
+        Code without a session, such as a timer, has no sequence number, so it is counted per entry and object.
         """
         if call.session:  # One command may both construct the objects for its keys and call a method.
             name = f"{call.session}/{call.seq}/{call.method}/{call.stage}"

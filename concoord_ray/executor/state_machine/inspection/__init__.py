@@ -1,1 +1,1 @@
-"""Answer the reads that call no method, for ``get``, ``list_objects``, ``ps`` and ``inspect``."""
+"""Serve the reads that call no method, for ``get``, ``list_objects``, ``ps`` and ``inspect``."""

@@ -15,7 +15,7 @@ from concoord_ray.runtime import coroutines
 
 
 class OlderCounts:
-    """The numbers of such tasks, by their object or family, their method, and their await."""
+    """Counts such tasks by object or family, method, and the location of their await."""
 
     def __init__(self) -> None:
         self._counts: Counter[tuple[int, str, bool, str]] = Counter()
@@ -36,7 +36,7 @@ class OlderCounts:
 
 
 def find_older_tasks(objects: ObjectTable, records: Iterable[Record], limit: int) -> tuple[OlderTasks, ...]:
-    """Return the tasks of these objects that run older code, for ``limit`` places at most."""
+    """Return the counts of these objects' tasks that run older code, in at most ``limit`` rows."""
     counts = OlderCounts()
     for record in records:
         if record.tasks is not None and record.tasks.may_run_older_code:

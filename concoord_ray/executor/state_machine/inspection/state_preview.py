@@ -1,8 +1,8 @@
-"""Show the beginning of an object's state as text, for ``inspect``.
+"""Render a bounded preview of an object's state as text, for ``inspect``.
 
-This runs on the leader while all other calls wait. So the work depends on how much is shown, and not on the size of
-the state. A value that a container keeps as bytes is not unpickled here, since that could import a library. The caller
-gets those bytes if they are few, and makes the text itself.
+This runs on the leader while all other calls wait, so the work depends on how much is shown, and not on the size of the
+state. An ``OpaqueValue``, which a container stores as bytes, is not unpickled here, since that could import a library.
+If those bytes are small, they are sent to the caller, which renders them. ``Shipped`` marks our built-in classes.
 """
 
 from __future__ import annotations
@@ -38,10 +38,11 @@ _MOST_SUMMARY_BYTES = 16 << 10
 
 
 class _ShippedRepr(StateRepr):
-    """Also shows what is in the shipped containers, whose own reprs only count it."""
+    """Also shows the contents of the built-in containers, whose own reprs show only counts."""
 
     @override
     def repr1(self, x: Any, level: int) -> str:
+        """Render one value for ``reprlib``, showing the contents of a ``Map``, ``Set`` or ``AtomicReference``."""
         kind = type(x)
         if issubclass(kind, Map):
             return f"{kind.__name__}({super().repr1(x._items, level)})"
@@ -57,14 +58,14 @@ class _ShippedRepr(StateRepr):
 
 
 def _has_shipped_repr(kind: type) -> bool:
-    """Return whether a class has the repr of a shipped one. Except for a reference's, that is a short summary."""
+    """Return whether a class uses a built-in class's repr, which is a short summary except for ``AtomicReference``."""
     return issubclass(kind, Shipped) and getattr(kind.__repr__, "__module__", "").startswith(f"{PACKAGE}.")
 
 
 def short_repr(instance: Any, *, is_large: bool = False) -> str:
     """Return an object's repr, shortened. If its class defines no repr, show the class name and the attributes.
 
-    The same goes for a user's object that ``is_large``, unless its repr reads only small attributes, such as counts.
+    The same applies to a user's object that ``is_large``, unless its repr reads only small attributes, such as counts.
     """
 
     def make() -> str:
@@ -81,9 +82,9 @@ def short_repr(instance: Any, *, is_large: bool = False) -> str:
 
 
 def _has_summary(instance: Any) -> bool:
-    """Return whether an object's repr uses ``self`` only to read attributes that are small.
+    """Return whether an object's ``__repr__`` uses ``self`` only to read small attributes, judging by its bytecode.
 
-    Such a repr is quick however large the object is, so it can run without holding up calls.
+    Such a repr is fast however large the object is, so it can run without blocking calls.
     """
     method = type(instance).__repr__
     if type(method) is not FunctionType or method.__code__.co_argcount != 1 or method.__code__.co_cellvars:
@@ -120,7 +121,7 @@ def preview(instance: Any, limit: int) -> tuple[tuple[StateEntry, ...], int]:
 
 
 def _own_attributes(instance: Any) -> dict[str, Any]:
-    """Return the attributes that mean something to the user. The private ones of a shipped class do not."""
+    """Return the attributes that are meaningful to the user, omitting the private attributes of a built-in class."""
     attributes = shown_attributes(instance)
     if not isinstance(instance, Shipped):
         return attributes
@@ -131,7 +132,7 @@ def _own_attributes(instance: Any) -> dict[str, Any]:
 
 
 def _items_of(instance: Any) -> dict[Any, Any]:
-    """Return the items of an object that is a map or a set. Expired ones are among them until a timer removes them."""
+    """Return the items of a map or a set, including expired items that no timer has removed yet."""
     if isinstance(instance, Set):
         return instance._members._items
     if isinstance(instance, Map):
@@ -150,7 +151,7 @@ def _entries(named: Iterable[tuple[str, Any]]) -> Iterable[StateEntry]:
 
 
 def _pickle_within(value: OpaqueValue, most_bytes: int) -> bytes:
-    """Return a pickled value as a caller gets it. Return nothing if it is large, or refers to objects or refs."""
+    """Encode an opaque value for the caller. Return b"" if it is too large, or refers to objects or refs."""
     if len(value.data or b"") > most_bytes or not value.is_self_contained or size_of(value, {}, most_bytes) is None:
         return b""
     return encode(value)

@@ -1,5 +1,5 @@
 """Call user code: ``argument_decoding`` unpickles the arguments, for ``method_calls`` and ``constructors``.
 
 ``generator_results`` turns a generator that a method has returned into a result.
-``proxy_calls`` has the calls of ``concoord.proxy``.
+``proxy_calls`` implements the calls of ``concoord.proxy``.
 """

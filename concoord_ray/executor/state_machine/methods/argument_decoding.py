@@ -1,9 +1,11 @@
-"""Decode a call's arguments with the classes of the called object.
+"""Unpickle a call's arguments, resolving their classes against the classes of the called object.
 
-A method that may write can store its arguments. So their classes join the object's code, and their handles keep unnamed
-objects alive. A read changes neither, since it runs on one replica only.
+A method that may write can store its arguments. Their classes are therefore added to the object's *group* (the unit of
+pickling, usually one object), and their handles keep unnamed objects alive. A read changes neither, since it runs on
+one replica only. An *opaque value* is one that a built-in container stores as pickled bytes.
 
-A handle stays a handle. Only a shipped lock or condition gets another lock itself, which then joins its group.
+A handle stays a handle, with one exception: a built-in lock or condition receives the actual instance of another lock,
+and their groups are merged.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 class _ArgumentTable(GroupTable):
-    """Also turns the object's proxy back into the object, and Ray's handle of an actor that it created into its own."""
+    """Also resolves the object's proxy to the object, and a Ray handle of an actor it created to its local handle."""
 
     record: Record
 
@@ -63,7 +65,7 @@ class ArgumentDecoder:
     def __init__(self, objects: ObjectTable, keyed_objects: KeyedObjects) -> None:
         self._objects = objects
         self._keyed_objects = keyed_objects
-        #: The latest read, and the classes that it has met, by the id of their version. A read adds none to a group.
+        #: The latest read, and the classes that it has unpickled, by version id. A read adds no class to a group.
         self._last_read: CallContext | None = None
         self._classes_of_read: dict[Any, Any] = {}
 
@@ -77,14 +79,14 @@ class ArgumentDecoder:
         return classes.arguments(call.args, partial(self._make_handle, []), call.values)
 
     def decode_for_write(self, record: Record, call: Call, locks: list[Record] | None = None) -> Arguments:
-        """Return arguments that the method may store. Append the locks that it gets themselves to ``locks``."""
+        """Decode arguments that the method may store. Locks passed as instances are also appended to ``locks``."""
         classes = self._classes_of(record)
         locks = [] if locks is None else locks
         handle_ids: list[int] = []
         is_sharing = shares_locks(record.info.methods)
         resolve = partial(self._find_lock, locks) if is_sharing else partial(self._make_handle, handle_ids)
         arguments = classes.arguments(call.args, resolve, call.values)
-        # The method may store any of these, so they count as a part of its object from now on.
+        # The method may store any of these handles, locks and classes, so they become part of its object.
         if handle_ids:
             self._objects.effects.keep_handles(record.info.object_id, handle_ids)
         if locks:
@@ -94,7 +96,7 @@ class ArgumentDecoder:
         return arguments
 
     def decode_result(self, object_id: int, data: bytes) -> Any:
-        """Return the result of an object's own call. Its classes join the object's code, as those of an argument do."""
+        """Decode the result of an object's outgoing call. Its classes join the group, like an argument's."""
         record = self._objects[object_id]
         classes = self._classes_of(record)
         classes.receiver = object  # Even a container's code needs the value itself.
@@ -106,8 +108,8 @@ class ArgumentDecoder:
 
     def _join_groups(self, record: Record, locks: list[Record]) -> None:
         """Merge the groups of the locks into that of ``record``."""
-        # A key's object that is as new counts as one without a handle. Alone it would be dropped at once, but in a
-        # group only a search can drop it, so the next search comes sooner.
+        # An unused lock of a family's key is deleted at once if it is alone. In a shared group only a garbage scan can
+        # delete it, so bring the next scan closer.
         unused = (self._keyed_objects.unused_instance(each.info.object_id) for each in (record, *locks))
         may_be_dropped = any(instance is not None for instance in unused)
         for lock in locks:
@@ -116,10 +118,10 @@ class ArgumentDecoder:
                 record.group.count_towards_search(int(may_be_dropped))
 
     def open_opaque(self, object_id: int, opaque: OpaqueValue, *, for_good: bool) -> Any:
-        """Open an opaque value with the classes of an object's group; see ``Effects.open_opaque``.
+        """Unpickle an opaque value with the classes of an object's group; see ``Effects.open_opaque``.
 
-        A value that is opened for good brings its classes into the group, as an argument does. A copy uses the classes
-        that the same read has met already, so that equal values compare equal.
+        With ``for_good`` the value stays unpickled, and its classes join the group, like an argument's. Otherwise the
+        result is a copy, which reuses the classes that the same read has already seen, so that equal values are equal.
         """
         library = self._objects.library
         group = self._objects.group(object_id) or Group()
@@ -131,7 +133,7 @@ class ArgumentDecoder:
         met_by_name = {version_of(cls).full_name: cls for cls in reversed(met.values())}
         met_by_name.pop("", None)
         codes = group.codes if record is None else (record.code, *group.codes)
-        # The first mapping is empty, since a stored value that does not fit into the object's classes is not refused.
+        # The first mapping is empty, so that a stored value which does not match the object's classes is not refused.
         names = [{}, *(code.names for code in codes), met_by_name]
         classes = GroupTable(ChainMap(met, library.by_id), names, group.installed)
         opened = opaque.load(classes.load, for_good=for_good)
@@ -150,7 +152,7 @@ class ArgumentDecoder:
         return classes
 
     def _make_handle(self, handle_ids: list[int], ensemble: str, sent: int | FamilyKey | ObjectInfo) -> StoredHandle:
-        """Return a handle among a call's arguments, and append its object's id to ``handle_ids``."""
+        """Build the handle for a reference in a call's arguments, and append its object's id to ``handle_ids``."""
         if not are_related(ensemble, self._objects.ensemble):
             raise ValueError(OF_ANOTHER_ENSEMBLE)
         handle = handle_for(ensemble, sent)
@@ -159,10 +161,10 @@ class ArgumentDecoder:
         return handle
 
     def _find_lock(self, locks: list[Record], ensemble: str, sent: int | FamilyKey | ObjectInfo) -> Any:
-        """Return the lock that a handle stands for, and append it to ``locks``. Any other handle stays one.
+        """Resolve a lock's handle to its instance, and append the lock to ``locks``. Other handles stay handles.
 
-        The call is refused if that lock is frozen, suspended or not loaded. As an exception, a call that gives back a
-        grant may have a suspended lock as an argument.
+        This lets ``Condition(lock)`` and ``MultiLock`` operate on locks directly. The call is refused if the lock is
+        quarantined (frozen or suspended) or not loaded, except that a release may use a suspended lock.
         """
         handle = self._make_handle([], ensemble, sent)
         _, id_or_key = handle.concoord_reference()

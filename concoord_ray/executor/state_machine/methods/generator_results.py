@@ -1,7 +1,7 @@
-"""Read a library's generator to its end, since a call has one result and a generator cannot be pickled.
+"""Drain a library's generator into a list, since a call has one result and a generator cannot be pickled.
 
-An endless generator must end in an error before the watchdog quarantines its object. Every replica has to stop at the
-same item, so the limits are on the items, and not on time or memory.
+An infinite generator must fail with an error before the watchdog quarantines its object. Every replica has to stop at
+the same item, so the limits are on the items, and not on time or memory.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _MOST_LENGTH = 64 << 20
 
 
 def read_to_end(items: Any, where: str) -> Iterator[Any]:
-    """Return an iterator that can be pickled, over the items of an iterator or of an async generator.
+    """Drain an iterator or an async generator, and return a picklable iterator over its items.
 
     Raises ResultTooLarge beyond the limits. ``where`` names the method.
     """
@@ -41,7 +41,7 @@ def _bytes_of_array(item: Any) -> int:
 
 
 def _without_waiting(generator: Any, where: str) -> Iterator[Any]:
-    """Yield the items of an async generator. No other call runs meanwhile, so only ``sleep(0)`` can end."""
+    """Drive an async generator synchronously. No other call runs meanwhile, so it may await only ``sleep(0)``."""
     while True:
         step = generator.__anext__()
         try:

@@ -1,4 +1,4 @@
-"""The replica's side of ``concoord.proxy``: the calls for whatever a handle has no method for."""
+"""The executor's side of ``concoord.proxy``, a transparent stand-in: introspection, attribute access and calls."""
 
 from __future__ import annotations
 
@@ -16,14 +16,17 @@ from concoord_ray.runtime.pickling.values.class_resolution import is_of_library
 
 
 def _describe(instance: Any, cls: type) -> dict[str, str] | None:
-    """Return the kind of each async or special method and each unusual descriptor; None if it is not a ``cls``."""
+    """Tell a proxy which members need special handling: async and special methods, and library descriptors.
+
+    Return the kind of each by name, or None if ``instance`` is not a ``cls``.
+    """
     if not isinstance(instance, cls):
         return None
     kinds = {}
     for name in dir(type(instance)):
         owner, member = find_definition(type(instance).__mro__, name)
         kind = _kind_of(getattr(member, "__func__", member))
-        # A library's descriptor may decide for each instance whether that has the method, and callers ask ``hasattr``.
+        # A library's descriptor may decide per instance whether the method exists, and callers check ``hasattr``.
         is_descriptor = hasattr(type(member), "__get__") and is_of_library(type(member).__module__)
         if is_descriptor and not callable(member) and not name.startswith("_"):
             kind = "descriptor"
@@ -41,7 +44,7 @@ def _kind_of(method: Any) -> str:
 
 
 def _get(instance: Any, name: str) -> tuple[str, Any]:
-    """Return ("value", the attribute); or (its kind, None) for a method, since a copy would act on a copy."""
+    """Return ("value", attribute), or (kind, None) for a method, since a pickled method would act on a copy."""
     found = getattr(instance, name)
     is_closure = type(found) is FunctionType and "<locals>" in found.__qualname__
     is_wrapper = not isinstance(found, type) and callable(found) and hasattr(found, "__wrapped__")
@@ -51,7 +54,7 @@ def _get(instance: Any, name: str) -> tuple[str, Any]:
 
 
 def _call(instance: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:
-    # The operand gets its turn here. In the caller, a built-in operand would not recognize the proxy, and be unequal.
+    # Try the reflected comparison here too. In the caller, a built-in operand would treat the proxy as unequal.
     if name in ("__eq__", "__ne__"):
         return getattr(operator, name)(instance, *args)
     return getattr(instance, name)(*args, **kwargs)

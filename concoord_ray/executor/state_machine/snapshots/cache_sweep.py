@@ -1,14 +1,16 @@
-"""Drop from the caches of ``functools`` the results that no snapshot can hold.
+"""Evict from ``functools`` caches the results that cannot be saved in a snapshot.
 
-**A cache never makes pickling fail.** A cache of ``functools`` refuses a result that cannot be pickled, but it tries
-only the beginning of a large one, and a method may change a result later. So a group that cannot be pickled is *swept*:
-its caches lose such results. Replicas take snapshots at different slots, and a result may be random or changed by
-calls. So a snapshot that has swept the cache of a function is not kept, and a fault record has all replicas sweep at
-one slot. That would never end for a ``cached_property``, or a cache that a method has made, since each new instance
-brings another. What a snapshot cannot hold of those is just left out, as by a ``__getstate__``.
+**A cache never makes pickling fail.** A ``functools`` cache rejects a result that cannot be pickled, but it tests only
+the beginning of a large result, and a method may change a result later. So a group (the objects pickled together) that
+cannot be pickled is **swept**: its caches evict such results. Replicas take snapshots at different slots, and a result
+may be random or changed by calls. So a snapshot that has swept a function's cache is discarded, and a fault record
+makes all replicas sweep at the same slot. That would never end for a ``cached_property``, or a cache that a method has
+created, since each new instance brings another. Their unpicklable results are simply omitted, as by ``__getstate__``.
 
-**Nor does the ``__context__`` of an exception,** which Python attaches unasked. A TypeError takes its place. The
+**Nor does the ``__context__`` of an exception,** which Python attaches implicitly. It is replaced by a TypeError. The
 ``obj`` of an AttributeError becomes None, as in Python's own pickles.
+
+A group's **code** (its classes with their globals) is saved apart from its data, and must not refer to object state.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ from concoord_ray.runtime.pickling.state.trial_pickling import TrialSeries, faul
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import deep_stack, or_nothing
 
-#: Pickle recurses along a chain of contexts.
+#: The maximum length of a ``__context__`` chain, along which pickle recurses.
 _MOST_CONTEXTS = 100
 _LOST_CONTEXT = "A snapshot could not keep the {} that was being handled here, since that cannot be pickled."
 
@@ -46,13 +48,12 @@ class CacheSweeper:
         self._library = library
         self._effects = effects
         self._references = references
-        #: The functions whose caches have lost results, by the id of an object of the swept group.
+        #: The functions whose caches have evicted results, by the id of an object of the swept group.
         self.swept: dict[int, str] = {}
-        #: The caches that sweeps have met, by their version, and the codes that they have gone through.
+        #: The caches that sweeps have found, by their version, and the codes that were already swept.
         self._caches: dict[bytes | None, dict[CommandCache, None]] = {}
         self._swept_codes: set[Code] = set()
-        #: The group that is being swept: the id of its first object, and its records by the identity of their
-        #: instances.
+        #: The group that is being swept: the id of its first object, and its records by their instances' identities.
         self._object_id = 0
         self._records: dict[int, Record] = {}
         self._trials: TrialSeries | None = None
@@ -60,7 +61,7 @@ class CacheSweeper:
         self._is_in_code = False
 
     def sweep(self, group: Group, targets: Sequence[Any] = ()) -> bool:
-        """Drop from the caches of a group and its code what cannot be pickled. Return whether there was any."""
+        """Evict what cannot be pickled from the caches of a group and its code. Return whether anything was evicted."""
         if group.unloaded is not None:
             return False
         self._object_id = group.first_id
@@ -79,7 +80,7 @@ class CacheSweeper:
         self._is_in_code = True
         with deep_stack(), saving(self._effects):
             or_nothing(visitor.write, group, [list(code.classes.values()) for code in codes])
-            # The results that an object's calls have put into these caches are in its record.
+            # The results that an object's calls have added to these caches are stored in the object's record.
             for record in group.objects.values():
                 for version, entries in (record.caches or {}).items():
                     if version in self._caches:
@@ -103,21 +104,22 @@ class CacheSweeper:
                 del vars(obj)[name]
 
     def _sweep_context(self, error: BaseException) -> None:
+        """Replace an exception's ``__context__`` if it is too long or cannot be saved, and clear a foreign ``obj``."""
         context = last = error.__context__
         for _ in range(_MOST_CONTEXTS):
             last = None if last is None else last.__context__
         if last is not None or (context is not None and self._must_drop(context, is_in_code=self._is_in_code)):
             object.__setattr__(error, "__context__", TypeError(_LOST_CONTEXT.format(type(context).__name__)))
             self._has_dropped = True
-        owner = context_of(error).get("obj")  # It may also be too deep, or fail to load, so it gets no trial.
+        owner = context_of(error).get("obj")  # It may also be too deep, or fail to load, so drop it without a test.
         if owner is not None and (self._is_in_code or identity(owner) not in self._records):
             object.__setattr__(error, "obj", None)
             self._has_dropped = True
 
     def _sweep_entries(self, version: bytes | None, entries: dict[Any, Any], *, is_in_code: bool = False) -> None:
-        """Sweep results of the caches that have this version, which is None for a cache that a method has made."""
+        """Evict unsavable results from the caches of this version, which is None for a cache created by a method."""
         items = list(entries.items())
-        # It is mostly enough to try all results at once.
+        # Fast path: test all results at once.
         is_faulty = fault_of(items, self._records) or (is_in_code and pickle_contains(items, self._is_state))
         if not is_faulty:
             return
@@ -133,7 +135,7 @@ class CacheSweeper:
             self.swept[self._object_id] = getattr(cache, "__qualname__", "A function")
 
     def _must_drop(self, value: Any, *, is_in_code: bool = False) -> bool:
-        """Return whether no snapshot can hold a value. If so, the caller drops it, and the sweep counts that."""
+        """Return whether a value cannot be saved in a snapshot. If so, record that the caller is going to drop it."""
         mark(self._object_id, "__getstate__", FaultKind.PICKLING)
         self._trials = self._trials or TrialSeries(self._records)
         fault = self._trials.fault_of(value)
@@ -143,8 +145,8 @@ class CacheSweeper:
         return must_drop
 
     def _has_idle_state(self, value: Any) -> bool:
-        """Return whether a value has state in it, and no task waits in it."""
-        # To drop a lock with a waiter would let a second holder in. It stays, and gets the object quarantined.
+        """Return whether a value contains object state, but no waiting task."""
+        # Dropping a lock with a waiter would admit a second holder. So the lock stays, and the object is quarantined.
         if pickle_contains(value, coroutines.is_task_or_pending_future):
             return False
         return pickle_contains(value, self._is_state)
@@ -159,7 +161,7 @@ class CacheSweeper:
 
 
 class _Visitor(OutOfOrderPickler):
-    """Goes through values as a snapshot does, and calls ``visit`` with each before it is pickled."""
+    """Traverses values as a snapshot does, and calls ``visit`` with each value before it is pickled."""
 
     def __init__(self, visit: Callable[[Any], None], effects: Effects, references: CodeReferences) -> None:
         super().__init__(effects, references)

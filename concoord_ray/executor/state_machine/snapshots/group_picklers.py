@@ -1,7 +1,10 @@
-"""The picklers for the data of a group and for its code. ``group_data`` describes the format, and chooses among them.
+"""The picklers for the data of a **group** (objects that are pickled together) and for its code.
 
-The fastest pickler that can write a group is used: ``DataPickler``; ``CollectionPickler`` if the code has lists, dicts
-or sets that the data may share; and ``OutOfOrderPickler`` if the data are too deep, or cannot be loaded in order.
+A ``Code`` is a user's class with the functions and variables (its **parts**) that it uses. It is saved separately, so
+that an upgrade can replace it: data contain only references to its **exports** (classes, parts and globals).
+``group_data`` describes the format, and uses the fastest pickler that can write a group: ``DataPickler``;
+``CollectionPickler`` if the code has lists, dicts or sets that the data may share; and ``OutOfOrderPickler`` if the
+data are too deep, or cannot be loaded in order.
 """
 
 from __future__ import annotations
@@ -50,7 +53,7 @@ _Exports = dict[int, tuple[bytes, Reference]]
 _NEW: Any = vars(copyreg)["__newobj__"]
 #: The kinds of references whose values are among the ``StoredCode.copies``.
 _COPIED = "part", "cell"
-#: Stands for the corrections at the end of a code's pickle.
+#: A placeholder for the corrections at the end of a code's pickle.
 _CORRECTIONS = object()
 _PICKLED_NONE = pickle.NONE + pickle.STOP
 
@@ -67,7 +70,7 @@ class CodeReferences:
         self._by_codes: dict[tuple[Code, ...], _Exports] = {}
 
     def of(self, codes: tuple[Code, ...]) -> _Exports:
-        """Return the references to all that these codes export. Of two codes that export a value, the first counts."""
+        """Return the references to all that these codes export. If two codes export a value, the first wins."""
         if codes not in self._by_codes:
             references: _Exports = {}
             for code in reversed(codes):
@@ -79,10 +82,10 @@ class CodeReferences:
         return self._by_codes[codes]
 
     def _own_globals(self, codes: tuple[Code, ...]) -> _Exports:
-        """Return a reference to each dict of globals by way of the code that has most of its functions.
+        """Return a reference to each dict of globals, through the code that has the most functions with those globals.
 
-        Release 2 reaches the globals of release 1 through a dataclass that both have. An upgrade must still know that a
-        frame with those globals belongs to release 1.
+        Release 2 of a class may reach the globals of release 1 through a dataclass that both share. An upgrade must
+        still know that a suspended frame with those globals belongs to release 1.
         """
         references: _Exports = {}
         most: Counter[int] = Counter()
@@ -105,7 +108,7 @@ class CodeReferences:
     def without_functions(self, code: Code) -> _Exports:
         """Return ``without_parts``, and the references to variables, for the copy of a function or of cached results.
 
-        Such a copy must go on sharing a sentinel or a list with the data.
+        Such a copy must continue to share a sentinel or a list with the data.
         """
         values = self._exports_of(code).values
         references = self.without_parts((code,))
@@ -118,7 +121,7 @@ class CodeReferences:
 
 @stored("supplied")
 def supplied(kind: str, *args: Any) -> Any:
-    """Stand in, inside a pickle, for a value that is stored elsewhere, such as a class.
+    """A placeholder, inside a pickle, for a value that is stored elsewhere, such as a class.
 
     This function never runs: a ``Reader`` replaces it by ``Reader._supply``.
     """
@@ -171,6 +174,7 @@ class DataPickler(StatePickler):
     _has_contexts = True
 
     def __init__(self, effects: Effects, references: CodeReferences) -> None:
+        """Set up a pickler for the data of many groups, which writes references in place of code."""
         self._output = _Output()
         self._sets = SetRecorder()
         self.persistent_id = self._hook_for_every_value()
@@ -193,7 +197,7 @@ class DataPickler(StatePickler):
         self.reached: set[int] = set()
         #: The ids of the objects whose primitives the most recently written data contain.
         self.through_primitives: set[int] = set()
-        #: The ``count_keys`` of those data, if they have ``restores_itself``.
+        #: The ``count_keys`` of those data, if ``runs_user_code`` is set.
         self.n_keys = 0
 
     def _hook_for_every_value(self) -> Callable[[Any], Any]:
@@ -201,14 +205,17 @@ class DataPickler(StatePickler):
         return self._sets.note
 
     def write_apart_from_code(self, group: Group, value: Any) -> ChunkedBytes:
-        """Do ``write``, with references in place of all that the group's codes export."""
+        """Like ``write``, but with references instead of everything that the group's codes export."""
         mark(group.first_id, "__getstate__", FaultKind.PICKLING)
         self.exports = self._references.of(group.codes)
         with deep_stack(), self._saving:
             return self.write(group, value)
 
     def write(self, group: Group, value: Any) -> ChunkedBytes:
-        """Pickle ``value``, which is a part of ``group``."""
+        """Pickle ``value``, a part of ``group``, then the corrections and set layouts that restore it exactly.
+
+        The pickler is reused for many groups, so its state is reset each time.
+        """
         self._output.data = ChunkedBytes()
         self._output.object_id = group.first_id
         self._records = {identity(record.instance): record for record in group.objects.values()}
@@ -235,7 +242,10 @@ class DataPickler(StatePickler):
 
     @override
     def reducer_override(self, obj: Any) -> Any:
-        """Write stand-ins for code and for the effects, and record which replicated objects the data reach."""
+        """Replace code, bound methods and the effects by references, so that the data can be loaded with new code.
+
+        Also record which replicated objects the data reach, and whether unpickling them will run user code.
+        """
         kind = type(obj)
         address = identity(obj)
         if address in self.by_name:
@@ -289,7 +299,7 @@ class DataPickler(StatePickler):
 
 
 def _has_context(obj: Any) -> bool:
-    """Return whether this is an exception with a context. No trial has shown that such a one can be loaded."""
+    """Return whether this is an exception with a context, which no earlier validation has shown to be loadable."""
     return issubclass(type(obj), BaseException) and bool(context_of(obj))
 
 
@@ -304,10 +314,7 @@ class _Globals(NamedTuple):
 
 
 def _reduce_object(record: Record, reduced: Any) -> Any:
-    """Reduce a replicated object without naming its class.
-
-    An upgrade can then give it a class of any name.
-    """
+    """Reduce a replicated object without naming its class, so that an upgrade can give it a class of any name."""
     make, args, *state = reduced
     if make is _NEW and args[0] is record.code.cls:
         return supplied, ("new", record.code.id, *args[1:]), *state
@@ -348,13 +355,17 @@ class OutOfOrderPickler(CollectionPickler):
 
     @override
     def dump(self, obj: Any) -> None:
-        self._later.clear()  # The last attempt may have failed.
+        self._later.clear()  # The previous attempt may have failed.
         super().dump(obj)
         while self._later:
             super().dump(self._later.popleft())
 
     @override
     def reducer_override(self, obj: Any) -> Any:
+        """Create an ordinary instance now, and defer its attributes to a later pickle, to avoid deep recursion.
+
+        An instance with a user-defined ``__hash__`` gets its hashable attributes at once, since the hash may need them.
+        """
         reduced = super().reducer_override(obj)
         kind: Any = type(obj)
         is_member = identity(obj) in self._records
@@ -368,7 +379,7 @@ class OutOfOrderPickler(CollectionPickler):
         return make, args, _hashable_part(state) if has_own_hash else None, *contents
 
     def _can_wait(self, kind: Any) -> bool:
-        """Return whether instances of a class are restored in pickle's own way, so that ``fill`` can do it later."""
+        """Return whether a class uses pickle's default protocol, so that ``fill`` can set the attributes later."""
         if issubclass(kind, (type, FunctionType)) or kind in self.dispatch_table or hasattr(kind, "__setstate__"):
             return False
         return (kind.__reduce__, kind.__reduce_ex__) == (object.__reduce__, object.__reduce_ex__)
@@ -402,7 +413,7 @@ class StoredCodePickler(StatePickler):
         self._is_of_group = is_of_group
 
     def write(self, code: Code, unnamed: dict[str, Any]) -> None:
-        """Write what ``Library.load`` reads. ``unnamed`` becomes ``Code.unnamed``."""
+        """Pickle a code for ``Library.load``. If it refers to object state, raise an error that names the variable."""
         try:
             self.dump((code.cls, list(code.classes.values()), unnamed, _CORRECTIONS))
         except TypeError as error:
@@ -434,7 +445,7 @@ class DroppingDataPickler(DroppingPickler, OutOfOrderPickler):
 
 
 class DroppingVariablePickler(DroppingDataPickler):
-    """Pickles as much of a variable as can be pickled, with None in place of the state that a method has put there."""
+    """Pickles as much of a variable as possible, with None instead of any object state that a method has put there."""
 
     @override
     def reducer_override(self, obj: Any) -> Any:
@@ -444,7 +455,7 @@ class DroppingVariablePickler(DroppingDataPickler):
 
 
 class DroppingCodePickler(DroppingPickler, StoredCodePickler):
-    """Pickles as much of a ``Code`` as can be pickled, with None in place of state."""
+    """Pickles as much of a ``Code`` as possible, with None instead of object state."""
 
     @override
     def reducer_override(self, obj: Any) -> Any:
@@ -454,8 +465,8 @@ class DroppingCodePickler(DroppingPickler, StoredCodePickler):
 class _Pickling(ReadOnlyEffects):
     """The effects for user code that runs while data are pickled, unpickled or compared. It must not change anything.
 
-    Each replica does that at other moments, so its own clocks would change the state, as when a cache drops its expired
-    entries in ``__setstate__``. The wall clock is therefore the state's, and the monotonic clock is at its beginning.
+    Replicas run that code at different moments, so real clocks would make their states diverge, as when a cache evicts
+    expired entries in ``__setstate__``. The wall clock is therefore the state's, and the monotonic clock is at zero.
     """
 
     def __init__(self, effects: Effects) -> None:
@@ -475,7 +486,7 @@ class _Pickling(ReadOnlyEffects):
 
     @override
     def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool, kind: TextKind = TextKind.PLAIN) -> bool:
-        return False  # Each replica pickles at times of its own, and for no caller.
+        return False  # Each replica pickles at different times, and for no caller.
 
     @override
     def log_level(self, call: CallContext) -> int:

@@ -1,16 +1,17 @@
-"""Write many small objects of one kind together, since the set-up for each would cost more than its values.
+"""Batch many small objects of one kind in a snapshot, since the per-object setup would cost more than the values.
 
-A **pack** is one entry in the core, for groups that are *alike* and *plain*. Its data are one pickle for each
-instance. These share a memo, so a class or the name of an attribute is written once.
+A snapshot normally pickles each **group** (usually one object) separately. A **pack** is one entry in the snapshot's
+index (the core) for groups that are *alike* and *plain*. Its data are one pickle for each instance. These share a memo,
+so a class or the name of an attribute is written once.
 
-- Groups are **alike** if each has one object, and they are equal in all fields but those that are named here. So a new
-  field of ``Group``, ``Record`` or ``ObjectInfo`` counts by itself. Alike groups share its value after loading, so that
-  must never be changed in place.
+- Groups are **alike** if each has one object, and they are equal in all fields except the per-object fields listed
+  here. So a new field of ``Group``, ``Record`` or ``ObjectInfo`` is compared automatically. Alike groups share its
+  value after loading, so that value must never be mutated.
 - An object is **plain** if it is a small tree of Python's containers and our own classes, and shares no branch with
-  another object or with its code. It has no set, whose layout needs more, and no waiter, task or cached result.
+  another object or with its code. It has no set, whose layout must be saved, and no waiter, task or cached result.
 
-So no user code runs for a pack, and its data can be read without the objects' class. If an object is not to be loaded,
-or its class cannot be, the pack is **split**: each group gets data of its own, and fails or is upgraded alone.
+So no user code runs for a pack, and its data can be read without the objects' class. If an object is to be skipped, or
+its class cannot be loaded, the pack is **split**: each group gets separate data, and fails or is upgraded alone.
 """
 
 from __future__ import annotations
@@ -47,10 +48,10 @@ from concoord_ray.runtime.pickling.values.unpickling import Unpickler
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import deep_stack, or_nothing
 
-#: Fewer alike groups are written alone, and more go into several packs.
+#: The size range of a pack. Fewer alike groups are written individually, and more go into several packs.
 _FEWEST_GROUPS = 8
 _MOST_GROUPS = 500
-#: The most bytes for each object of a pack, on average. The set-up for a larger one costs less than its values.
+#: The maximum average size of an object in a pack. For a larger object, the setup costs less than its values.
 _MOST_BYTES = 8 << 10
 
 #: The fields in which alike groups may differ. The instance is in the data, and no snapshot has the last caller.
@@ -63,13 +64,13 @@ _SHARED_IN_GROUP = [field.name for field in fields(Group) if field.init and fiel
 _shared_by = attrgetter(
     *_SHARED_IN_RECORD, *(f"info.{name}" for name in _SHARED_IN_INFO), *(f"group.{name}" for name in _SHARED_IN_GROUP)
 )
-#: What the core has of each object of a pack but the first: its id, name, key and time of creation.
+#: What the core stores for each object of a pack after the first: its id, name, key and creation time.
 Member = tuple[int, str | None, str, int]
 member_of = attrgetter("info.object_id", "info.name", "info.key_text", "created_ns")
 
 _IMMUTABLE = frozenset({*PLAIN_TYPES, dt.date, dt.datetime, dt.timedelta, dt.timezone, Decimal})
 _CONTAINERS = frozenset({tuple, list, dict, deque, OrderedDict, defaultdict})
-#: These are not plain, but pickle writes them without asking ``reducer_override``.
+#: These types are not plain, but pickle writes them without calling ``reducer_override``.
 _UNASKED = frozenset({set, frozenset, bytearray, pickle.PickleBuffer})
 _OUR_MODULES = f"{PACKAGE}.objects.", f"{PACKAGE}.api.shipped", f"{PACKAGE}.runtime.waiting"
 
@@ -79,7 +80,7 @@ class _NotPlain(Exception):
 
 
 class _Unopened:
-    """Takes the attributes of an instance, in place of its class."""
+    """A stand-in class that receives an instance's attributes when the real class is not loaded."""
 
 
 class Pack(NamedTuple):
@@ -91,12 +92,12 @@ class Pack(NamedTuple):
     sizes: Sequence[int] = ()
 
     def load(self) -> bool:
-        """Give the records their instances, if their code is loaded and no user code runs for that. Say if it has."""
+        """Unpickle and install the instances. Return False instead if the code is not loaded or user code would run."""
         first = self.records[0]
         if any(code.cls is None for code in first.group.codes):
             return False
         cls = first.code.cls
-        # An installed class may have changed since.
+        # An installed class may have changed since the snapshot.
         if not (first.code.is_shipped or _has_only_attributes(cls)):
             return False
         instances = self._unpickle(cls)
@@ -105,7 +106,7 @@ class Pack(NamedTuple):
         return True
 
     def split(self) -> None:
-        """Give each group data of its own, as ``group_data`` describes them."""
+        """Re-pickle the pack into separate data for each group, in the format of ``group_data``."""
         pickler = _PlainPickler(self.records[0].code.id, _Unopened)
         with deep_stack():
             for record, item in zip(self.records, self._unpickle(_Unopened).items(), strict=True):
@@ -118,7 +119,10 @@ class Pack(NamedTuple):
 
 
 def restore_pack(first: Group, members: Iterable[Member], data: ChunkedBytes) -> Pack:
-    """Return a pack whose groups are not loaded. Call ``load`` or ``split`` before anything else reads their data."""
+    """Recreate a pack's groups from its first group and the per-object fields of ``members``, still unloaded.
+
+    Call ``load`` or ``split`` before anything else reads their data.
+    """
     (like,) = first.objects.values()
     # Calls with keywords would take twice as long.
     _, _, *in_group = (getattr(first, field.name) for field in fields(Group) if field.init)
@@ -136,29 +140,30 @@ def restore_pack(first: Group, members: Iterable[Member], data: ChunkedBytes) ->
 
 
 def write_packs(groups: Iterable[Group], references: CodeReferences) -> Iterator[Pack]:
-    """Yield packs with those of the groups that are alike and plain. No group may have targets."""
+    """Yield packs of the groups that are alike and plain. Sessions and timers must not refer into any of the groups."""
     for records in _find_alike(groups):
-        # Whatever fails here fails again when the groups are written alone, and is then reported.
+        # Whatever fails here fails again when the groups are written individually, and is then reported.
         if len(records) >= _FEWEST_GROUPS and (pack := or_nothing(_write_plain, records, references)):
             yield pack
 
 
 def _write_plain(records: list[Record], references: CodeReferences) -> Pack | None:
-    """Return a pack with those of some alike objects that are plain; or None."""
+    """Return a pack of the plain objects among the alike ``records``, or None. Try all at once before filtering."""
     first = records[0]
     mark(first.info.object_id, "__getstate__", FaultKind.PICKLING)
     if not (first.code.is_shipped or _is_plain_outside(first)):
         return None
     pickler = _PlainPickler(first.code.id, None if first.code.is_shipped else first.code.cls)
     write = partial(pickler.write_pack, references.of(first.group.codes))
-    if not any(write([record]) for record in records[:_FEWEST_GROUPS]):  # Then the others are hardly worth a try.
+    if not any(write([record]) for record in records[:_FEWEST_GROUPS]):  # If a sample fails, skip the remainder.
         return None
     return write(records) or write([record for record in records if write([record])])
 
 
 def _find_alike(groups: Iterable[Group]) -> list[list[Record]]:
+    """Partition the running single-object groups into lists of alike objects, which are the candidates for packs."""
     found: list[list[Record]] = []
-    # Objects of several kinds may have been created in turn. Each is compared with the last one of its kind.
+    # Objects of several kinds may be interleaved. Each is compared with the previous object of its kind.
     last: dict[tuple[Code, int], tuple[Any, list[Record]]] = {}
     for group in groups:
         record, *others = group.objects.values()
@@ -178,14 +183,14 @@ def _find_alike(groups: Iterable[Group]) -> list[list[Record]]:
 
 
 def _has_only_attributes(cls: Any) -> bool:
-    """Return whether pickle restores an instance by filling the ``__dict__`` of a new one, and runs no code for it."""
+    """Return whether pickle restores an instance just by filling a new ``__dict__``, without running any code."""
     hooks = ("__setstate__", "__getattr__")
     is_blank = consists_of_dict(cls) and cls.__new__ is object.__new__ and dict_getter(cls) is not None
     return is_blank and not any(hasattr(cls, hook) for hook in hooks)
 
 
 def _is_plain_outside(record: Record) -> bool:
-    """Return whether a group's own pickler would write nothing but the attributes of an instance of a user's class."""
+    """Return whether the regular pickler would write only the attributes of this instance of a user's class."""
     cls = record.code.cls
     if not _has_only_attributes(cls):
         return False
@@ -194,7 +199,7 @@ def _is_plain_outside(record: Record) -> bool:
 
 
 def _is_plain_class(cls: Any) -> bool:
-    """Return whether a class is one of Python's or of ours that a plain object may have instances of."""
+    """Return whether a plain object may contain instances of a class: a simple Python type, or ours without hooks."""
     if type(cls) is not type:
         return False
     if cls in _IMMUTABLE or cls in _CONTAINERS:
@@ -206,7 +211,7 @@ def _is_plain_class(cls: Any) -> bool:
 
 
 def _reduce_ordered(ordered: OrderedDict[Any, Any]) -> Any:
-    """Reduce the ``OrderedDict`` that every queue of waiters has. Its own way takes three times as long."""
+    """Reduce the ``OrderedDict`` that every queue of waiters has. The default reducer takes three times as long."""
     if shared_dict(ordered, vars) is not None or vars(ordered):
         raise _NotPlain
     return (OrderedDict, (), None, None, iter(ordered.items())) if ordered else (OrderedDict, ())
@@ -224,11 +229,11 @@ class _PlainPickler(pickle.Pickler):
         super().__init__(self._file, pickle.HIGHEST_PROTOCOL)
         self._users_class = users_class
         self._new = "new", code_id
-        #: The plain classes that were met, by their identities.
+        #: The plain classes seen so far, by their identities.
         self._classes: dict[int, type] = {}
 
     def reducer_override(self, obj: Any) -> Any:
-        """Reduce a plain value as the pickler of a single group does."""
+        """Reduce a plain value as the pickler of a single group does. Raise ``_NotPlain`` for any other value."""
         kind = type(obj)
         if identity(kind) in self._classes:
             return NotImplemented
@@ -242,7 +247,7 @@ class _PlainPickler(pickle.Pickler):
         return NotImplemented
 
     def write(self, values: Iterable[Any], most_bytes: int) -> tuple[bytes, list[int]]:
-        """Return pickles of these values that share a new memo, and the size of each."""
+        """Return pickles of these values that share a new memo, and the size of each. Raises ``_NotPlain``."""
         self.memo = {}
         self._met.clear()
         file = self._file
@@ -256,7 +261,7 @@ class _PlainPickler(pickle.Pickler):
         return bytes(file.data), sizes
 
     def write_pack(self, exports: dict[int, Any], records: list[Record]) -> Pack | None:
-        """Return a pack of all these objects, or None unless they are plain. Their code has these ``exports``."""
+        """Return a pack of all these objects, or None unless all are plain, and refer to none of the ``exports``."""
         instances = [record.instance for record in records]
         try:
             pickled, sizes = self.write(instances, _MOST_BYTES * len(records))
@@ -268,22 +273,25 @@ class _PlainPickler(pickle.Pickler):
         return Pack(records, ChunkedBytes.of(pickled), sizes)
 
     def _has_written_trees(self, instances: list[Any]) -> bool:
-        """Return whether all values are plain, and only those that cannot change were met more than once."""
+        """Return whether the pickled objects are plain, disjoint trees, with no mutable value referenced twice.
+
+        Otherwise objects could share a value after loading, unlike objects that were pickled individually.
+        """
         mutable = {*_CONTAINERS, *_UNASKED, *self._classes.values(), self._users_class} - _IMMUTABLE
         values = list(compress(self._met, map(mutable.__contains__, map(type, self._met))))
         n_by_kind = Counter[Any](map(type, values))
-        # A further instance of the user's class would be a value, and no replicated object.
+        # An additional instance of the user's class would be a value, not a replicated object.
         if not _UNASKED.isdisjoint(n_by_kind) or n_by_kind[self._users_class] > len(instances):
             return False
         values.sort(key=identity)
         repeated = filter(partial(is_not, ()), compress(values, map(is_, values, values[1:])))
-        # A part of a semaphore refers back to it. No other object can, since no user code has ever had it.
+        # A part of a semaphore refers back to it. No other object can, since user code never sees the instance.
         own = set(map(identity, instances))
         return all(identity(value) in own or (type(value) is tuple and are_plain(value)) for value in repeated)
 
 
 class _LimitedFile:
-    """Ends the pickling of objects that are too large for a pack."""
+    """Aborts the pickling of objects that are too large for a pack."""
 
     def __init__(self) -> None:
         self.data = bytearray()

@@ -5,7 +5,7 @@ The key of an object's state is the object's id, which is positive.
 
 from __future__ import annotations
 
-#: The key of the numbers that belong to no object: the time, the last fencing token, and counts as that of sessions.
+#: The key of the counters that belong to no object: the time, the last fencing token, the number of sessions and so on.
 COUNTERS = 0
 
 

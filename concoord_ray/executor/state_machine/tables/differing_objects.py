@@ -1,7 +1,7 @@
-"""The objects that the log has reported to differ between the replicas, and what is said about them (Rule R26).
+"""The objects that the log has reported as divergent between replicas, and the warnings about them (Rule R26).
 
-A report lasts until its object is upgraded or deleted. Meanwhile the leader's state counts, and no further difference
-of that object is a fault. The keys of a family are reported together, since they run the same code.
+A report lasts until its object is upgraded or deleted. Meanwhile the leader's state is authoritative, and further
+divergence of that object is not a fault. The objects of a *family* (one per key) share their code, and so one report.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ _REMEDY = (
 
 
 class Difference(msgspec.Struct, array_like=True):
-    """How one object, or the keys of one family, have differed."""
+    """How one object, or the keys of one family, have diverged."""
 
-    #: The attribute that has differed, as in "self.model". Empty if no comparison has shown which.
+    #: The attribute that diverged, as in "self.model". Empty if no comparison has identified it.
     attribute: str = ""
-    #: The method that has answered differently, as in "Ports.take". Empty if all answers have agreed.
+    #: The method that replied differently, as in "Ports.take". Empty if all replies have agreed.
     method: str = ""
     #: The sessions that were warned.
     warned: set[int] = set()
 
     def is_news(self, fault: FaultRecord) -> bool:
-        """Return whether a fault tells something that this record lacks."""
+        """Return whether a fault names an attribute or method that this record is still missing."""
         if fault.kind is not FaultKind.STATE:
             return not self.method
         return bool(fault.method) and not self.attribute
@@ -49,7 +49,7 @@ class Difference(msgspec.Struct, array_like=True):
 
 
 class DifferingObjects(dict[int, Difference]):
-    """The difference of each reported object or family, by its id."""
+    """The divergence of each reported object or family, by id."""
 
     __slots__ = ("_objects",)
 
@@ -69,7 +69,7 @@ class DifferingObjects(dict[int, Difference]):
         return difference.describe(self._objects.effects.named(self._objects.family_or_own(object_id)))
 
     def report(self, faults: Iterable[FaultRecord]) -> None:
-        """Apply ``Batch.differences``. The first attribute and the first method that were named stay."""
+        """Apply the divergence reports in ``Batch.differences``. Only the first attribute and method are recorded."""
         for fault in faults:
             (object_id,) = fault.objects
             if self._objects.info(object_id) is None:  # It was deleted since.
@@ -87,14 +87,14 @@ class DifferingObjects(dict[int, Difference]):
         return difference is not None and session not in difference.warned
 
     def take_warning(self, object_id: int, session: int) -> str:
-        """Return the warning for a caller of an object. It is empty if there is none, or the session has had it."""
+        """Return the warning for a caller of an object, once per session. Otherwise return ""."""
         if not self.owes_warning(object_id, session):
             return ""
         self[self._objects.family_or_own(object_id)].warned.add(session)
         return self.explain(object_id)
 
     def forget_ended(self, open_sessions: Container[int]) -> None:
-        """Forget that sessions were warned which have ended."""
+        """Remove the sessions that have ended from the sets of warned sessions."""
         for difference in self.values():
             difference.warned = {session for session in difference.warned if session in open_sessions}
 
@@ -106,7 +106,7 @@ class DifferingObjects(dict[int, Difference]):
         return was_reported
 
     def describe(self, slot: int) -> tuple[Divergence, ...]:
-        """Return the warnings for the status. Objects whose answers differ come first, since an alert counts them."""
+        """Return the warnings for the status. Objects with divergent replies come first, since alerts count them."""
         in_order = sorted(self, key=lambda object_id: not self[object_id].method)
         warnings = []
         for info in islice(filter(None, map(self._objects.info, in_order)), _MOST_WARNINGS):

@@ -1,10 +1,12 @@
-"""Which objects may call Ray, and which dispatcher serves them. The calls themselves are in the objects (``outgoing``).
+"""The table of objects that may call Ray, and of the dispatchers that submit their calls (see ``outgoing``).
 
-An object is **enlisted** when its creator says that it may call Ray, or else at its first call. It belongs to the Ray
-job that has created it, until another job **claims** it. A job has one dispatcher at a time.
+A **dispatcher** is an actor of a Ray job, and a job has one at a time, identified by its **term**. In an *exchange* it
+delivers *completions* and fetches new *requests*. Tasks run in the job's *environment*, which may include *files*
+(uploaded code). A *guest* job runs in a different Ray cluster from the ensemble.
 
-A claim moves only the later calls. The object stays among those of its **former** job too, until the calls that it has
-left there have ended, or their dispatcher has.
+An object is **registered** when its creator declares that it may call Ray, or else at its first call. It belongs to the
+job that created it, until another job **claims** it. A claim moves only future calls. The object also stays listed in
+its **previous** job, until its calls there have finished or that job's dispatcher has ended.
 """
 
 from __future__ import annotations
@@ -20,9 +22,9 @@ from concoord_ray.protocol.outgoing import CallNews, Grounds, TaskHistory
 
 #: The term of a job that has no dispatcher.
 NO_TERM = 0
-#: So many orderly ends of a job's dispatchers, and so many former clusters, are remembered.
+#: How many clean shutdowns of a job's dispatchers, and how many previous clusters, are remembered.
 _REMEMBERED = 16
-#: So many of an object's environments, and of the versions of its tasks, are remembered.
+#: How many of an object's environments, and of its task versions, are remembered.
 _LONGEST_HISTORY = 1000
 _NO_HISTORY = TaskHistory()
 
@@ -31,39 +33,39 @@ class JobRecord(msgspec.Struct, array_like=True):
     """The objects of one job, and its dispatcher."""
 
     objects: dict[int, None] = {}
-    #: The objects that the next exchange has to look at. Some may have no orders, and some may be deleted.
+    #: The objects that the next exchange has to poll. Some may have no requests, and some may be deleted.
     due: dict[int, None] = {}
     #: Whether an object has become due since the last exchange.
     has_news: bool = False
-    #: The news for quarantined objects, each with the term that has brought it.
+    #: The undelivered completions for quarantined objects, each with the term in which it arrived.
     waiting: dict[int, list[tuple[int, CallNews]]] = {}
     term: int = NO_TERM
-    #: The terms that have ended in order, so that their tasks were cancelled, and not lost.
+    #: The terms that ended in a clean shutdown, so that their tasks were cancelled, and not lost.
     orderly_terms: list[int] = []
     #: The dispatcher's ``Attach.site``; its session, or 0; and the seq of its unanswered ``AwaitOrders``, or 0.
     site: str = ""
     session: int = 0
     awaiting_seq: int = 0
-    #: That of the last dispatcher to attach, or of the process that is about to start the first. None if it is unknown.
+    #: The environment of the last dispatcher to attach, or of the process about to start the first. None if unknown.
     environment: JobEnvironment | None = None
 
     def has_files_for(self, command: ClaimCalls) -> bool:
-        """Return whether the dispatcher has files. One of an earlier cluster is gone, though its term may go on."""
+        """Return whether the dispatcher has files. A previous cluster's dispatcher is gone, even if its term is not."""
         own = self.environment
         return own is not None and own.has_files and (command.is_guest or own.cluster == command.environment.cluster)
 
     def suits(self, environment: JobEnvironment) -> bool:
-        """Return whether the dispatcher will do for a process of its job. A guest's job has no say in that."""
+        """Return whether the dispatcher can serve a process with this environment. A guest's is always accepted."""
         own = self.environment
         return own is not None and (own == environment or own.cluster != environment.cluster)
 
     def remove(self, object_id: int) -> None:
-        """Remove an object, with the news that wait for it."""
+        """Remove an object, with its undelivered completions."""
         del self.objects[object_id]
         self.waiting.pop(object_id, None)
 
     def make_due(self, object_id: int, *, is_news: bool = False) -> None:
-        """Have the next exchange look at an object. ``is_news`` asks for that exchange."""
+        """Have the next exchange poll an object. With ``needs_exchange``, also ask the dispatcher for that exchange."""
         self.due[object_id] = None
         self.has_news |= is_news
 
@@ -72,7 +74,7 @@ class JobRecord(msgspec.Struct, array_like=True):
         del self.due[object_id]
 
     def begin_exchange(self, news: dict[int, CallNews]) -> None:
-        """Add the dispatcher's news to those that wait. Orders are no news from here on, since the answer has them."""
+        """Queue the dispatcher's completions. New requests need no wake-up until ``end_exchange``, which sends them."""
         self.has_news = True
         for object_id, of_object in news.items():
             if object_id in self.objects:
@@ -81,12 +83,12 @@ class JobRecord(msgspec.Struct, array_like=True):
                 self.due.pop(object_id, None)
 
     def take_waiting(self, object_id: int) -> list[tuple[int, CallNews]]:
-        """Remove and return the news for an object, which becomes due."""
+        """Remove and return an object's undelivered completions, and make the object due."""
         self.make_due(object_id)
         return self.waiting.pop(object_id)
 
     def end_exchange(self) -> None:
-        """Record that the dispatcher knows whether there are orders."""
+        """Record that the dispatcher is up to date on pending requests."""
         self.has_news = False
 
     def set_session(self, session: int, awaiting_seq: int = 0) -> None:
@@ -95,7 +97,7 @@ class JobRecord(msgspec.Struct, array_like=True):
         self.awaiting_seq = awaiting_seq
 
     def end_term(self, *, is_orderly: bool) -> None:
-        """Fence the dispatcher off."""
+        """End the term, which fences the dispatcher."""
         if is_orderly and self.term != NO_TERM:
             self.orderly_terms = [*self.orderly_terms[-_REMEMBERED:], self.term]
         self.term = NO_TERM
@@ -107,27 +109,27 @@ class DispatcherTable(msgspec.Struct, array_like=True):
     """The jobs whose objects call Ray."""
 
     jobs: dict[str, JobRecord] = {}
-    #: The job of each enlisted object.
+    #: The job of each registered object.
     job_of: dict[int, str] = {}
-    #: The objects that are copies of an earlier state, and must not act before a ``resume``. Few may be enlisted.
+    #: The restored copies, whose calls are held until a ``resume``. They need not be registered.
     held: dict[int, None] = {}
     last_term: int = NO_TERM
-    #: The sites from which the ensemble has moved away. Their dispatchers may not know that yet.
+    #: The sites (clusters) that the ensemble has left. Their dispatchers may not know that yet.
     former_sites: list[str] = []
-    #: The former jobs of each object that has any.
+    #: The previous jobs of each object that has any.
     former_jobs: dict[int, list[str]] = {}
-    #: The history of each enlisted object. The keys of a family have that of the family.
+    #: The history of each registered object. The keys of a family use the family's history.
     histories: dict[int, TaskHistory] = {}
 
     def enlist(self, object_id: int, job: str, *, is_held: bool) -> None:
-        """Add an object."""
+        """Register an object with a job."""
         self.job_of[object_id] = job
         self.jobs.setdefault(job, JobRecord()).objects[object_id] = None
         if is_held:
             self.held[object_id] = None
 
     def remove(self, object_id: int) -> list[JobRecord]:
-        """Remove an enlisted object that is deleted, and return the records of its job and of its former jobs."""
+        """Unregister a deleted object, and return the records of its current and previous jobs."""
         records = [self.jobs[job] for job in (self.job_of.pop(object_id), *self.former_jobs.pop(object_id, ()))]
         for record in records:
             record.remove(object_id)
@@ -136,11 +138,11 @@ class DispatcherTable(msgspec.Struct, array_like=True):
         return records
 
     def hold(self, object_id: int) -> None:
-        """Keep an object's calls from leaving."""
+        """Hold back an object's calls until ``release``."""
         self.held[object_id] = None
 
     def release(self, object_ids: Iterable[int]) -> list[int]:
-        """Hold these objects no longer, and return those that were held."""
+        """Stop holding these objects' calls, and return the ids of the objects that were held."""
         released = [object_id for object_id in dict.fromkeys(object_ids) if object_id in self.held]
         for object_id in released:
             del self.held[object_id]
@@ -149,9 +151,9 @@ class DispatcherTable(msgspec.Struct, array_like=True):
     # Environments.
 
     def job_for(self, job: str, environment: JobEnvironment | None, object_ids: Iterable[int] = ()) -> str:
-        """Return the job whose dispatcher is to make calls for a process of ``job`` that has this environment.
+        """Return the job whose dispatcher should make calls for a process of ``job`` with this environment.
 
-        That is a further one if the job's dispatcher has another environment, or is a former one of these objects.
+        That is a derived job name if ``job`` has a different environment, or is a previous job of these objects.
         """
         former = {name for object_id in object_ids for name in self.former_jobs.get(object_id, ())}
         while environment is not None and job in self.jobs and (job in former or not self.jobs[job].suits(environment)):
@@ -159,7 +161,7 @@ class DispatcherTable(msgspec.Struct, array_like=True):
         return job
 
     def expect(self, job: str, environment: JobEnvironment) -> None:
-        """Record the environment with which a caller starts the dispatcher of a result of ``job_for``."""
+        """Record the environment in which a caller is about to start the dispatcher of a job from ``job_for``."""
         record = self.jobs.setdefault(job, JobRecord())
         record.environment = record.environment or environment
 
@@ -172,21 +174,21 @@ class DispatcherTable(msgspec.Struct, array_like=True):
         self.histories[object_id] = history
 
     def note_environment(self, object_id: int, environment: JobEnvironment, *, is_named: bool) -> None:
-        """Record the environment of a creator or an upgrade. An unnamed object never waits: no job could find it."""
+        """Record a creator's or upgrade's environment. An unnamed object never waits for files: no job can claim it."""
         history = self.history_of(object_id)
         earlier = [other for other in history.environments[-_LONGEST_HISTORY:] if other.digest != environment.digest]
         needs_files = environment.has_files and is_named
         self.histories[object_id] = replace(history, environments=(*earlier, environment), needs_files=needs_files)
 
     def note_tasks(self, object_id: int, variables: dict[bytes, str]) -> None:
-        """Add the tasks of an object's present class to its ``TaskHistory.variables``."""
+        """Add the tasks of an object's current class to its ``TaskHistory.variables``."""
         history = self.history_of(object_id)
         if not variables.keys() <= history.variables.keys():
             earlier = dict(list(history.variables.items())[-_LONGEST_HISTORY:])
             self.histories[object_id] = replace(history, variables=earlier | variables)
 
     def go_without_files(self, object_id: int) -> None:
-        """Let an object's calls leave with any dispatcher, until an upgrade brings files again."""
+        """Let any dispatcher submit an object's calls, until an upgrade supplies files again."""
         self.histories[object_id] = replace(self.history_of(object_id), needs_files=False)
 
     def waits_for_files(self, object_id: int) -> bool:
@@ -197,11 +199,15 @@ class DispatcherTable(msgspec.Struct, array_like=True):
         return environment is not None and not environment.has_files
 
     def lacks_files(self, object_id: int, command: ClaimCalls) -> bool:
-        """Return whether they need files, and have none so far. A job may come before a new cluster's dispatcher."""
+        """Return whether an object's calls need files that are missing. A claim may precede a new dispatcher."""
         return self.history_of(object_id).needs_files and not self.jobs[self.job_of[object_id]].has_files_for(command)
 
     def is_upgrade_of_environment(self, object_id: int, command: ClaimCalls) -> bool:
-        """Return whether a claim makes its environment the object's present one."""
+        """Return whether a claim's environment should replace the object's current environment.
+
+        Only an upgrade from this cluster qualifies. Unless it is forced, it must not lose files or revert to an earlier
+        environment.
+        """
         if command.grounds < Grounds.UPGRADE or command.is_guest:  # The files of a guest are in the wrong cluster.
             return False
         if command.grounds is Grounds.FORCED_UPGRADE:
@@ -212,16 +218,16 @@ class DispatcherTable(msgspec.Struct, array_like=True):
             return new.has_files
         *earlier, present = environments
         is_poorer = (present.has_files and not new.has_files) or (bool(present.digest) and not new.digest)
-        # An old worker of a rolling deploy repeats its upgrade when it restarts.
+        # An old worker in a rolling deploy repeats its upgrade when it restarts, and must not roll the object back.
         return not is_poorer and all(other.digest != new.digest for other in earlier)
 
     def change_job(self, object_id: int, job: str) -> None:
-        """Give an enlisted object's later calls to another job, which is none of its former ones."""
+        """Move a registered object's future calls to another job, which must not be one of its previous jobs."""
         self.former_jobs.setdefault(object_id, []).append(self.job_of[object_id])
         self.enlist(object_id, job, is_held=False)
 
     def leave_former(self, object_id: int, job: str) -> None:
-        """Remove an object from a former job, which has none of its calls any more."""
+        """Remove an object from a previous job that no longer has any of its calls."""
         self.jobs[job].remove(object_id)
         self.jobs[job].due.pop(object_id, None)
         self.former_jobs[object_id].remove(job)
@@ -229,7 +235,7 @@ class DispatcherTable(msgspec.Struct, array_like=True):
             del self.former_jobs[object_id]
 
     def begin_term(self, job: str, site: str, environment: JobEnvironment | None) -> JobRecord:
-        """Give a job a new dispatcher."""
+        """Start a new term for a job, because a new dispatcher has attached."""
         record = self.jobs.setdefault(job, JobRecord())
         self.last_term += 1
         record.term = self.last_term
@@ -239,11 +245,11 @@ class DispatcherTable(msgspec.Struct, array_like=True):
         return record
 
     def forget_unused(self) -> None:
-        """Forget the jobs that have neither objects nor a dispatcher."""
+        """Remove the jobs that have neither objects nor a dispatcher."""
         self.jobs = {job: record for job, record in self.jobs.items() if record.objects or record.session}
 
     def move_to(self, site: str, *, is_orderly: bool) -> None:
-        """Prepare for a run that starts from this state. After a restart in one cluster, the dispatchers go on."""
+        """Prepare for a new run from this state. Only a clean restart in the same cluster keeps the dispatchers."""
         sites = dict.fromkeys([*self.former_sites[-_REMEMBERED:], *(record.site for record in self.jobs.values())])
         self.former_sites = [former for former in sites if former not in (site, "")]
         for record in self.jobs.values():

@@ -1,11 +1,13 @@
-"""Check this replica's digests against the leader's in the log, and record where it differs (Rules R25 to R27).
+"""Detect divergence: compare this replica's digests with the leader's digests in the log (Rules R25 to R27).
 
-``execution_notes`` digests replies, and ``comparison_digests`` states. What follows depends on what has differed:
+``execution_recorder`` digests replies, and ``comparison_digests`` digests states. A *repair* replaces a follower's
+state by the leader's snapshot. The reaction depends on what has diverged:
 
-- A reply alone is no fault, since it may have a memory address or the like. Its object is examined.
-- The state of an object is kept here as a fault until the log reports that object (``tables.differing_objects``). Then,
-  and after each further difference, the follower takes the leader's snapshot.
-- Variables and counters belong to no object. The follower takes the leader's snapshot without a report.
+- A divergent reply alone is not a fault, since it may contain a memory address or the like. It triggers a full checksum
+  of its object.
+- A divergent object state is stored here as a fault until a *report* in the log names that object
+  (``tables.differing_objects``). The follower is repaired then, and after each further divergence of the object.
+- Variables (class attributes and globals) and counters belong to no object, and are repaired without a report.
 """
 
 from __future__ import annotations
@@ -26,25 +28,25 @@ from concoord_ray.runtime.pickling.digests.state_digests import find_other_attri
 
 
 class DivergenceChecks(msgspec.Struct, kw_only=True):
-    """The record of one replica's execution. It differs between replicas, and goes wherever a snapshot goes."""
+    """The record of one replica's execution. It differs between replicas, but is included in snapshots."""
 
     objects: ObjectTable
     differing: DifferingObjects
     given_up_checks: GivenUpChecks
-    #: The digests that the leader has yet to log, by slot, in order.
+    #: The local digests of the slots for which the leader has not yet logged its digests, in slot order.
     unchecked: dict[int, OwnDigests]
-    #: By the id of an object that the log has not reported: its first reply that has differed from the leader's since
-    #: their states last agreed; and the first difference of its state.
+    #: For each object that the log has not reported: its first divergent reply since its state last matched the
+    #: leader's; and the first divergence of its state. These names are saved in snapshots.
     other_replies: dict[int, FaultRecord]
     other_states: dict[int, FaultRecord]
     #: By the id of an object or a family: the slot of the last upgrade that has ended its report.
     upgrade_slots: dict[int, int]
-    #: The objects and families whose report an upgrade has ended. Until this replica has the leader's snapshot, their
-    #: differences may be those of the old class, and must not be reported again. So no snapshot has this field.
+    #: The objects and families whose report an upgrade has ended. Until this replica is repaired, a divergence may stem
+    #: from the old class, and must not be reported again. This is not in snapshots, so a repair clears it.
     _upgraded: set[int] = set()
 
     def digests_of(self, slot: int, applied: Applied) -> OwnDigests:
-        """Return this replica's digests of the slot that is being executed. New ones are also put into ``applied``."""
+        """Return the local digests of the slot being executed. If they are new, also add them to ``applied``."""
         own = self.unchecked.get(slot)
         if own is None:
             own = self.unchecked[slot] = OwnDigests(SlotDigests(slot, {}, {}), {})
@@ -57,9 +59,9 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
             del self.unchecked[oldest_slot]
 
     def check(self, logged: SlotDigests, applied: Applied) -> None:
-        """Check this replica's digests of a slot against the leader's. What only one of them has is not compared."""
+        """Compare the local digests of a slot with the leader's. A digest that only one side has is ignored."""
         own = self.unchecked.pop(logged.slot, None)
-        # The leader logs its digests in the order of their slots, so it has none for the earlier ones that are left.
+        # The leader logs its digests in slot order, so it will never log any for the earlier slots that are left.
         if self.unchecked and next(iter(self.unchecked)) < logged.slot:
             self.drop_below(logged.slot)
         if own is None:
@@ -70,7 +72,7 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
             self._check_states(own, logged, applied)
 
     def _note_other_replies(self, own: OwnDigests, logged: SlotDigests, applied: Applied) -> None:
-        """Record which objects have replied otherwise than on the leader, and ask for their examination."""
+        """Record the objects whose replies differ from the leader's, and request a full checksum or repair of each."""
         for fault in own.other_replies(logged, self.objects):
             (object_id,) = fault.objects
             if self.given_up_checks.covers(object_id):  # The leader may still have digested the result.
@@ -83,12 +85,12 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
                 applied.events.append(ReplyDiffered(object_id))
 
     def _check_states(self, own: OwnDigests, logged: SlotDigests, applied: Applied) -> None:
-        """Compare the digests of objects, variables and counters."""
+        """Compare the state digests of objects, variables and counters with the leader's, and record any divergence."""
         for key, (own_budget, own_digest) in own.digests.states.items():
             if key not in logged.states:
                 continue
             leaders_budget, leaders_digest = logged.states[key]
-            if leaders_budget != own_budget:  # The two have read different samples.
+            if leaders_budget != own_budget:  # The two replicas sampled different values.
                 continue
             names = own.names.get(key, ())
             if not is_of_object(key):
@@ -97,11 +99,11 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
             elif leaders_digest != own_digest:
                 attribute = find_other_attribute(own_digest, leaders_digest, names)
                 self._note_other_state(key, attribute, logged.slot, applied)
-            elif key not in self.other_states:  # So another reply before this slot has left no trace.
+            elif key not in self.other_states:  # The states match, so an earlier divergent reply was harmless.
                 self.other_replies.pop(key, None)
 
     def _note_other_state(self, object_id: int, attribute: str, slot: int, applied: Applied) -> None:
-        """Record that an object's state is not the leader's, since ``slot`` or earlier."""
+        """Record that an object's state has diverged from the leader's, at ``slot`` or earlier."""
         if self.objects.find_usable(object_id) is None or self.given_up_checks.covers(object_id):
             return
         fault = FaultRecord((object_id,), attribute, "differs from the leader's", slot=slot, kind=FaultKind.STATE)
@@ -111,13 +113,13 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
             self.other_states.setdefault(object_id, fault)
 
     def _is_tolerated(self, fault: FaultRecord) -> bool:
-        """Return whether a difference of an object only needs the leader's snapshot, and no report."""
+        """Return whether an object's divergence only needs a repair, and no new report."""
         (object_id,) = fault.objects
         awaits_last_repair = self.objects.family_or_own(object_id) in self._upgraded
         return self.differing.find(object_id) is not None or awaits_last_repair or self._is_before_upgrade(fault)
 
     def _is_before_upgrade(self, fault: FaultRecord) -> bool:
-        """Return whether a difference is that of a class whose report an upgrade has ended since."""
+        """Return whether a divergence occurred before an upgrade that has since ended the object's report."""
         return fault.slot < self.upgrade_slots.get(self.objects.family_or_own(fault.objects[0]), 0)
 
     def _ask_for_repair(self, fault: FaultRecord, applied: Applied, *, is_first: bool = False) -> None:
@@ -126,9 +128,9 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
         applied.events.append(ObjectDiffered(fault.slot, is_first=is_first, news=fault if is_news else None))
 
     def list_differences(self) -> tuple[FaultRecord, ...]:
-        """Return a fault of the kind ``STATE`` for each object that differs and is not reported, the earliest first.
+        """Return a ``STATE`` fault for each divergent object that is not yet reported, the earliest first.
 
-        An object that has also replied otherwise contradicts its callers, and has one of the kind ``REPLY`` too
+        An object whose replies also diverged contradicts what its callers were told, and has a ``REPLY`` fault too
         (Rule R27).
         """
         for object_id in list(self.other_states):
@@ -139,8 +141,8 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
         return tuple(sorted(faults, key=lambda fault: fault.slot))
 
     def apply_reports(self, reports: Iterable[FaultRecord], applied: Applied) -> None:
-        """Apply ``Batch.differences``. This replica's faults of those objects end, and it asks for a repair instead."""
-        # Each follower sends its own report, so that of one which lags may come after the upgrade.
+        """Apply the reports in ``Batch.differences``: clear the local faults of those objects, and request a repair."""
+        # Each follower sends its own report, so a lagging follower's report may arrive after the upgrade.
         self.differing.report(report for report in reports if not self._is_before_upgrade(report))
         for faults in (self.other_states, self.other_replies):
             for fault in list(filter(self._is_tolerated, faults.values())):
@@ -154,12 +156,12 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
             applied.events.append(ObjectDiffered(slot, is_first=True))
 
     def forget(self, object_id: int) -> None:
-        """Forget how an object has differed from the leader's, because it is quarantined or deleted."""
+        """Discard the recorded divergence of an object that is quarantined or deleted."""
         self.other_replies.pop(object_id, None)
         self.other_states.pop(object_id, None)
 
     def forget_deleted(self) -> None:
-        """Forget the replies and upgrades of objects that are gone."""
+        """Discard the divergent replies and upgrade slots of deleted objects."""
         self.other_replies = {
             object_id: fault for object_id, fault in self.other_replies.items() if self.objects.info(object_id)
         }

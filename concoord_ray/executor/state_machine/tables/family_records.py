@@ -1,7 +1,9 @@
-"""The state of a family: what it needs to create the object for a key.
+"""The replicated state of a *family*, which creates one object per key on demand.
 
-A family is a named object with the code and methods of its class, but its instance is a ``Blueprint``. So it is
-created, found, stored and quarantined like any other object. ``families.families`` has the rules for its keys.
+A family is a named object with the code and methods of its class, but its instance is a ``KeyTemplate`` that stores the
+constructor's arguments. So it is created, found, stored and quarantined like any other object. A key's object is
+deleted when it is *as new*, meaning indistinguishable from a fresh instance, or when it has been idle for ``idle_ttl``.
+Idle time is measured in *rounds*, each an eighth of that time. ``families`` has the rules.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ class Rounds(msgspec.Struct, array_like=True):
     """When the objects of a family with ``idle_ttl`` were last called. ``families.idle_keys`` has the rules."""
 
     length_ns: int
-    #: The present round: its earliest end, its first slot, and its number.
+    #: The current round: its earliest end, its first slot, and its number.
     end_ns: int
     first_slot: int
     number: int = 0
@@ -38,7 +40,7 @@ class Rounds(msgspec.Struct, array_like=True):
     with_tasks: dict[int, None] = {}
 
     def note_call(self, object_id: int, *, has_tasks: bool) -> None:
-        """Record that an object was called in the present round, or that one of its timers or tasks has run."""
+        """Record that an object was called in the current round, or that one of its timers or tasks has run."""
         self.called[object_id] = self.number
         if has_tasks:
             self.with_tasks[object_id] = None
@@ -46,16 +48,19 @@ class Rounds(msgspec.Struct, array_like=True):
             self.with_tasks.pop(object_id, None)
 
     def advance(self, now_ns: int, slot: int, applied_below: int) -> bool:
-        """Begin the next round if it is time, and return whether it was. ``applied_below`` is the batch's."""
+        """Start the next round if it is due, and return whether it started.
+
+        The leader had executed all slots below ``applied_below`` when it proposed this slot.
+        """
         if now_ns < self.end_ns:
             return False
         self.end_ns = now_ns + self.length_ns
-        # A leader that had not executed the beginning of this round may still have served reads of the last one.
+        # A leader that had not executed the start of this round may still have served reads under the previous round.
         if applied_below <= self.first_slot:
             return False
         self.number += 1
         self.first_slot = slot
-        self.called = dict(self.called)  # Only a copy gives spare memory back.
+        self.called = dict(self.called)  # A dict never shrinks, so copy it to free memory.
         return True
 
     def add_overdue(self, object_id: int) -> None:
@@ -63,14 +68,14 @@ class Rounds(msgspec.Struct, array_like=True):
         self.overdue.append(object_id)
 
     def take_overdue(self, limit: int) -> list[int]:
-        """Remove and return the first objects of that queue."""
+        """Remove and return up to ``limit`` objects from the deletion queue."""
         due_ids = self.overdue[:limit]
         self.overdue = self.overdue[limit:]
         return due_ids
 
 
 class FamilyRounds(dict[int, Rounds]):
-    """The rounds of each family with ``idle_ttl`` that has objects, by its id. No deleted object counts as called."""
+    """The rounds of each non-empty family with ``idle_ttl``, by family id. ``called`` never lists a deleted object."""
 
     def begin(self, family_id: int, length_ns: int, now_ns: int, slot: int) -> Rounds:
         """Begin the first round of a family."""
@@ -82,7 +87,7 @@ class FamilyRounds(dict[int, Rounds]):
         self.pop(family_id, None)
 
     def forget(self, info: ObjectInfo) -> None:
-        """Forget a family, or the object of a key, that is being deleted."""
+        """Remove a family, or the object of a key, that is being deleted."""
         self.end(info.object_id)
         if info.family in self:
             self[info.family].called.pop(info.object_id, None)
@@ -90,9 +95,9 @@ class FamilyRounds(dict[int, Rounds]):
 
 
 class TouchedObjects(dict[int, None]):
-    """The ids of the objects to look at after the slot, since they may have become as new or idle.
+    """The dirty set: ids of the objects to check after the slot, since they may have become as new or idle.
 
-    No snapshot has them, so there are none between two slots.
+    It is not in snapshots, so it must be empty between slots.
     """
 
     def note(self, object_id: int) -> None:
@@ -100,7 +105,7 @@ class TouchedObjects(dict[int, None]):
         self[object_id] = None
 
     def drain(self, take_up_calls: Callable[[list[int]], None]) -> None:
-        """Pass the ids to ``take_up_calls``, and forget them, with those that it has touched itself."""
+        """Pass the ids to ``process``, then clear the set, including any ids that ``process`` has added."""
         take_up_calls(list(self))
         self.clear()
 
@@ -110,18 +115,18 @@ class Blueprint:
     """The arguments with which each object of a family is constructed."""
 
     idle_ttl_s: float | None = None
-    #: By key text, the blueprints of the objects that were constructed before a ``configure``. Such an object is as
-    #: new if it is like an unused one of its own blueprint.
-    earlier: dict[str, Blueprint] = {}  # noqa: RUF012  # Nothing is added to this one.
+    #: By key text, the templates of the objects that were constructed before a ``configure``. Such an object is as new
+    #: if it equals a fresh instance from its own template.
+    earlier: dict[str, Blueprint] = {}  # noqa: RUF012  # This shared default is never added to.
 
     def __init__(self, cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], shared: list[Any]) -> None:
-        """``shared`` has the lock of a family of conditions. Raises what ``prepare`` raises."""
+        """``shared`` contains the common lock of a family of conditions. Raises what ``prepare`` raises."""
         self._args = args
         self._kwargs = kwargs
         self.shared = shared
-        #: An instance that is never called, for ``Primitive._is_as_new``. None if the objects stay until deleted.
+        #: A fresh instance that is never called, for ``Primitive._is_as_new``. None if objects stay until deleted.
         self.new: Any = None
-        #: Whether an object of the present class was found to be picklable. The others are constructed alike.
+        #: Whether an object of the current class was found to be picklable. Later objects are constructed identically.
         self.is_checked = False
         self.prepare(cls)
 
@@ -129,17 +134,20 @@ class Blueprint:
         return "<family>"
 
     def prepare(self, cls: type) -> None:
-        """Prepare to construct objects of ``cls``. Raises TypeError if its constructor does not take the arguments."""
+        """Validate the arguments for ``cls``, and build the fresh instance ``new`` if ``cls`` supports as-new checks.
+
+        Raises TypeError if the constructor does not accept the arguments.
+        """
         self.new = None
         self.is_checked = False
         for blueprint in dict.fromkeys(self.earlier.values()):
-            with contextlib.suppress(TypeError, ValueError):  # If the class refuses them, their objects stay.
+            with contextlib.suppress(TypeError, ValueError):  # Objects of a rejected template are never as new.
                 blueprint.prepare(cls)
         is_ours = cls.__module__.startswith(f"{PACKAGE}.")
         says_when_new = _says_when_new(cls)
         if not self.shared and (says_when_new or is_ours):
             new = self.construct(cls)
-            # A map that begins with items cannot tell whether it still has them.
+            # A map that starts with items cannot tell whether it still has exactly those items.
             if says_when_new and (not is_ours or new._is_as_new(new)):
                 self.new = new
             return
@@ -152,7 +160,7 @@ class Blueprint:
             pass
 
     def replace(self, old: Blueprint, key_texts: list[str]) -> None:
-        """Take the place of ``old``, which has constructed the objects for ``key_texts``, or remembers what has."""
+        """Supersede the template ``old``, remembering which template constructed each existing key's object."""
         earlier = old.earlier
         old.earlier = {}
         self.idle_ttl_s = old.idle_ttl_s
@@ -173,9 +181,9 @@ class Blueprint:
 
 
 def _says_when_new(cls: type) -> bool:
-    """Return whether a class answers ``Primitive._is_as_new`` for all of its state.
+    """Return whether a class implements ``Primitive._is_as_new`` for all of its state.
 
-    A user's subclass may have state that its base does not know of, so an inherited answer does not count.
+    A user-defined subclass may have state that its base does not know of, so an inherited method does not count.
     """
     if getattr(cls, "_is_as_new", Primitive._is_as_new) is Primitive._is_as_new:
         return False

@@ -1,8 +1,8 @@
-"""Run our own checks of an object, and remember those that were given up because they hung or crashed (Rule R25).
+"""Run divergence checks of an object, and track the checks that were abandoned after a hang or crash (Rule R25).
 
-A **check** reads a user's values only to compare the replicas: it digests a result or a state. No call
-depends on it. So its fault record quarantines nothing, but ends all checks of that object until it is upgraded. The
-keys of a family are given up together, or each new one could make all calls wait for ``method_timeout_s`` again.
+A **check** digests a result or a state, only to compare replicas, and may run user code such as ``__getstate__``. No
+call depends on it. Its fault record therefore quarantines nothing, but disables all checks of that object until it is
+upgraded. This applies to all keys of a family, or each new key could stall all calls for ``method_timeout_s`` again.
 """
 
 from __future__ import annotations
@@ -37,18 +37,18 @@ class GivenUpChecks(dict[int, FaultRecord]):
         self.objects = objects
 
     def covers(self, object_id: int) -> bool:
-        """Return whether the checks of an object were given up."""
-        # While an object is resumed, it gets the blame for the checks of all others.
+        """Return whether the checks of an object were abandoned."""
+        # While an object is being resumed, it is blamed for the checks of all other objects.
         return bool(self) and (self.objects.family_or_own(object_id) in self or MARKER.blamed_id in self)
 
     def run(self, object_id: int, check: Callable[..., _T], *arguments: Any) -> _T | None:
-        """Return the result of a check of an object; None if its checks were given up."""
+        """Run a check of an object and return its result, or return None if the object's checks were abandoned."""
         if self.covers(object_id):
             return None
         interrupted = MARKER.save()  # A method may be running, and have woken the call whose result is checked.
         MARKER.mark(self.objects.family_or_own(object_id), "__getstate__", FaultKind.CHECK)
         result = check(*arguments)
-        MARKER.restore(interrupted)  # Not after an exception, for which the check is to blame.
+        MARKER.restore(interrupted)  # Skipped after an exception, so that the check stays blamed.
         return result
 
     def give_up(self, faults: Iterable[FaultRecord]) -> None:
@@ -57,7 +57,7 @@ class GivenUpChecks(dict[int, FaultRecord]):
         self.objects.effects.report_differences()
 
     def forget(self, object_ids: Iterable[int], slot: int) -> None:
-        """Start over with objects that a slot upgrades or deletes, unless their check has failed in that very slot."""
+        """Re-enable the checks of objects that a slot upgrades or deletes, unless they failed in that same slot."""
         for object_id in self.keys() & object_ids:
             if self[object_id].slot < slot:
                 del self[object_id]

@@ -1,4 +1,8 @@
-"""The keepers of an object: the handles of an unnamed one, and the creator of a named one that is not detached."""
+"""Object lifetimes: reference counts for unnamed objects, and the creators of named objects that are not detached.
+
+An unnamed object is deleted when its last handle is gone. A *referrer* is the session of a process or object, or a Ray
+job, that holds a reference. Objects that are not counted are *permanent*.
+"""
 
 from __future__ import annotations
 
@@ -9,34 +13,34 @@ from concoord_ray.protocol.commands import HandleRef
 
 #: A session, by its id, or a job, by its name.
 Keeper = int | str
-#: The ``HandleRef.number`` of an object's reference: for a handle that it has received, and for one in its code.
+#: The ``HandleRef.number`` of a reference held by an object: for a handle in its data, and for a handle in its code.
 IN_DATA = 0
 IN_CODE = 1
-#: Stands for the keepers that a recovery may have lost. It is named like a job of no cluster, so it never ends.
+#: Stands for the referrers that a recovery may have lost. It is named like a job of no cluster, so it never ends.
 LOST_KEEPERS = "/lost"
 
 
 class Keepers:
-    """Counts the references from sessions to unnamed objects, which are deleted when their last handle is gone.
+    """Distributed reference counting for unnamed objects, which are deleted when their last handle is gone.
 
     A session has one ``HandleRef`` for each handle that its process has received. Each reference has its own number, so
-    it does no harm if the process reports the same handle twice. Objects that are not listed here are *permanent*: they
-    live until somebody deletes them.
+    reporting the same handle twice is harmless. Objects that are not listed here are *permanent*: they live until they
+    are explicitly deleted.
 
     A process is *giving* a handle while it sends the handle to other processes. Only the giver keeps the object alive
-    until the receivers report their own references. If the giver dies before it reports that it has finished, nobody
-    knows whether a receiver has the handle. The giver's job then gets a reference, until that job has ended too. If
+    until the receivers report their own references. If the giver dies before it reports that it has finished, it is
+    unknown whether a receiver has the handle. The giver's job then gets a reference, until that job has ended too. If
     the job is unknown, the object becomes permanent.
 
     An object that receives a handle has a reference too, under its own session.
 
-    A session that expires keeps its references, since its process may only be paused. They go when its job has ended.
+    An expired session retains its references, since its process may only be paused. They are removed when its job ends.
     """
 
     def __init__(self) -> None:
         #: The job of each session that has references, if it is known.
         self.jobs: dict[Any, str] = {}
-        #: The counted objects that were at work when their job, or its driver, ended; each with that job.
+        #: The counted objects that were still working when their job or its driver ended, each with that job.
         self.left_workers: dict[int, str] = {}
         #: For each session or job: its references, and whether it is giving each handle to other processes.
         self._of_keeper: dict[Keeper, dict[HandleRef, bool]] = {}
@@ -65,7 +69,7 @@ class Keepers:
         jobs: dict[int, str],
         left_workers: dict[int, str],
     ) -> None:
-        """Replace the contents by what ``stored`` has returned, ``jobs`` and ``left_workers``."""
+        """Replace the contents by the result of ``stored``, and by ``jobs`` and ``left_workers``."""
         self._of_keeper = {}
         self._on_object = {object_id: {} for object_id in objects}
         self.jobs = jobs
@@ -74,7 +78,7 @@ class Keepers:
             self.add(session, (reference,), is_giving=is_giving)
 
     def is_permanent(self, object_id: int) -> bool:
-        """Return whether an object lives until somebody deletes it."""
+        """Return whether an object lives until it is explicitly deleted."""
         return object_id not in self._on_object
 
     def is_kept(self, object_id: int) -> bool:
@@ -94,7 +98,7 @@ class Keepers:
         return [keeper for keeper, _ in self._on_object[object_id]]
 
     def job_of(self, keeper: Keeper) -> str:
-        """Return the job with which a keeper ends. Empty for an object, and if it is unknown."""
+        """Return the job whose end removes a referrer's references. Empty for an object, or if the job is unknown."""
         return keeper if isinstance(keeper, str) else self.jobs.get(keeper, "")
 
     def find_unkept(self) -> list[int]:
@@ -123,7 +127,7 @@ class Keepers:
                     self.jobs[session] = job
 
     def keep_for(self, job: str, objects: Collection[int]) -> None:
-        """Keep objects until a job has ended. Without a job they become permanent."""
+        """Keep objects alive until a job has ended. Without a job they become permanent."""
         if job:
             self.add(job, list(map(HandleRef, objects)))
         else:
@@ -158,11 +162,11 @@ class Keepers:
         return [object_id for keeper in keepers for object_id in self.let_go(keeper, self.kept_by(keeper))]
 
     def note_left_worker(self, object_id: int, job: str) -> None:
-        """Record that a counted object goes on working after its job."""
+        """Record that a counted object is still working after its job has ended."""
         self.left_workers[object_id] = job
 
     def keep_all(self) -> None:
-        """Keep every object for good that has a reference, since others may have been lost with a part of the log."""
+        """Keep every referenced object alive for ever, since a recovery may have lost other references to it."""
         self.keep_for(LOST_KEEPERS, list(filter(self.is_kept, self)))
 
     def forget(self, objects: Collection[int]) -> None:
@@ -182,18 +186,18 @@ class Keepers:
 
 
 class NonDetached(dict[int, tuple[int, str]]):
-    """By the id of each object that ends with its creator: that process's latest session, and ``Create.ends_with``."""
+    """For each object that ends with its creator: the creator's latest session, and ``Create.ends_with``."""
 
     def begin(self, session: int, object_id: int, ends_with: str) -> None:
         """Record that a new object ends with the process of this session."""
         self[object_id] = session, ends_with
 
     def move(self, last_session: int, session: int) -> None:
-        """Record that a process goes on with a new session."""
+        """Record that a process continues with a new session."""
         for object_id, (creator_session, ends_with) in self.items():
             if creator_session == last_session:
                 self[object_id] = session, ends_with
 
     def forget(self, object_id: int) -> None:
-        """Forget an object that is being deleted."""
+        """Remove an object that is being deleted."""
         self.pop(object_id, None)

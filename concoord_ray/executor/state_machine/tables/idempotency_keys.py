@@ -1,13 +1,12 @@
-"""Idempotency keys: the answers of executed calls, by object and by a key that the caller has chosen.
+"""Idempotency keys: the replies to executed calls, by object and by a key that the caller has chosen.
 
-A session makes a call count once within one process. A key does the same across processes, for example for a Ray task
-that is run again.
+A session deduplicates retries within one process. A key does the same across processes, as for a retried Ray task.
 
 Invariants:
 
-- A key is forgotten only when its time is over, or its object is deleted. When the table is full, new keys are refused.
+- A key is removed only when it expires, or its object is deleted. When the table is full, new keys are refused.
 - Which keys exist depends only on the log. A key expires by ensemble time, so it does not matter when ``expire`` runs.
-- Results are pickles, whose sizes differ between replicas. So the limit on bytes only drops results, and never decides
+- Results are pickles, whose sizes differ between replicas. So the byte limit only evicts results, and never decides
   whether a call is executed.
 """
 
@@ -27,7 +26,7 @@ SMALL_RESULT_BYTES = 64
 
 
 class UsedKey(msgspec.Struct, array_like=True, eq=False, gc=False):
-    """The key of a call that was executed, and that call's answer."""
+    """The key of an executed call, and that call's reply."""
 
     object_id: int
     key: str
@@ -37,7 +36,7 @@ class UsedKey(msgspec.Struct, array_like=True, eq=False, gc=False):
     #: The ensemble time of the call.
     used_at_ns: int
     outcome: Outcome
-    #: None if the result was too large, or was dropped to make room for newer ones.
+    #: None if the result was too large, or was evicted for newer results.
     payload: bytes | None
 
 
@@ -83,14 +82,14 @@ class KeyTable:
             self._large_bytes += len(used.payload)
 
     def trim_results(self, limit_bytes: int) -> None:
-        """Drop the oldest large results until the rest fit into ``limit_bytes``. Their keys stay."""
+        """Evict the oldest large results until the remainder fits into ``limit_bytes``. Their keys stay."""
         while self._large_bytes > limit_bytes:
             used, size_bytes = self._large.popitem(last=False)
             used.payload = None
             self._large_bytes -= size_bytes
 
     def expire(self, now_ns: int, ttl_s: float) -> None:
-        """Forget the keys that are ``ttl_s`` old, or older."""
+        """Remove the keys that are at least ``ttl_s`` old."""
         while self._all:
             oldest = next(iter(self._all))
             if now_ns - oldest.used_at_ns < ttl_s * 1e9:
@@ -98,13 +97,13 @@ class KeyTable:
             self._remove(oldest)
 
     def forget(self, object_ids: Iterable[int]) -> None:
-        """Forget all keys of these objects."""
+        """Remove all keys of these objects."""
         for object_id in object_ids:
             for used in list(self._by_object.get(object_id, {}).values()):
                 self._remove(used)
 
     def adopt(self, object_ids: Iterable[int], source: KeyTable) -> None:
-        """Replace the keys of these objects by those that they have in ``source``."""
+        """Replace the keys of these objects by their keys in ``source``, keeping the table in order of age."""
         replaced = set(object_ids)
         keys = [used for used in self if used.object_id not in replaced]
         keys += (used for used in source if used.object_id in replaced)
@@ -113,10 +112,10 @@ class KeyTable:
             self.add(used)
 
     def move(self, old_ensemble: str, new_ensemble: str) -> None:
-        """Rewrite the handles in all stored results, so that they name ``new_ensemble`` instead of ``old_ensemble``.
+        """Rewrite the handles in all stored results after a recovery, to name ``new_ensemble`` for ``old_ensemble``.
 
-        This replaces the id's bytes inside the pickles, which is safe because the ids of ensembles have the same
-        length. If the two ids differ in length, nothing is changed.
+        This replaces the id's bytes inside the pickles, which is safe because ensemble ids have the same length. If the
+        two ids differ in length, nothing is changed.
         """
         old = old_ensemble.encode()
         new = new_ensemble.encode()
@@ -136,7 +135,7 @@ class KeyTable:
 
 
 class WaitingKey(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The key of a parked call. The call has had no effect yet, so the key is not used up."""
+    """The key of a parked call. The call has had no effect yet, so the key is not consumed."""
 
     session: int
     seq: int

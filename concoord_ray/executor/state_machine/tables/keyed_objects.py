@@ -1,7 +1,8 @@
-"""The objects for the keys of families: find them, add them, and tell which blueprint each was constructed from.
+"""Find and add the objects of *families*, which have one object per key, and track each object's constructor arguments.
 
-The object for a key is an ordinary object of the table, with a name such as "users[17]". ``families.families``
-decides when one is created.
+A key's object is an ordinary object of the table, with a name such as "users[17]". The family's instance is a
+*template* with the constructor arguments. A key's object may be deleted when it is *as new*: indistinguishable from a
+fresh instance of its template. ``families.families`` decides when objects are created.
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ class KeyedObjects:
 
     def __init__(self, objects: ObjectTable) -> None:
         self._objects = objects
-        #: Objects for keys that stay even if they are as new. Only the replay of kept calls has any.
+        #: Keys' objects that are not deleted even if they are as new. Only the replay of retained calls pins any.
         self._pinned: Collection[int] = ()
 
     def pin(self, object_ids: Collection[int]) -> None:
-        """Keep these objects even if they are as new."""
+        """Prevent the deletion of these objects even if they are as new."""
         self._pinned = object_ids
 
     def find(self, key: FamilyKey) -> Record | None:
@@ -51,7 +52,7 @@ class KeyedObjects:
         return self._objects.by_id[info.object_id]
 
     def target_of(self, command: Call) -> int:
-        """Return the id of the object that a call is for. If that is a key without an object, return its family's."""
+        """Return the id of a call's target object. If the target is a key without an object, return the family's id."""
         if not command.family_keys or command.method in FAMILY_METHODS:
             return command.object_id
         # A call of a key lists that key first. The other keys are those of locks among the arguments.
@@ -60,7 +61,7 @@ class KeyedObjects:
         return command.object_id if record is None else record.info.object_id
 
     def with_members(self, object_id: int) -> list[Record]:
-        """Return an object, if it exists. A family is followed by the objects for its keys."""
+        """Return an object's record, followed for a family by its keys' objects. Empty if the object does not exist."""
         record = self._objects.record(object_id)
         if record is None:
             return []
@@ -69,7 +70,7 @@ class KeyedObjects:
         return [member for member in self._objects.by_id.values() if member.info.family == object_id]
 
     def add(self, object_id: int, family: Record, key_text: str, group: Group | None = None) -> Record:
-        """Add the object for a key, without an instance. It joins ``group``, or gets a group of its own."""
+        """Add the object for a key, without an instance yet. It joins ``group``, or gets a new group."""
         if group is None:
             group = self._new_group(family, RUNNING)
         name = keyed_name(family.info.name, key_text)
@@ -90,19 +91,19 @@ class KeyedObjects:
         codes = tuple(map(self._objects.library.retain, family.group.codes))
         return Group(codes=codes, installed=family.group.installed, state=state)
 
-    # Blueprints.
+    # Templates.
 
     def blueprint(self, family_id: int) -> Blueprint | None:
-        """Return the blueprint of a family. Return None if the family is deleted, frozen or not loaded."""
+        """Return the template of a family, or None if the family is deleted, frozen or not loaded."""
         family = self._objects.by_id.get(family_id)
         return family.instance if family is not None and family.group.is_running else None
 
     def configure(
         self, family: Record, args: tuple[Any, ...], kwargs: dict[str, Any], shared: Sequence[Record]
     ) -> None:
-        """Give a family other arguments for its next objects. If they are refused, it keeps the present ones.
+        """Replace a family's constructor arguments for future objects. If they are invalid, raise and change nothing.
 
-        ``shared`` are the locks among the arguments.
+        ``shared`` are the locks among the arguments. The arguments are also recorded as text, in ``ObjectInfo.given``.
         """
         cls = family.code.cls
         blueprint = Blueprint(cls, args, kwargs, [record.instance for record in shared])
@@ -123,7 +124,7 @@ class KeyedObjects:
         family.set_blueprint(blueprint, texts)
 
     def forget_blueprint(self, object_id: int) -> None:
-        """Let the object for a key count as one of its family's present blueprint."""
+        """Drop the link from a key's object to an earlier template, so that the family's current template applies."""
         info = self._objects.info(object_id)
         if info is None or not info.key_text:
             return
@@ -132,9 +133,9 @@ class KeyedObjects:
             blueprint.earlier.pop(info.key_text, None)
 
     def unused_instance(self, object_id: int) -> Any:
-        """Return the instance with which to compare a key's object, to see whether it is as new (``Blueprint.new``).
+        """Return the fresh instance with which to compare a key's object, to see whether that object is as new.
 
-        Return None if the object must stay, whatever its state.
+        Return None if the object must not be deleted, whatever its state.
         """
         record = self._objects.by_id.get(object_id)
         if record is None or not record.info.key_text or not record.is_usable or object_id in self._pinned:

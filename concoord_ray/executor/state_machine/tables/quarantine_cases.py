@@ -1,4 +1,9 @@
-"""The records of the objects that are quarantined, or about to be. ``quarantine.quarantine`` has the terms."""
+"""The records of the objects that are quarantined, or about to be. ``quarantine.quarantine`` has the logic.
+
+A *fault record* in the log says that user code crashed or hung, and each affected object gets a *case*. If the fault
+appears only in a replay, the skipped calls were already answered, and must not be lost. These *retained calls* are
+stored in an *incident*: a snapshot plus the following log segment. A *component* is a set of objects resumed together.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +31,13 @@ class QuarantineCase(msgspec.Struct, array_like=True):
     #: The number of calls to replay. A call that involves several objects is counted for only one of them.
     calls: int = 0
     #: Objects with the same component are resumed together. Objects have the same component if they are in one frozen
-    #: group, or one kept call involves them both. The number is the id of the object at fault, unless kept calls have
-    #: joined several groups.
+    #: group, or one retained call involves them both. The number is the id of the object at fault, unless retained
+    #: calls have joined several groups.
     component: int = 0
 
 
 class Incident(msgspec.Struct, array_like=True):
-    """A stretch of the log that could not be replayed for some objects, and a snapshot of the state before it."""
+    """A segment of the log that could not be replayed for some objects, and a snapshot of the state before it."""
 
     snapshot: bytes
     batches: list[Batch] = []
@@ -44,14 +49,14 @@ class QuarantineState(msgspec.Struct, array_like=True):
 
     #: By the id of the quarantined object.
     cases: dict[int, QuarantineCase] = {}
-    #: By the slot at which the incident's stretch of the log ends, which is ``FaultRecord.answered_below``.
+    #: By the slot at which the incident's log segment ends, which is ``FaultRecord.answered_below``.
     incidents: dict[int, Incident] = {}
     #: Fault records that were applied at the slot of their fault. Each stays here until the later slot whose batch
     #: contains it is executed.
     pending: list[FaultRecord] = []
 
     def has_kept_calls(self, object_id: int) -> bool:
-        """Return whether a quarantined object has answered calls that it has yet to replay."""
+        """Return whether a quarantined object has retained calls, which were answered but are not yet replayed."""
         case = self.cases.get(object_id)
         return case is not None and case.incident != NO_INCIDENT
 
@@ -70,7 +75,7 @@ class QuarantineState(msgspec.Struct, array_like=True):
             self.cases[object_id] = QuarantineCase(replace(fault, objects=()), incident, component=component)
 
     def copy_case(self, object_id: int, successor_id: int) -> QuarantineCase:
-        """Give the next object of a key the case of the last one, and return it."""
+        """Copy the case of a key's previous object to its successor, and return the copy."""
         self.cases[successor_id] = replace(self.cases[object_id])
         return self.cases[successor_id]
 
@@ -83,7 +88,7 @@ class QuarantineState(msgspec.Struct, array_like=True):
                     case.component = min(components)
 
     def count_call(self, object_id: int) -> None:
-        """Count a call that is kept for a later replay."""
+        """Count a call that is retained for a later replay."""
         self.cases[object_id].calls += 1
 
     def record_slot(
@@ -91,7 +96,7 @@ class QuarantineState(msgspec.Struct, array_like=True):
     ) -> None:
         """Append a slot's batch, and the records of faults in that slot, to each incident that covers the slot.
 
-        A fault record with ``keeps_calls`` opens an incident. All of them are pending from now on.
+        A fault record with ``keeps_calls`` first opens an incident. Each record stays pending until its log slot runs.
         """
         for fault in fault_records:
             if fault.keeps_calls and fault.answered_below not in self.incidents:
@@ -127,13 +132,13 @@ class QuarantineState(msgspec.Struct, array_like=True):
         return count
 
     def forget(self, ended_ids: Collection[int], slot: int) -> None:
-        """Drop the cases of these objects, and each incident that has ended by this slot and that no case needs."""
+        """Drop the cases of these objects, whose quarantine is over, and each finished incident that no case needs."""
         cases = self.cases
         to_replay = {
             case.component for object_id, case in cases.items() if case.incident and object_id not in ended_ids
         }
         for object_id in ended_ids:
-            # The case stays while another object of the same component has kept calls to replay.
+            # The case stays while another object of the same component has retained calls to replay.
             if cases[object_id].component not in to_replay:
                 del cases[object_id]
         needed = {case.incident for case in cases.values()}
@@ -143,7 +148,7 @@ class QuarantineState(msgspec.Struct, array_like=True):
 
 
 class FrozenHolders:
-    """The scopes that hold something in a frozen group. Their sessions do not list that until the thaw."""
+    """The scopes that hold a grant in a frozen group. Their sessions do not list those grants until the thaw."""
 
     def __init__(self, groups: Iterable[Group]) -> None:
         self._groups: list[Group] = []
@@ -166,7 +171,7 @@ class FrozenHolders:
 class UnreadableObjects(dict[int, str]):
     """Why this process could not load an object from a snapshot, by id. No entry may execute while any is listed.
 
-    The objects of a group come and go together.
+    The objects of a group are added and removed together.
     """
 
     def note_failures(self, failures: dict[Group, str]) -> None:
@@ -174,6 +179,6 @@ class UnreadableObjects(dict[int, str]):
         self.update(sorted((object_id, reason) for group, reason in failures.items() for object_id in group.objects))
 
     def forget(self, group: Group) -> None:
-        """Forget a group that a fault record has frozen, or an upgrade has loaded."""
+        """Remove a group that a fault record has frozen, or an upgrade has loaded."""
         for object_id in group.objects:
             self.pop(object_id, None)

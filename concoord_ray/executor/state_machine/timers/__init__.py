@@ -1,1 +1,1 @@
-"""Fire the timers and alarms of ``core.deadlines`` (``timers``), and notice ``polling`` objects."""
+"""Fire the timers and alarms of ``core.deadlines`` (``timers``), and detect objects that poll (``polling``)."""

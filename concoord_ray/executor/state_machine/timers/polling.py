@@ -1,4 +1,4 @@
-"""Notice which objects poll, and word the status's note on them. This is no part of the replicated state."""
+"""Detect objects that poll with short repeating timers, and warn about them in the status. This is not replicated."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ class PollingWatch:
     """Adds up how long each object has waited for its short timers, period by period."""
 
     def __init__(self, name_of: Callable[[int], str]) -> None:
-        """``name_of`` describes an object by its id. It returns an empty text for one that is gone."""
+        """``name_of`` describes an object by its id, and returns "" for a deleted object."""
         self._name_of = name_of
         self._begin_period(0)
 
     def _begin_period(self, now_ns: int) -> None:
         self._began_ns = now_ns
         self._most_late_ns = 0
-        #: By object id: the number of its timers, the time of the last one, and for how long any has been pending.
+        #: By object id: how many timers fired, when the last one did, and how long at least one was pending.
         self._counts: Counter[int] = Counter()
         self._rang_ns: dict[int, int] = {}
         self._waited_ns: Counter[int] = Counter()
 
     def note_ring(self, object_id: int, alarm: RepeatedAlarm, now_ns: int) -> None:
-        """Record that an alarm is about to ring."""
+        """Add a repeated alarm that is about to fire to its object's waiting time, if it is short or very late."""
         assert alarm.deadline_ns is not None
         delay_ns = alarm.delay_ns
         late_ns = now_ns - alarm.deadline_ns
@@ -45,13 +45,13 @@ class PollingWatch:
         if not self._counts:
             self._began_ns = now_ns
         self._counts[object_id] += 1
-        # The timers of several tasks overlap.
+        # The timers of several tasks overlap, so count at most the time since the object's last timer.
         self._waited_ns[object_id] += min(delay_ns + late_ns, now_ns - self._rang_ns.get(object_id, 0))
         self._rang_ns[object_id] = now_ns
         self._most_late_ns = max(self._most_late_ns, late_ns)
 
     def end_period_if_due(self, now_ns: int) -> PollersSeen | None:
-        """Return the note on a period that has just ended, if objects have polled in it."""
+        """If the measuring period is over, start the next, and return a status notice if any objects polled."""
         length_ns = now_ns - self._began_ns
         if length_ns < _PERIOD_NS:
             return None

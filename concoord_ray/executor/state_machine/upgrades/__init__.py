@@ -1,8 +1,8 @@
-"""Give an object another version of its class.
+"""Upgrade an object to another version of its class.
 
-An ``upgrade`` writes a group's data, loads them with the new code (``class_replacement``), runs ``migrate`` on that
-copy, and swaps it in, unless the ``upgrade_checks`` refuse it. After a change of Python it starts from the bytes.
+An ``upgrade`` pickles a group's data, loads them with the new code (``class_replacement``), runs ``migrate`` on that
+copy, and swaps it in, unless the ``upgrade_checks`` refuse it. After a change of Python it starts from the saved bytes.
 
-An upgrade may end a quarantine, whose replay in turn upgrades the object. So the command's handler is above both, in
-``lifecycle.upgrade_command``.
+An upgrade may end a quarantine, whose replay in turn upgrades the object. So the command's handler is in a layer above
+both, ``lifecycle.upgrade_command``.
 """

@@ -1,7 +1,9 @@
-"""Find out whether an upgrade would break its objects. The checks look at the migrated copy, before it is swapped in.
+"""Check whether an upgrade to a new class would break its objects, by inspecting a migrated copy before the swap.
 
-Each check gives *reasons*: a text that says what would break, and what to do about it. The keys of a family mostly have
-the same reasons, so each text is listed once.
+An upgrade runs no ``__init__``, only the user's ``migrate`` function, and a suspended coroutine frame finishes with its
+old code. So stored values, tasks and timers may not fit the new class. Each check adds **reasons** to refuse: texts
+that say what would break, and what to do about it. A **blocker** is the phrase in a reason that names one broken use.
+The keys of a family (one object per key) mostly have the same reasons, so each text is listed once.
 """
 
 from __future__ import annotations
@@ -72,11 +74,11 @@ class _EditedFields:
         self._defaults = defaults_of(cls, self.added)
 
     def missing_in(self, instance: Any) -> list[str]:
-        """Return the added attributes that an instance lacks."""
+        """Return the added attributes that are missing from an instance."""
         return [name for name in self.added if not _has(instance, name) or self._may_hide_value(instance, name)]
 
     def _may_hide_value(self, instance: Any, name: str) -> bool:
-        """Return whether an attribute is at its default while a removed one has another value, as after a rename."""
+        """Return whether an attribute is at its default while a removed attribute is not, as after a rename."""
         if not self.removed or name not in self._defaults:
             return False
         default = self._defaults[name]
@@ -110,11 +112,11 @@ class Checks:
     """Collects the reasons to refuse one upgrade."""
 
     def __init__(self, constructed: Sequence[str]) -> None:
-        """``constructed`` is ``Upgrade.constructed``."""
+        """Start collecting reasons. ``constructed`` are the attributes that the new constructor always assigns."""
         self._constructed = constructed
-        #: The attributes among those that some object lacks.
+        #: The attributes in ``constructed`` that are missing from some object.
         self._missing: set[str] = set()
-        #: The attributes that the old constructor of such an object has assigned, and the new one does not.
+        #: The attributes that the old constructor of such an object assigned, and the new constructor does not.
         self._removed: set[str] = set()
         #: All keys of a family have the same old class, whose bytecode is read once.
         self._constructed_by: Callable[[type], tuple[str, ...]] = cache(constructed_attributes)
@@ -129,7 +131,7 @@ class Checks:
         return [*first, *self._reasons]
 
     def check_attributes(self, instance: Any, before: Before, load_old_class: Callable[[], type | None]) -> None:
-        """Note the attributes that the new constructor would have given to an object, and that it lacks."""
+        """Record the attributes that the new constructor would have given to an object, and that it is missing."""
         attributes = own_attributes(instance)
         self._added |= attributes - before.attributes
         if attributes.issuperset(self._constructed):  # The usual case, in which the old class need not be loaded.
@@ -140,7 +142,7 @@ class Checks:
         self._removed.update(change.removed)
 
     def check_fields(self, rebuild: Rebuild, instances: Sequence[Any], pending: Sequence[Any]) -> bool:
-        """Note the stored values that lack a new field or attribute of their class. Return whether there are any.
+        """Add a reason for stored values that miss a new field or attribute of their class. Return whether any do.
 
         The values are in the objects' ``instances``, or in the ``pending`` tasks, timers and waiting calls.
         """
@@ -152,7 +154,7 @@ class Checks:
         values = instances_in((*instances, *pending), {change.cls for change in changes}.union(rebuild.left_behind))
         reasons = []
         for old, new in rebuild.left_behind.items():
-            # The class counts, and not the value: one to which ``migrate`` has added a field still has its old methods.
+            # Check the class, not the value: even if ``migrate`` has added a field, the value has its old methods.
             missing = set(constructor_fields(new)).difference(known_fields(old), dir(old))
             if missing and any(type(value) is old for value in values):
                 reasons.append(_explain_move(old, new, sorted(missing)))
@@ -165,7 +167,7 @@ class Checks:
         return bool(reasons)
 
     def _with_added_attributes(self, rebuild: Rebuild) -> Iterator[_EditedFields]:
-        """Yield the edits by which the constructors of stored values assign more attributes, other than fields."""
+        """Yield the edits by which the constructors of stored values assign new attributes, other than fields."""
         for cls in filter(inspect.isclass, rebuild.old_fields):
             fields = constructor_fields(cls)
             for old in rebuild.old_classes(cls):
@@ -177,7 +179,7 @@ class Checks:
                     yield change
 
     def check_task(self, task: Any, upgraded: Mapping[int, Before]) -> None:
-        """Note what a suspended task will miss. ``upgraded`` has the upgraded objects by their identities."""
+        """Add a reason for each use that would fail when a suspended task continues. ``upgraded`` is by identity."""
         for frame in coroutines.all_frames(task):
             for obstacle in _obstacles_of_frame(frame, upgraded):
                 kind = "call" if isinstance(task, coroutines.CallTask) else "task"
@@ -190,7 +192,7 @@ class Checks:
                 )
 
     def check_timers(self, targets: Iterable[Any], upgraded: Mapping[int, Before]) -> None:
-        """Note the pending timers among ``targets`` whose callbacks could not be called."""
+        """Add a reason for each pending timer among ``targets`` whose callback is gone or rejects its arguments."""
         timers = (
             target.primitive for target in targets if isinstance(target, Alarm) and target.deadline_ns is not None
         )
@@ -199,7 +201,7 @@ class Checks:
             if type(timer) is Timer:
                 callback, args = timer._callback, timer._args
                 is_due = True
-            else:  # Most others are of ``loop.call_later``, and asyncio's own.
+            else:  # Most other alarms come from ``loop.call_later``, with asyncio's internal callbacks.
                 callback, args = getattr(timer, "function", None), getattr(timer, "args", ())
                 is_due = identity(getattr(callback, "__self__", None)) in upgraded
             if is_due and (obstacle := _obstacle_of_timer(callback, args)):
@@ -209,12 +211,12 @@ class Checks:
                 )
 
     def check_variables(self, old: Rebuild, old_id: bytes, new: Code) -> list[str]:
-        """Note the variables that methods have changed in the old code, and that would start anew in the new code.
+        """Add a reason for each class attribute or global that methods have changed, and that the upgrade would reset.
 
-        Return the variables of the new code that have such a changed value too. That happens if both versions have the
-        same helper class, or if ``migrate`` has assigned the value.
+        Return the variables of the new code that preserve such a changed value. That happens if both versions share a
+        helper class, or if ``migrate`` has assigned the value.
         """
-        # A replica may have only the stored form of the old code, and must decide as the others do.
+        # A replica may have only the stored form of the old code, and must decide as the other replicas do.
         changed = old.changed_variables(old_id)
         if not changed:
             return []
@@ -225,7 +227,7 @@ class Checks:
             namesakes = _namesakes(name, own_names)
             if not namesakes:  # The variable was removed on purpose.
                 continue
-            # ``migrate`` has moved the value into ``self``, where it hides the class's.
+            # ``migrate`` has moved the value into ``self``, where it shadows the class attribute.
             if last_name(name) in self._added and all(_is_default(new.cls, other) for other in namesakes):
                 continue
             value = old.old_value(old_id, name)
@@ -250,13 +252,13 @@ class Checks:
 
 
 def _namesakes(variable: str, names: list[str]) -> list[str]:
-    """Return the names that a variable has in the new code, where its class or its module may have another."""
+    """Return the names that a variable has in the new code, where its class or its module may have been renamed."""
     exact = [name for name in names if name.rstrip("'") == variable.rstrip("'")]
     return exact or [name for name in names if last_name(name) == last_name(variable)]
 
 
 def _is_default(cls: type, variable: str) -> bool:
-    """Return whether a variable is an attribute of a class or of its bases, which an instance's own one hides."""
+    """Return whether a variable is an attribute of a class or of its bases, which an instance attribute shadows."""
     return any(variable == f"{base.__module__}:{base.__qualname__}.{last_name(variable)}" for base in cls.__mro__)
 
 
@@ -269,6 +271,7 @@ def _explain_attributes(missing: Sequence[str], removed: Sequence[str]) -> str:
 
 
 def _explain_fields(change: _EditedFields, missing: Sequence[str], *, has_pending: bool) -> str:
+    """Return the reason for stored values that miss new fields, with advice that suits the kind of edit."""
     are_fields = missing[0] in constructor_fields(change.cls)
     origin = "this upgrade adds to its fields" if are_fields else "its new __init__ assigns"
     text = f"A stored {change.cls.__qualname__} lacks {', '.join(missing)}, which {origin}."
@@ -314,7 +317,7 @@ def _has(instance: Any, name: str) -> bool:
 
 
 def _obstacles_of_frame(frame: coroutines.Frame, upgraded: Mapping[int, Before]) -> Iterator[str]:
-    """Yield why a frame could not use its object, or a class, in the rest of its function.
+    """Yield the blockers of a suspended frame: uses of its object, or of a class, that would fail after it resumes.
 
     A frame finishes with its old code, but finds the new attributes and methods in ``self``.
     """
@@ -329,7 +332,7 @@ def _obstacles_of_frame(frame: coroutines.Frame, upgraded: Mapping[int, Before])
         return
     # Only code that an upgrade has replaced can meet other versions of classes than it was written for.
     is_older = OLDER in definition.namespace
-    # A frame that has not begun has its whole function before it.
+    # A frame that has not started has yet to run its whole function.
     for use in coroutines.uses_after(definition.source, frame.site.line if frame.position else None):
         # ``super()`` has no value to look at. Python makes it from these two variables.
         if use.variable == "super" and "self" in variables and "__class__" in variables:
@@ -354,9 +357,10 @@ def _obstacles_of_super(cls: type, instance: Any, attribute: str) -> Iterator[st
 
 
 def _obstacle_in_object(instance: Any, before: Before, use: coroutines.LaterUse) -> str:
+    """Return why old code's later ``use`` of an attribute would break on the upgraded object, or "" if it would not."""
     old_class, old = find_definition(getattr(before.cls, "__mro__", ()), use.attribute)
     if not _has(instance, use.attribute):
-        # One that the object has never had is none of the upgrade's doing. Another call may yet assign it.
+        # The upgrade is not to blame for an attribute that the object never had. Another call may yet assign it.
         has_had_it = use.attribute in before.attributes or (old_class and type(old) is not MemberDescriptorType)
         return "is gone" if has_had_it else ""
     new = inspect.getattr_static(instance, use.attribute, None)
@@ -371,7 +375,7 @@ def _obstacle_in_object(instance: Any, before: Before, use: coroutines.LaterUse)
     # The old code awaits the result, which still works if the new method passes on something awaitable.
     if _is_async(old) and not _is_async(new) and not _seems_to_return_awaitable(new, instance):
         return "is no longer async"
-    if _obstacle_in_call(old.__get__(instance, type(instance)), use.arguments):  # That is no fault of the upgrade.
+    if _obstacle_in_call(old.__get__(instance, type(instance)), use.arguments):  # The call was already invalid.
         return ""
     return _obstacle_in_call(getattr(instance, use.attribute), use.arguments)
 
@@ -381,7 +385,10 @@ def _is_async(method: Any) -> bool:
 
 
 def _seems_to_return_awaitable(method: Any, instance: Any) -> bool:
-    """Return whether a plain method returns the result of a call, and uses an async function, asyncio or Ray."""
+    """Guess whether a non-async method returns an awaitable, so that old code can still await its result.
+
+    It must return the result of a call, and use an async function, asyncio or Ray.
+    """
     for function in functions_in(method):
         steps = pairwise(step.opname for step in dis.get_instructions(function))
         if not any(first.startswith("CALL") and second == "RETURN_VALUE" for first, second in steps):
@@ -431,7 +438,7 @@ def _obstacle_of_timer(callback: Any, args: tuple[Any, ...]) -> str:
 
 
 def _binding_error(function: Any, args: tuple[Any, ...], keywords: Mapping[str, Any]) -> str:
-    """Return Python's words for why a function does not take these arguments, or "" if it does."""
+    """Return Python's message for why a function does not accept these arguments, or "" if it does."""
     try:
         read_signature(function, follow_wrapped=False).bind(*args, **keywords)
     except TypeError as error:

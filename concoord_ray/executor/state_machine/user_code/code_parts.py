@@ -1,8 +1,9 @@
 """Find and name the functions, class attributes and globals that belong to a user's classes.
 
-The functions and variables of a ``Code`` are its **parts**. Each part has a name, such as "shop:Shop.sell", and the
-pickled data of objects refer to parts by these names. So an upgrade can load the data with new code, even if the old
-code cannot be loaded any more, as under another version of Python.
+A ``Code`` is a class that was sent by value, with all that it uses. Its functions and **variables** (class attributes,
+globals, closure variables) are its **parts**. Each part has a name, such as "shop:Shop.sell", and the pickled data of
+objects refer to parts by these names. So a restored object still shares a value with the code, and an upgrade can load
+the data with new code, even if the old code cannot be loaded any more, as under another version of Python.
 """
 
 from __future__ import annotations
@@ -46,13 +47,13 @@ from concoord_ray.runtime.safe_repr import identity, type_name
 #: A variable is compared with its initial value by a digest. The digest looks at no more than this many values.
 _BUDGET = 20_000
 _WHOLE_BUDGET = 200_000
-#: Items inside a variable's lists, tuples and dicts get names of their own, down to this many levels of nesting.
+#: Items inside a variable's lists, tuples and dicts get their own names, down to this many levels of nesting.
 _LEVELS = 3
-#: The items of a shared container get a name for each path to them, until this many have been read again.
+#: The items of a shared container get a name for each path to them, until this many have been revisited.
 _MOST_REPEATED_ITEMS = 100_000
 #: Beyond those items, about this many values inside each variable get names.
 _INNER_VALUES = 2000
-#: After the name of a value, this names its ``__dict__``.
+#: The suffix that turns the name of a value into the name of its ``__dict__``.
 _ATTRIBUTES = "[vars]"
 NO_PART: Any = object()
 _WRAPPERS = (classmethod, staticmethod, property, CommandCache, StateProperty)
@@ -63,14 +64,14 @@ class Parts:
     """Finds the functions and variables of classes, and names them, as in "shop:Shop.sell" or "shop:PRICES"."""
 
     def __init__(self, classes: Iterable[Any], *, has_items: bool = True) -> None:
-        """Without ``has_items``, the items of containers and the results of caches get no names of their own."""
+        """Search ``classes``, and transitively the functions they use. ``has_items`` also names container items."""
         self.values: dict[str, Any] = {}
         #: The names of the class attributes and globals.
         self.variables: list[str] = []
-        #: The names of those, and of all else in which code can keep values: the variables of closures, the defaults
+        #: The names of the variables, and of all other mutable storage in code: the variables of closures, the defaults
         #: and attributes of functions, and caches.
         self.changeable: dict[str, None] = {}
-        #: Those of them in which a library keeps its own records, as tenacity does its statistics.
+        #: The changeable parts in which a library stores its internal records, such as tenacity's statistics.
         self.of_libraries: set[str] = set()
         #: For the variables of caches: the cache, and the name of its attribute.
         self.caches: dict[str, tuple[CommandCache, str]] = {}
@@ -78,7 +79,7 @@ class Parts:
         self.namespaces: dict[str, dict[str, Any]] = {}
         #: The variables of closures, by the names of their values.
         self.cells: dict[str, CellType] = {}
-        #: The bytecode of functions, also of nested ones.
+        #: The bytecode of functions, including nested functions.
         self.bytecode: dict[str, CodeType] = {}
         self._has_items = has_items
         #: Views of the classes, modules and functions that were searched.
@@ -102,7 +103,7 @@ class Parts:
         return digest(self.values[name], budget=_BUDGET, seed=0)
 
     def own_variables(self) -> list[str]:
-        """Return the names of all that is changeable, except for caches and for the records of libraries."""
+        """Return the names of all changeable parts, except for caches and the internal records of libraries."""
         return [name for name in self.changeable if not is_of_cache(name) and name not in self.of_libraries]
 
     def shareable(self) -> Iterator[tuple[str, Any]]:
@@ -128,7 +129,7 @@ class Parts:
         return [*self._containers, gc.get_referents(*functions, *cells, *self.cells.values())]
 
     def _see_first_time(self, key: Any) -> bool:
-        """Record that the search has met something, and return whether it had not before."""
+        """Mark ``key`` as visited, and return whether it was new."""
         is_new = key not in self._seen
         self._seen.add(key)
         return is_new
@@ -148,7 +149,7 @@ class Parts:
                 self.variables.append(name)
 
     def _note_if_changeable(self, name: str) -> bool:
-        """List a part as changeable, unless it is code. Return whether it is a variable."""
+        """Record a part as changeable, unless it is code. Return whether it is a variable."""
         kind = type(self.values[name])
         is_variable = not issubclass(kind, _NO_VARIABLES)
         if is_variable:
@@ -159,7 +160,7 @@ class Parts:
         return is_variable
 
     def _add(self, name: str, value: Any, levels: int = _LEVELS) -> str:
-        """Add a value and all that is inside it. Return the name that it has got, which is unique."""
+        """Register a value as a part, and search inside it. Return its name, made unique if necessary."""
         name = _unused_name(name, self.values)
         kind = type(value)
         self.values[name] = value
@@ -176,7 +177,7 @@ class Parts:
         return name
 
     def _note_functions(self, name: str, function_or_wrapper: Any) -> None:
-        """List the functions in a value, for ``_add_function``."""
+        """Queue the functions in a value that were sent by value, for ``_add_function``."""
         for function in functions_in(function_or_wrapper):
             if goes_by_value(function) and not is_dispatcher(function) and self._see_first_time(identity(function)):
                 self._functions.append((name, function))
@@ -200,7 +201,7 @@ class Parts:
                 self._add(f"{name}[{subscript!r}]", item, levels)
 
     def _add_cache(self, name: str, cache: Any) -> None:
-        """Add the results of a cache. Their names have its version, so that an edited function starts without them."""
+        """Register a ``functools`` cache's results. Their names have its version: an edited function starts empty."""
         if type(cache) is not CommandCache or not cache.version or not self._see_first_time(identity(cache)):
             return
         name = self._add(f"{name}/{cache.version.hex()}", cache.entries)
@@ -223,7 +224,7 @@ class Parts:
         return prefix
 
     def _add_function(self, name: str, function: FunctionType) -> None:
-        """Add the globals, outer variables, defaults and attributes of a function, and its nested bytecode."""
+        """Register as parts a function's globals, closure variables, defaults, attributes and nested bytecode."""
         namespace = function.__globals__
         variables = variables_of(function)
         prefix = self._add_namespace(namespace)
@@ -261,13 +262,13 @@ class CodeVariables(Parts):
 
     def __init__(self, classes: Iterable[Any]) -> None:
         super().__init__(classes, has_items=False)
-        names = [name for name in self.values if "'" not in name]  # A name that occurs again has a prime.
+        names = [name for name in self.values if "'" not in name]  # A repeated name ends in a prime.
         self.n_names = len(names)
         self.by_name = {name: self.values[name] for name in names if name in self.changeable}
         self._items = _SeenItems.of(self._searched())
 
     def is_current(self) -> bool:
-        """Return whether a new search would find the same, because nothing was assigned to."""
+        """Return whether a new search would find the same parts, because nothing was reassigned."""
         return self._items.are_still_in(self._searched())
 
 
@@ -275,10 +276,11 @@ class DeepParts(Parts):
     """Also finds the functions anywhere else in a variable, such as a router's handlers, and all that they use."""
 
     def __init__(self, classes: Iterable[Any]) -> None:
+        """Extend the search to functions nested in variables, and then to the default factories of pydantic fields."""
         classes = list(classes)
         super().__init__(classes)
         self._search_from(0)
-        # These come last, since saved data have the names that the other parts get without them.
+        # Factories come last, so that the other parts keep the names under which saved data refer to them.
         n_searched = len(self.values)
         for cls in filter(has_schema, classes):
             for field, factory in default_factories(cls).items():
@@ -303,6 +305,7 @@ class DeepParts(Parts):
                 self._add_function(name, function)
 
     def _note_deep_functions(self, name: str) -> None:
+        """Queue the functions nested in a part, such as a router's handlers, if they have a stable path as a name."""
         root = self.values[name]
         is_variable = name in self.changeable and not is_of_cache(name)
         if is_variable and not is_plain_table(root, _INNER_VALUES):
@@ -321,9 +324,9 @@ class Exports(DeepParts):
     """The classes and parts of a loaded ``Code``, to which pickled data refer. ``group_data`` describes references."""
 
     def __init__(self, code_id: bytes, classes: dict[Any, Any], names: dict[str, Any], slot: int | None) -> None:
-        """``classes`` has the code's classes by the id of their version, and ``names`` those with a name by that.
+        """``classes`` are the code's classes by version id, and ``names`` are the named classes by name.
 
-        ``slot`` is that of the snapshot for which the exports are; None if the data are written without the code.
+        ``slot`` is the slot of the snapshot that is being written; None if the data are written without the code.
         """
         super().__init__(classes.values())
         self._code_id = code_id
@@ -331,15 +334,17 @@ class Exports(DeepParts):
         self._names = names
         self._inner = self._find_inner_values()
         self._add_inner_values()
-        #: The values in the variables that have no path by which to find them again, such as the members of a set of
-        #: functions, and all beyond the limits above. Their names hold for one snapshot, whose code has their table.
+        #: The values in the variables that have no stable path, such as the members of a set of functions, and all
+        #: values beyond the limits above. Their names are valid for one snapshot, which stores their table with the
+        #: code.
         self.unnamed = {} if slot is None else self._find_unnamed(slot)
         self.values |= self.unnamed
 
     def _find_inner_values(self) -> dict[str, Any]:
-        """Return all in the variables whose identity matters, such as the list ``METRICS.times``, by new names.
+        """Name the values inside variables whose identity matters, such as the list ``METRICS.times``, by their paths.
 
-        They count as items, so their names end in a bracket.
+        An object that refers to such a value must still share it after a restore. They count as items, so their names
+        end in a bracket.
         """
         found = {}
         for variable in self.changeable:
@@ -365,6 +370,7 @@ class Exports(DeepParts):
         return NO_PART if dict_of is None else dict_of(holder)
 
     def _find_unnamed(self, slot: int) -> dict[str, Any]:
+        """Number the remaining shareable values inside variables, which have no stable path, for one snapshot only."""
         named = set(map(identity, chain(self.values.values(), self.cells.values(), self.namespaces.values())))
         roots = [self.values[variable] for variable in self.changeable]
         for namespace in self.namespaces.values():
@@ -377,7 +383,7 @@ class Exports(DeepParts):
         return {f"@{slot}.{index}": value for index, value in enumerate(others)}
 
     def _add_inner_values(self) -> None:
-        """Add those of ``_inner`` that have no name yet."""
+        """Register the values of ``_inner`` as parts, unless they already have a name. Cells are always registered."""
         named = set(map(identity, self.values.values())) if self._inner else set()
         for name, value in self._inner.items():
             if type(value) is CellType:
@@ -391,12 +397,12 @@ class Exports(DeepParts):
 
     @cached_property
     def references(self) -> dict[int, tuple[bytes, tuple[Any, ...]]]:
-        """The id of the code and the reference, by the identity of each class, function and variable."""
+        """A map for picklers: (code id, reference) by the identity of each class, function and variable to refer to."""
         references: dict[int, tuple[Any, ...]] = {}
         for name, namespace in self.namespaces.items():
             references[identity(namespace)] = "globals", name
         for name, value in self.shareable():
-            # State in a variable gets its object quarantined. The data must still have it, for the upgrade.
+            # Object state in a variable gets its object quarantined. The data must still contain it, for the upgrade.
             if not is_state(value):
                 references[identity(value)] = "part", name
         for name, cell in reversed(self.cells.items()):
@@ -420,30 +426,30 @@ def _is_constant(value: Any) -> bool:
 
 
 class _SeenItems(NamedTuple):
-    """The items that some containers had at one moment."""
+    """The items that some containers held at one moment."""
 
     lengths: list[int]
     items: list[Any]
 
     @classmethod
     def of(cls, containers: list[Collection[Any]]) -> _SeenItems:
-        """Return the present contents."""
+        """Capture the current contents."""
         return cls(list(map(len, containers)), list(chain.from_iterable(containers)))
 
     def are_still_in(self, containers: list[Collection[Any]]) -> bool:
-        """Return whether the containers have these very items. No user code runs, as it would for ``==``."""
+        """Return whether the containers still hold the identical items. Unlike with ``==``, no user code runs."""
         if list(map(len, containers)) != self.lengths:
             return False
         return all(map(operator.is_, chain.from_iterable(containers), self.items))
 
 
 def whole_digest(value: Any, budget: int = _WHOLE_BUDGET) -> bytes:
-    """Return a digest that also covers where iterators are, such as ``itertools.count``."""
+    """Return a digest that also covers the positions of iterators, such as ``itertools.count``."""
     return digest(value, budget=budget, seed=0, instead=_position)
 
 
 def _position(value: Any) -> list[Any] | None:
-    """Return the values to digest in place of an iterator; None for any other value."""
+    """Return the values to digest instead of an iterator; None for any other value."""
     return list(reduce_iterator(value)[1:]) if is_iterator(type(value)) else None
 
 
@@ -453,7 +459,7 @@ def is_state(value: Any) -> bool:
 
 
 def is_of_cache(name: str) -> bool:
-    """Return whether a part is the results of a cache of ``functools``, or one of them."""
+    """Return whether a part is the results of a ``functools`` cache, or one such result."""
     return "/" in name
 
 
@@ -468,8 +474,8 @@ def last_name(name: str) -> str:
 
 
 def describe_variable(name: str) -> str:
-    """Return the words for a variable with a name such as "shop:Shop.__init__(items)" or "shop:PRICES"."""
-    variable_name, _, _ = name.partition("[")  # The name of an item goes on with its key.
+    """Describe a part with a name such as "shop:Shop.__init__(items)" or "shop:PRICES", for a message to users."""
+    variable_name, _, _ = name.partition("[")  # The name of an item continues with its key.
     module, _, path = variable_name.rstrip("'").partition(":")
     if "/" in path:
         return f"the cache of {path.partition('/')[0]}"

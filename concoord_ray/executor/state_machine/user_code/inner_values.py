@@ -1,6 +1,8 @@
-"""Search the inside of a class attribute or a global: its containers, closures, and ordinary instances.
+"""Traverse the values inside a **variable** (a class attribute or a global): containers, closures and instances.
 
-``places_in`` has a limit, and begins with the newest item of each container. ``values_in`` has none.
+Snapshots use this to find the values that objects may share with a variable, and to name them by a path that is stable
+across a restore. **Plain** values, such as numbers and strings, are skipped. ``locations_in`` yields paths, has a
+limit, and starts with the newest item of each container. ``values_in`` yields only values, and has no limit.
 """
 
 from __future__ import annotations
@@ -27,28 +29,28 @@ from concoord_ray.runtime.pickling.value_parts import PLAIN, are_plain
 from concoord_ray.runtime.safe_repr import identity
 
 _DEEPEST = 16
-#: The members of a larger set count as unordered, since to find out would take too long.
+#: The members of a larger set count as unordered, since checking their types would take too long.
 _LARGEST_SET = 2000
-#: To skip this many numbers or strings takes about as long as to look into one value.
+#: Skipping this many numbers or strings takes about as long as searching one value.
 _PLAIN_PER_VALUE = 8
-#: A step that may lead elsewhere after a snapshot: to a member of a set whose order is not kept, or to a weak one.
+#: A path step that is not stable across a snapshot: to a member of a set whose order is not saved, or a weak referent.
 UNORDERED = "{?}"
 _BUILTIN = frozenset({dict, list, tuple, set, frozenset})
 _PICKLING = "__reduce__", "__reduce_ex__", "__getstate__"
 
 
 class Place(NamedTuple):
-    """A value inside a variable."""
+    """A value inside a variable, with its path."""
 
     value: Any
-    #: The place of the value that holds it. None for the variable's own value.
+    #: The location of the value that contains this value. None for the variable's top-level value.
     parent: Place | None = None
     #: The steps from the variable, such as (".jobs", "[3]").
     steps: tuple[str, ...] = ()
 
 
 def places_in(root: Any, limit: int) -> Iterator[Place]:
-    """Yield the place of a value, and then of about ``limit`` values in it that are not plain, each once."""
+    """Yield the location of ``root``, then depth first those of about ``limit`` non-plain values in it, each once."""
     todo = [Place(root)]
     seen = {identity(root)}
     while todo and limit > 0:
@@ -63,7 +65,7 @@ def places_in(root: Any, limit: int) -> Iterator[Place]:
 
 
 def values_in(roots: list[Any]) -> list[Any]:
-    """Return these values and all in them that are not plain, each once. A ``__dict__`` counts if it is shared."""
+    """Return ``roots`` and all non-plain values reachable from them, each once. A ``__dict__`` counts if shared."""
     found = {identity(root): root for root in roots}
     todo = list(found.values())
     dict_getters: dict[type, Any] = {}
@@ -86,16 +88,16 @@ def values_in(roots: list[Any]) -> list[Any]:
 
 
 def shared_attributes(holder: Any) -> Any:
-    """Return the ``__dict__`` of an instance if a snapshot has it and anything else refers to it, and else None."""
+    """Return an instance's ``__dict__`` if snapshots save it and something else refers to it; otherwise None."""
     kind = type(holder)
     return shared_dict(holder, dict_getter(kind)) if kind.__dictoffset__ and _has_stored_attributes(kind) else None
 
 
 def is_plain_table(root: Any, most_items: int) -> bool:
-    """Return whether a value has only builtin containers and values that hold nothing, among so many items at most.
+    """Return whether a value consists only of builtin containers and leaf values, with at most ``max_items`` items.
 
-    Most variables are such tables, and this runs no Python code for each item, as ``places_in`` does. It skips what the
-    collector does not track, which differs between replicas. So the answer may only be used to save a search.
+    Most variables are such tables, and unlike ``locations_in`` this runs no Python code per item. It skips what the
+    garbage collector does not track, which differs between replicas. So the result may only be used to skip a search.
     """
     containers = [root]
     while _BUILTIN.issuperset(map(type, containers)):
@@ -107,7 +109,7 @@ def is_plain_table(root: Any, most_items: int) -> bool:
 
 
 def _held_by(holder: Any) -> Iterator[tuple[str, Any, Any]]:
-    """Yield each value in a holder, after the format of its step and the argument for that format."""
+    """Yield (format, key, child) for each direct child of ``holder``. ``format.format(key)`` is its path step."""
     kind = type(holder)
     if issubclass(kind, (type, Enum)):
         return
@@ -130,7 +132,7 @@ def _held_by(holder: Any) -> Iterator[tuple[str, Any, Any]]:
 
 
 def _has_stored_attributes(kind: type) -> bool:
-    """Return whether a snapshot has an instance's attributes. Those of a logger lead all over the process."""
+    """Return whether snapshots save an instance's attributes. A logger's, for example, lead all over the process."""
     if kind is SimpleNamespace:
         return True
     if str(kind.__module__).partition(".")[0] in ("builtins", PACKAGE) or issubclass(kind, ModuleType):
@@ -140,7 +142,7 @@ def _has_stored_attributes(kind: type) -> bool:
 
 
 def _entries_of(table: Any) -> Iterator[tuple[str, Any, Any]]:
-    # A snapshot keeps the order that an OrderedDict shows, which may not be that of the dict under it.
+    # A snapshot preserves an OrderedDict's visible order, which may differ from that of the underlying dict.
     base: Any = OrderedDict if issubclass(type(table), OrderedDict) else dict
     for index, (key, value) in zip(count(dict.__len__(table) - 1, -1), reversed(base.items(table))):
         if identity(type(key)) in PLAIN:
@@ -151,11 +153,12 @@ def _entries_of(table: Any) -> Iterator[tuple[str, Any, Any]]:
 
 
 def _members_of(members: Any) -> Iterator[tuple[str, Any, Any]]:
+    """Yield (format, key, member) for a set: by index if its order is stable, else by function name, or UNORDERED."""
     kinds: set[Any] = (
         set(map(type, members)) if type(members) is not WeakSet and len(members) <= _LARGEST_SET else set()
     )
     hash_by_number = all(kind.__eq__ is object.__eq__ and kind.__hash__ is not object.__hash__ for kind in kinds)
-    # Mere ``object()``s change their order, but nothing tells one from another.
+    # Bare ``object()``s change their order, but are indistinguishable.
     is_ordered = bool(kinds) and (hash_by_number or kinds == {object})
     functions = [member for member in members if type(member) is FunctionType] if FunctionType in kinds else []
     n_namesakes = Counter(function.__qualname__ for function in functions)

@@ -3,8 +3,8 @@
 With ``def __init__(self, items=[])``, ``items = []`` in the class body or ``self.config = DEFAULTS``, each Ray actor
 has its own list or dict, since it has its own process. Replicated objects share one, as plain Python objects do.
 
-Nothing here is part of the replicated state. Every replica looks, and the warning is output like any other, so it shows
-once (``protocol.printed_text``).
+Nothing here is part of the replicated state. Every replica checks, and the warning is output like any other, so it
+shows once (``protocol.printed_text``).
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from concoord_ray.runtime.pickling.class_versions.code_digests import digest
 from concoord_ray.runtime.pickling.class_versions.code_versions import sent_version
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 
-#: The values are compared after this many calls of each method, and from then on at most once in the interval.
+#: The values are compared after each of the first calls of a method, and from then on at most once per interval.
 _FIRST_CALLS = 3
 _INTERVAL_NS = 1_000_000_000
-#: The work of a comparison is bounded: it covers so many variables, and so many values in each.
+#: The work of a comparison is bounded: it covers this many variables, and this many values in each.
 _MOST_VARIABLES = 64
 _BUDGET = 200
 _CONTAINERS = (list, dict, set, deque, bytearray)
@@ -43,13 +43,13 @@ class SharedValues:
         self._next_check_ns = 0
 
     def check(self, call: CallContext, method: str, time_ns: int) -> None:
-        """After a call, warn its caller of the values that have changed, unless they were compared a moment ago."""
+        """After a call, warn its caller once about each shared value whose digest has changed. This is rate-limited."""
         if self._calls[method] < _FIRST_CALLS:
             self._calls[method] += 1
         elif time_ns < self._next_check_ns:
             return
         self._next_check_ns = time_ns + _INTERVAL_NS
-        # Each replica looks after other calls, so a ``__getstate__`` must not draw anything from the log.
+        # Replicas check after different calls, so a ``__getstate__`` must have no effect on replicated state.
         with entered(CallContext(ReadOnlyEffects(call.effects, is_in_log=False), 0, 0, "", call.object_id)):
             changed = [name for name, (value, first) in self.unchanged.items() if _digest(value) != first]
         for name in changed:
@@ -58,7 +58,7 @@ class SharedValues:
 
 
 def _is_watched(value: Any) -> bool:
-    """Return whether a value is a container or of a user's class. A library's, as a logger, may change by itself."""
+    """Return whether a value is a container or of a user's class. A library's object may change by itself."""
     kind = type(value)
     return issubclass(kind, _CONTAINERS) or (sent_version(kind) is not None and not issubclass(kind, Enum))
 

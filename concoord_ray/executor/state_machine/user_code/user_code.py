@@ -1,12 +1,12 @@
 """The users' code in a state machine. A snapshot stores it once, apart from the data of the objects that use it.
 
-A ``Code`` is one class together with all classes, functions and globals that it uses and that were sent by value. A
-snapshot pickles a ``Code`` as it is in memory, including the changes that methods have made to class attributes and
-globals.
+A ``Code`` is one class together with all classes, functions and globals that it uses and that were sent by value. Its
+**variables** are its class attributes and globals, which ``code_parts`` names. A snapshot pickles a ``Code`` as it is
+in memory, including the changes that methods have made to variables. A **build** is a suffix of a code's id, which
+makes a separate copy of the same classes, as when an upgrade reloads them.
 
-``code_parts`` gives names to the functions and variables of a ``Code``.
-
-Invariant: a ``Code`` is in the ``Library`` exactly while some group lists it. That depends only on the log.
+Invariant: a ``Code`` is in the reference-counted ``Library`` exactly while some group (the objects that are pickled
+together) lists it. That depends only on the log.
 """
 
 from __future__ import annotations
@@ -63,8 +63,8 @@ class StoredCode(msgspec.Struct, frozen=True):
     id: bytes
     #: "module:Class".
     full_name: str
-    #: The pickle of (the class, the list of all classes in ``Code.classes``, ``Code.unnamed``, corrections), and that
-    #: of the layouts of their sets. Empty until a snapshot is taken.
+    #: The pickle of (the class, the list of all classes in ``Code.classes``, ``Code.unnamed``, corrections), followed
+    #: by the pickle of the layouts of their sets. Empty until a snapshot is taken.
     pickled: bytes = b""
     #: The only version of Python that can load the pickle; None if the class was sent by name, not by value.
     python: tuple[int, int] | None = None
@@ -77,13 +77,13 @@ class StoredCode(msgspec.Struct, frozen=True):
     copies: dict[str, bytes] = {}
     #: The installed packages whose classes the code uses.
     installed: tuple[str, ...] = ()
-    #: The ``whole_digest`` of all ``Parts.changeable`` when the code arrived.
+    #: The ``full_digest`` of each of ``Parts.changeable`` when the code arrived. The name is saved in snapshots.
     initial_whole: dict[str, bytes] = {}
 
     def find_changed(self, parts: DeepParts) -> tuple[str, ...]:
-        """Return the names of the variables that have changed since the code arrived. ``parts`` are those of now."""
+        """Return the names of the variables that have changed since the code arrived, given its current ``parts``."""
         initial = self.initial_whole
-        # 1.0.0rc1 has no first digests of what factories use, which is mostly constants.
+        # 1.0.0rc1 saved no initial digests of what default factories use, which is mostly constants.
         names = (name for name in parts.changeable if name in initial or name not in parts.of_factories)
         return tuple(name for name in names if whole_digest(parts.values[name]) != initial.get(name))
 
@@ -108,20 +108,21 @@ class Code:
     )
 
     def __init__(self, stored: StoredCode) -> None:
+        """Create a ``Code`` in its stored form. It is unloaded until ``set`` gives it the unpickled classes."""
         self.id = stored.id
         self.stored = stored
         self.is_shipped = package_of(stored.full_name) == PACKAGE
         self.cls: Any = None
         #: The classes that were sent by value, by the id of their version.
         self.classes: dict[Any, Any] = {}
-        #: Those of ``classes`` that have a full name, by that name.
+        #: The ``classes`` that have a full name, by that name.
         self.names: dict[str, Any] = {}
         #: The last argument of ``interface_of``, and its result.
         self.interface: tuple[_Interface, _Interface] | None = None
-        #: While a snapshot is loaded: those of its ``Exports.unnamed`` to which data refer.
+        #: While a snapshot is being loaded: the values of its ``Exports.unnamed`` to which data refer.
         self.unnamed: dict[str, Any] = {}
         self._variables: CodeVariables | None = None
-        #: The result of ``find_tasks``, once that was asked for.
+        #: The cached result of ``find_tasks``.
         self.tasks: dict[str, RemoteTask] | None = None
         self.shared = SharedValues({})
         #: The reference count, which ``Library.retain`` and ``Library.release`` maintain.
@@ -129,10 +130,11 @@ class Code:
 
     @classmethod
     def of(cls, code_id: bytes, received: type) -> Code:
-        """Return a new ``Code`` for a class that has just arrived."""
+        """Return a new ``Code`` for a class that has just arrived, with digests to detect changes of its variables."""
         collector = ClassCollector()
         collector.dump(received)
-        # Groups share these objects. A number must not depend on which of them is the first to hash one.
+        # Groups share these objects, so assign their hash numbers now. Otherwise those would depend on who hashes
+        # first.
         for obj, number in zip(collector.plain_objects, series(f"{code_id.hex()}/unhashed"), strict=False):
             give_number(obj, number)
         parts = DeepParts(collector.classes)
@@ -159,7 +161,7 @@ class Code:
         return self.stored.python in (None, PYTHON)
 
     def interface_of(self, methods: dict[str, int], about: About) -> _Interface:
-        """Return ``(methods, about)``, with this release's shipped methods if the class is loaded.
+        """Return ``(methods, about)``, with this release's built-in methods if the class is loaded.
 
         To save memory, objects of the class share an equal pair.
         """
@@ -197,7 +199,7 @@ class Code:
         return self._variables
 
     def find_tasks(self) -> dict[str, RemoteTask]:
-        """Return the Ray tasks and actor classes of the loaded code, by the variables that have them."""
+        """Return the Ray tasks and actor classes of the loaded code, by the variables that hold them."""
         if self.tasks is None:
             values = Parts(self.classes.values()).values
             self.tasks = {name: values[name] for name in sorted(values) if issubclass(type(values[name]), RemoteTask)}
@@ -222,7 +224,7 @@ class Code:
         self.names = {version_of(sent).full_name: sent for sent in reversed(self.classes.values())}
         self.names.pop("", None)
         parts = Parts(self.classes.values(), has_items=False)
-        # A variable that had changed before a snapshot has had its warning.
+        # A variable that had changed before a snapshot has already been warned about.
         watched = (name for name in parts.own_variables() if name not in self.stored.changed)
         self.shared = SharedValues({name: parts.values[name] for name in watched})
 
@@ -276,13 +278,13 @@ class Library:
         self.codes = {stored.id: Code(stored) for stored in stored_codes}
         #: The classes of every loaded ``Code``, by the id of their version.
         self.by_id: dict[Any, Any] = {}
-        #: How many loaded codes have each of these classes.
+        #: How many loaded codes contain each of these classes.
         self._counts: Counter[Any] = Counter()
 
     def code_for(self, code_id: bytes, pickled: bytes, build: bytes = b"") -> Code:
         """Return the ``Code`` for a pickled class in a command.
 
-        The library's own ``Code`` is returned if it is already loaded, or if methods have changed its variables.
+        The library's existing ``Code`` is returned if it is already loaded, or if methods have changed its variables.
         Otherwise a new ``Code`` is made from ``pickled``. With a ``build``, it shares only the classes of that build.
         """
         code_id += build
@@ -303,12 +305,15 @@ class Library:
         return next((build.removeprefix(code_id) for build in builds if build[:ID_BYTES] == code_id), b"")
 
     def code_of(self, cls: type) -> Code:
-        """Return the ``Code`` for an unpickled class: the library's own if it is loaded, or else a new ``Code``."""
+        """Return the ``Code`` for an unpickled class: the library's if that is loaded, or else a new ``Code``."""
         known = self.codes.get(version_of(cls).id)
         return known if known is not None and known.cls is not None else Code.of(version_of(cls).id, cls)
 
     def retain(self, code: Code) -> Code:
-        """Count one more user of a ``Code``, and add it if it is new. Return the library's ``Code`` of that id."""
+        """Increment a ``Code``'s reference count, adding it if it is new. Return the library's ``Code`` of that id.
+
+        If the library's ``Code`` is still pickled, it takes over the loaded classes of ``code``.
+        """
         known = self.codes.get(code.id)
         if known is None:
             known = self.codes[code.id] = code
@@ -332,7 +337,7 @@ class Library:
         return known
 
     def release(self, code: Code) -> None:
-        """Undo ``retain``."""
+        """Decrement a ``Code``'s reference count. At zero, remove it, and its classes unless other codes share them."""
         code.users -= 1
         if code.users:
             return
