@@ -6,12 +6,12 @@ can run it. **The Ray actors around the roles are in** ``on_ray.cluster.actors``
 Every role has these:
 
 - ``messaging``: its connections and ticks, and the directory of members.
-- ``process``: the priority and memory of its process, and its end at the first error.
+- ``process``: the priority and memory of its process, and fail-stop behaviour.
 - ``persistence``: when it writes to ``storage``.
 - ``telemetry``: its metrics and events.
 
 A replica also has these:
 
 - ``replication``: its pure core, with batches, reads and leases on top of consensus.
-- ``supervision``: the child process in which it runs the ``executor``, and with that all user code.
+- ``supervision``: the child process that runs the ``executor``, and therefore all user code.
 """

@@ -1,9 +1,10 @@
 """Run an acceptor as a process: step the core (``paxos.acceptor``), persist, then answer.
 
-With ``storage=`` its records are synced to its log, in groups (``group_commit``). Otherwise they are appended to an
-unsynced ``Journal``, which takes no system call on the event loop.
+With ``storage=`` its records are synced to its log by group commit (``group_commit``). Otherwise they are appended to
+an unsynced ``Journal``, which needs no system call on the event loop.
 
-An acceptor connects only to the registries; replicas connect to it.
+An acceptor connects only to the registries; replicas connect to it. Its **incarnation** is a random id that is stored
+with its data, so an acceptor that has lost its data is a new member, and votes only once a view names it (Rule P3).
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ logger = logging.getLogger(__name__)
 _TRUNCATIONS_PER_SEGMENT = 4
 #: With ``storage=``, how often an acceptor checks that its files are still there.
 _CHECK_INTERVAL_S = 1.0
-#: Without it, how often the journal's newest records go to its file, and so how soon it catches up after a full disk.
+#: Without ``storage=``, how often the journal's newest records go to its file, or are retried after a full disk.
 _JOURNAL_INTERVAL_S = 0.25
 
 
@@ -50,6 +51,7 @@ class AcceptorRole(MessageHandler):
     """One acceptor of one ensemble."""
 
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
+        """Open the acceptor's data first, since the member's identity includes the incarnation stored there."""
         self._data = _open_storage(boot) if boot.config.storage else _open_journal(boot, process)
         #: With ``storage=``, the acceptor answers nothing until it has stored the ``EnsembleMetadata``, which a restart
         #: needs.
@@ -80,7 +82,7 @@ class AcceptorRole(MessageHandler):
             if isinstance(self._data, DurableStorage):
                 self._commits = GroupCommit(self._append, loop, self.broken)
             await self.messenger.start()
-        except BaseException:  # Otherwise the next attempt would find the data in use, and begin without them.
+        except BaseException:  # Otherwise the next attempt would find the directory locked, and start without data.
             await self._close_data()
             raise
         if self._core.view is None or self._lacks_metadata:
@@ -119,7 +121,7 @@ class AcceptorRole(MessageHandler):
             self._storage_fault = ""
 
     def _repair(self, storage: DurableStorage) -> None:
-        """Write removed files again. If that fails, the acceptor keeps voting, and its status shows the error."""
+        """Rewrite data files that were deleted externally. On failure, keep voting and show the error in the status."""
         with self._storage_lock:
             if storage.is_intact:  # A commit was just replacing a segment.
                 return
@@ -142,7 +144,10 @@ class AcceptorRole(MessageHandler):
         self._data.close()
 
     async def _join(self) -> None:
-        """Join the first view. Later views come with the phase 1 messages of their leaders."""
+        """Wait for the first view, store the ensemble's metadata, and join the view if it names this incarnation.
+
+        Later views arrive with the phase 1 messages of their leaders.
+        """
         view = await self._discovery.view()
         if self._commits is not None and self._lacks_metadata:
             # No later answer is sent before the metadata is durable.
@@ -170,7 +175,7 @@ class AcceptorRole(MessageHandler):
     def _perform(self) -> None:
         """Write the core's records, and then send its messages.
 
-        In the other order, a crash in between would take back a promise or a vote that a leader has counted (Rule P2).
+        In the other order, a crash in between would revoke a promise or a vote that a leader has counted (Rule P2).
         """
         outputs = self._core.outputs.take()
         if type(self._data) is Journal:
@@ -236,6 +241,7 @@ def _is_current(metadata: EnsembleMetadata | None, boot: Boot) -> bool:
 
 
 def _open_journal(boot: Boot, process: ProcessInfo) -> Journal:
+    """Open the unsynced journal of an acceptor without ``storage=``, in the directory with the most recent data."""
     limits = Limits(
         growth_bytes=_TRUNCATIONS_PER_SEGMENT * boot.config.snapshot_log_bytes,
         check_interval_s=boot.config.disk_retry_s,
@@ -243,14 +249,14 @@ def _open_journal(boot: Boot, process: ProcessInfo) -> Journal:
     )
 
     def open_data(directory: Path) -> Journal:
-        # With a shared incarnation, an empty directory could later pass for the one with the votes (Rule P3).
+        # Each directory draws its own incarnation, or an empty one could pass for the one with the votes (Rule P3).
         return Journal(directory, process.shared_memory, limits, incarnation=secrets.randbits(63))
 
     return open_furthest(boot.data_directory(process.temp_dir), open_data)
 
 
 def _open_storage(boot: Boot) -> DurableStorage:
-    """Open the acceptor's directory. If it is corrupt, rename it, and start as a new acceptor."""
+    """Open the acceptor's directory. If it is corrupt, rename it, and start as a new acceptor with no votes."""
 
     def open_data(directory: Path) -> DurableStorage:
         return DurableStorage(

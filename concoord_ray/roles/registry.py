@@ -1,4 +1,4 @@
-"""Run a registry: receive every member's report, and push the directory to every connection.
+"""Run a registry, for service discovery: collect the members' reports, and push that directory to every connection.
 
 Ray declares unreachable machines dead, and restarts their members elsewhere, while the old processes may still run. So
 two processes may report with the same index. The registry keeps listing the process that it already knows until that
@@ -24,7 +24,7 @@ from concoord_ray.roles.process.fail_stop import exit_broken
 
 logger = logging.getLogger(__name__)
 
-#: How often the directory is pushed even if it has not changed, as a sign of life.
+#: How often the directory is pushed even if it has not changed, as a heartbeat.
 _PUSH_INTERVAL_S = 1.0
 #: A member is listed as late when it has not reported for this long.
 _LATE_AFTER_S = 1.0
@@ -33,7 +33,7 @@ _ASK_INTERVAL_S = 5.0
 
 
 class RegistryRole(MessageHandler):
-    """One registry of one ensemble. It knows only what it was told over connections that are still open."""
+    """One registry of one ensemble. It has only soft state: the reports from connections that are still open."""
 
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
         self.messenger = Messenger(boot, process, discovery, self)
@@ -80,7 +80,7 @@ class RegistryRole(MessageHandler):
             self._push_soon()
 
     def _record(self, report: MemberReport) -> None:
-        """Keep a report, unless another process at the same index is still being heard from."""
+        """Store a report, unless another process at the same index is still being heard from."""
         key = (report.member.role, report.member.index)
         known = self._members.get(key)
         now_s = time.monotonic()
@@ -102,7 +102,7 @@ class RegistryRole(MessageHandler):
         return Directory(tuple(self._members.values()), tuple(late))
 
     def _push_soon(self) -> None:
-        """Push the directory at the end of the event loop's turn, so that a burst of reports causes only one push."""
+        """Push the directory at the end of the event loop iteration, so that a burst of reports causes one push."""
         if not self._is_push_scheduled:
             self._is_push_scheduled = True
             asyncio.get_running_loop().call_soon(self.messenger.fail_stop.step, self._push)
@@ -117,6 +117,7 @@ class RegistryRole(MessageHandler):
             self._push()
 
     async def _exit_when_replaced(self) -> None:
+        """Poll Ray for the registry with this index, and exit if Ray has restarted it as another process."""
         while True:
             await asyncio.sleep(_ASK_INTERVAL_S)
             try:

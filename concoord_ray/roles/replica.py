@@ -1,12 +1,15 @@
 """Run a replica as a process: step ``replication.replica_core`` (consensus and clients), and execute what is decided.
 
-The path of a command: ``receive`` gets a client's frame, and the core queues its entry. If no slot is in flight it is
-proposed at once; otherwise ``_flush``, at the end of the loop's turn, proposes all queued entries in batches, one slot
-each. The acceptors' answers come to ``receive``, the decision goes to the ``supervisor``, and ``_executed`` gives the
-results to the core. Each of these steps ends with ``_perform``, which sends what the core has asked for.
+The path of a command: ``receive`` gets a client's frame, and the core queues its entry. If no slot is in flight the
+entry is proposed at once; otherwise ``_flush``, at the end of the event loop iteration, proposes all queued entries in
+batches, one slot each. The acceptors' votes come to ``receive``, the decision goes to the ``supervisor`` of the
+executor (the child process that runs user code), and ``_executed`` gives the results to the core. Each of these steps
+ends with ``_process_outputs``, which performs the I/O that the pure core has requested.
 
-Other subjects have their own modules: the start from a snapshot (``seeding``), taking snapshots
-(``snapshot_requests``), the disk (``snapshot_store``), the archive (``archiver``), and ticks (``replica_timers``).
+A **run** is the ensemble from one start to its stop. The **directory** lists the members' addresses. A **fault record**
+is a log entry that skips a call which crashed or hung. Other modules handle the start from a snapshot (``bootstrap``),
+taking snapshots (``snapshot_requests``), the disk (``snapshot_store``), the archive in object storage (``archiver``),
+and ticks, which an idle or **quiescent** replica skips (``replica_timers``).
 """
 
 from __future__ import annotations
@@ -86,11 +89,11 @@ class ReplicaRole(MessageHandler):
         self._archiver: Archiver | None = None
         self._starting: asyncio.Task[None] | None = None
         self._is_flush_scheduled = False
-        #: For the reconciler, which starts their dispatchers.
+        #: The Ray jobs that have no dispatcher. They are reported to the reconciler, which starts dispatchers.
         self._unserved_jobs: tuple[str, ...] = ()
         #: The decisions that a new leader does not execute yet, see ``_hold``.
         self._held: list[Decided] = []
-        #: The view and the leadership of which the registries were last told.
+        #: The view and the leadership that were last reported to the registries.
         self._view: View | None = None
         self._was_leader = False
         #: Whether the ensemble is being stopped, so that clients' messages are ignored and no replies are sent.
@@ -119,7 +122,7 @@ class ReplicaRole(MessageHandler):
         self._starting = self.messenger.fail_stop.watch(asyncio.get_running_loop().create_task(self._begin()))
 
     async def _begin(self) -> None:
-        """Wait for the first view, and join consensus with the newest state that this replica has."""
+        """Wait for the first view, and join consensus with the newest local state: from disk, or the bootstrap one."""
         me = self.messenger.me
         config = self._config
         view = await self._discovery.view()
@@ -165,9 +168,9 @@ class ReplicaRole(MessageHandler):
         return await asyncio.to_thread(bytes, await requested)
 
     async def seed(self, snapshot: bytes) -> None:
-        """Give the replica the snapshot from which its run starts, and wait until that is on disk and loaded.
+        """Give the replica the bootstrap snapshot of its run, and wait until that is on disk and loaded.
 
-        So the replica can serve as soon as the first view is decided.
+        The replica can then serve as soon as the first view is decided.
 
         Raises ConfigurationError if the replica has already started without that snapshot.
         """
@@ -178,7 +181,7 @@ class ReplicaRole(MessageHandler):
         await self.seeding.is_done.wait()
 
     def stop_serving(self) -> int:
-        """Stop serving clients for good, and return the slot below which this replica may have answered calls."""
+        """Stop serving clients permanently, and return the slot below which this replica may have answered calls."""
         self._is_ending = True
         if self._core is None:
             return 0
@@ -188,7 +191,8 @@ class ReplicaRole(MessageHandler):
     async def save(self, slot: int) -> None:
         """At an orderly stop, write every slot below ``slot`` to disk: to the log files, and if possible a snapshot.
 
-        The replica first waits until these slots are compared with the leader's, and repaired if they differ.
+        The replica first waits, up to a timeout, until these slots are checked against the leader's digests and any
+        divergence is repaired, so that it does not save a divergent state.
         """
         core = self._core
         store = self._snapshot_store
@@ -196,7 +200,7 @@ class ReplicaRole(MessageHandler):
             return
         until_s = time.monotonic() + _CATCH_UP_S
         while time.monotonic() < until_s:
-            # A difference has the slot at which it was found, and may have begun earlier.
+            # A divergence records the slot at which it was found, but may have begun earlier.
             has_difference = core.anti_entropy.differences or core.state.differs_from_leader
             if core.checked_slot >= slot and not (has_difference or core.state.fault_records.fault):
                 break
@@ -220,13 +224,13 @@ class ReplicaRole(MessageHandler):
         if self._core is not None:
             self._core.batcher.propose_digests(time.monotonic())
             is_done = self._core.replica.hand_over(index, time.monotonic())
-        self.messenger.fail_stop.step(self.tick, time.monotonic())  # This tells the clients.
+        self.messenger.fail_stop.step(self.tick, time.monotonic())  # This notifies the clients.
         return is_done
 
     def end_run(self, successor: Successor | None = None) -> None:
-        """If this replica leads, now or later, have it stop serving for good and release the archive (Rule A4).
+        """If this replica leads, now or later, have it stop serving permanently and release the archive (Rule A4).
 
-        Without an archive this only sends the clients to ``successor``, so call ``stop_serving`` first.
+        Without an archive this only redirects the clients to ``successor``, so call ``stop_serving`` first.
         """
         if self._archiver is not None:
             self._archiver.writer.is_asked_to_end = True
@@ -254,8 +258,9 @@ class ReplicaRole(MessageHandler):
 
     @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
+        """Feed messages from a peer or client to the core, propose at once if possible, and perform the I/O."""
         core = self._core
-        if core is None:  # Not started yet: peers and clients send again.
+        if core is None:  # Not started yet: peers and clients will retry.
             self.seeding.ask_for_patience(source, messages)
             return
         now_s = time.monotonic()
@@ -305,13 +310,14 @@ class ReplicaRole(MessageHandler):
 
     @override
     def tick(self, now_s: float) -> None:
+        """Do the periodic work of the executor, core, archiver and disk, and become quiescent if all are idle."""
         was_resting = self._rest.is_resting
         self._rest.is_resting = False
         core = self._core
         supervisor = self._supervisor
         if core is None:
             if supervisor is not None and self.seeding.snapshot is not None:
-                supervisor.tick(now_s)  # Loading the seed may hang.
+                supervisor.tick(now_s)  # Loading the bootstrap snapshot may hang.
             return
         self._monitor.watch(core.replica, core.quarantined)
         if supervisor is None:
@@ -323,7 +329,7 @@ class ReplicaRole(MessageHandler):
             self._archiver.tick(now_s)
         store = self._snapshot_store
         store.tick(now_s)
-        if not self._is_ending:  # The pause of a restart looks like rest, but callers wait for the leader's snapshot.
+        if not self._is_ending:  # A stopping replica looks idle, but callers are waiting for the leader's snapshot.
             store.schedule.record_memory(supervisor.status.used_bytes, core.applied_slot, is_at_rest=was_resting)
         self._take_snapshot_if_needed()
         if supervisor.is_idle and not self._is_displaced:
@@ -331,11 +337,12 @@ class ReplicaRole(MessageHandler):
 
     @override
     def broken(self, error: BaseException) -> None:
-        """End the role. This is also called when the executor or the disk has failed. The other replicas go on."""
+        """End the role. This is also called when the executor or the disk has failed. The other replicas continue."""
         self.messenger.end(error)
 
     @override
     def report(self, report: MemberReport) -> MemberReport:
+        """Add this replica's progress and health to the report that the registries get, for the ensemble's status."""
         core = self._core
         supervisor = self._supervisor
         if core is None:
@@ -404,9 +411,9 @@ class ReplicaRole(MessageHandler):
     def _displace(self, core: ReplicaCore, listed: Member) -> None:
         """Become passive while the directory names another process at this index; become active again when it does not.
 
-        ``listed`` is the replica that the directory names. A passive replica gives up leadership and does not tick.
-        It must not become leader again, because without ticks it could not step down. Nor can it become leader, because
-        only ticks start and advance an election.
+        Ray may restart a replica elsewhere while the old process still runs. ``listed`` is the process that the
+        directory names. A passive replica steps down and does not tick. Without ticks it could not step down again, but
+        it cannot become leader either, because only ticks start and advance an election.
         """
         was_displaced = self._is_displaced
         self._is_displaced = listed != self.messenger.me
@@ -414,14 +421,14 @@ class ReplicaRole(MessageHandler):
             logger.warning("%s stands aside: %s has replaced it", self.messenger.me, listed)
             now_s = time.monotonic()
             core.replica.abdicate(now_s)
-            core.tick(now_s)  # This tells the clients.
+            core.tick(now_s)  # This notifies the clients.
 
     # The outputs of the core and of the executor.
 
     def _perform(self) -> None:
-        """Carry out what the core has asked for since the last time, in order.
+        """Perform the core's pending I/O in order: send to peers, restore a snapshot, execute, and reply to clients.
 
-        This runs for every message, so each step is written out here, behind a test that mostly fails.
+        This runs for every message, so each step is inlined, behind a cheap test that is usually false.
         """
         core = self._core
         supervisor = self._supervisor
@@ -473,14 +480,14 @@ class ReplicaRole(MessageHandler):
         return held
 
     def _replace_state(self, core: ReplicaCore, supervisor: Supervisor, snapshot: ChunkedBytes) -> None:
-        """Restore a snapshot. If it is another replica's, write one soon, since the disk may have a wrong state."""
+        """Restore a snapshot. If it is a peer's, write a local snapshot soon, since the disk may hold a wrong state."""
         supervisor.restore(snapshot)
         core.state.to_restore = None
         self._held = []
         self._snapshot_store.schedule.want(header(snapshot).next_slot)
 
     def _announce_changes(self, core: ReplicaCore) -> None:
-        """Tell the registries of a new view, and of the beginning or end of a leadership."""
+        """Notify the registries of a new view, and of the beginning or end of a leadership."""
         replica = core.replica
         if replica.view is not self._view:
             self._view = replica.view
@@ -493,7 +500,7 @@ class ReplicaRole(MessageHandler):
         self._monitor.watch(replica, core.quarantined)
 
     def _executed(self, applied: Applied | None, reads: list[Reply | Reading]) -> None:
-        """Give the core the results of a job's slots, and the replies to its reads."""
+        """Pass the executor's results for slots (``applied``) and reads to the core, and handle the role's events."""
         core = self._core
         if core is None:
             self.seeding.note_loaded(applied)
@@ -520,7 +527,7 @@ class ReplicaRole(MessageHandler):
         self._perform()
 
     def _flush(self) -> None:
-        """Propose the queued commands, at the end of the loop's turn or for an alarm."""
+        """Propose the queued commands, at the end of the event loop iteration or for an alarm."""
         self._is_flush_scheduled = False
         if self._core is None:
             return
@@ -564,8 +571,8 @@ class ReplicaRole(MessageHandler):
             self._snapshot_requests.take_if_needed(core, self._supervisor, self._archiver)
 
     def _wake(self) -> None:
-        """Tick at the usual interval again, if this replica is resting."""
+        """Resume ticking at the usual interval, if this replica is quiescent."""
         if self._rest.is_resting and self._supervisor is not None:
             now_s = time.monotonic()
             self._rest.end(now_s)
-            self._supervisor.tick(now_s)  # Or the next tick would count the rest as time of the method that runs then.
+            self._supervisor.tick(now_s)  # Or the next tick would charge the idle time to the method that runs then.

@@ -1,1 +1,1 @@
-"""Where votes, snapshots and the log are kept: on a member's ``disk``, and in an ``archive`` in object storage."""
+"""Where votes, snapshots and the log are stored: on a member's ``disk``, and in an ``archive`` in object storage."""

@@ -1,11 +1,11 @@
-"""A member's start parameters (``Boot``), and the directory of members by which it finds the others.
+"""A member's start parameters (``Boot``), and the directory of members by which it finds its peers.
 
-The directory is a hint, never an authority. Every member reports to every registry over a lasting connection; when that
-closes, the registry drops the member. Registries push the whole directory, which is small, to every connection,
-regularly and after each relevant change.
+The directory is a hint, never an authority. Every member reports to every **registry** (a discovery service) over a
+persistent connection; when that closes, the registry drops the member. Registries push the whole directory, which is
+small, to every connection, regularly and after each relevant change.
 
-A member that a registry does not name may still run: it has just started, or lost a connection. So ``DirectoryCache``
-keeps known members for a while; connecting to one that is gone does no harm.
+A member that a registry does not list may still be running: it has just started, or lost a connection. So
+``DirectoryCache`` retains known members for a while; connecting to a member that is gone does no harm.
 """
 
 from __future__ import annotations
@@ -43,13 +43,13 @@ class Boot(msgspec.Struct, frozen=True):
     generation: int = 0
     #: The id of the ensemble's run. A run lasts from one start to the next shutdown (``records.run_plan``).
     run_id: str = ""
-    #: The ids of the ensembles that a recovery has replaced by this one.
+    #: The ids of the ensembles that a recovery has replaced with this ensemble.
     replaced: tuple[str, ...] = ()
     #: The name of the data directories, if that is not the ensemble's id (``Plan.data_name``).
     data_name: str = ""
     #: The first of the runs that have followed one another in this cluster (``Plan.first_run_id``).
     first_run_id: str = ""
-    #: Whether the ensemble has begun without a state (``Plan.is_first``).
+    #: Whether the ensemble started without any saved state (``Plan.is_first``).
     is_first: bool = True
 
     def __repr__(self) -> str:
@@ -89,7 +89,7 @@ def gateway_index(node_id: str) -> int:
 
 
 class MembersChanged(Exception):
-    """The ensemble has passed from one run to another. A client must forget the members of the first."""
+    """The ensemble has passed from one run to another. A client must discard the members of the earlier run."""
 
     def __init__(self, boot: Boot | None = None) -> None:
         #: The parameters for a client of the other run, if they are known.
@@ -123,23 +123,22 @@ class ArchiveReport(msgspec.Struct, frozen=True, array_like=True):
     next_slot: int
     snapshot_slot: int
     snapshot_bytes: int
-    #: For how long the archive has lacked an executed slot; 0 if it has them all.
+    #: For how long an executed slot has been missing from the archive; 0 if none is missing.
     lag_s: float
     #: Whether this leader has written to the archive.
     has_written: bool
     #: Why the last request has failed; else empty.
     error: str = ""
-    #: Whether the run has stopped serving for good, and whether the archive has its release.
+    #: Whether the run has stopped serving permanently, and whether it has written its release to the archive.
     is_ending: bool = False
     is_released: bool = False
-    #: If another run has taken the archive without a release, a text that says so; else empty.
+    #: If another run has claimed the archive without a release, a text that says so; else empty.
     fenced: str = ""
     #: Whether the fenced run has saved its last state. ``fenced`` then says where.
     is_saved: bool = False
-    #: All that a restore needs was there, at a moment after the archive had got every slot below this one.
+    #: Everything that a restore needs was verified to exist, after every slot below this one had been archived.
     checked_slot: int = -1
-    #: The last ``Manifest``, encoded, without its members. The next leader goes on from it if all manifests are
-    #: deleted.
+    #: The last ``Manifest``, encoded, without its members. The next leader continues from it if all are deleted.
     last_manifest: bytes = b""
 
     @property
@@ -149,7 +148,7 @@ class ArchiveReport(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_working(self) -> bool:
-        """Whether the archive has a state, and this leader keeps that up to date."""
+        """Whether the archive contains a state, and this leader keeps it up to date."""
         return self.has_written and self.next_slot >= 0 and not (self.error or self.is_late)
 
     @property
@@ -168,8 +167,8 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     #: The newest view that the member knows, None before the first.
     view: View | None = None
     is_leader: bool = False
-    #: Replicas: every slot below this one has been applied. It does not fall while slots are executed again, since a
-    #: backup or a restart takes it for the end of the answered calls.
+    #: Replicas: every slot below this one has been applied. It does not decrease while slots are re-executed, since a
+    #: backup or a restart treats it as the end of the answered calls.
     applied_slot: int = 0
     #: Replicas: the user code that has been executing for longer than a moment, as "object.method"; else empty.
     executing: str = ""
@@ -195,11 +194,11 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     data_fault: str = ""
     #: Replicas with an archive: set by the leader, and by a replica that knows that the run is over; else None.
     archive: ArchiveReport | None = None
-    #: Replicas: warnings of the objects that differ between them. Reports to the registries leave this field empty.
+    #: Replicas: warnings about objects that diverge between replicas. Reports to the registries leave this field empty.
     divergences: tuple[Divergence, ...] = ()
     #: Replicas: the last jumps of wall time that they have seen as the leader, within the last day; as texts.
     clock_jumps: tuple[str, ...] = ()
-    #: The leader: the indices of the replicas that have not caught up, its own too, and the length of the decided log.
+    #: The leader: the indices of the lagging replicas, possibly including itself, and the length of the decided log.
     lagging: tuple[int, ...] = ()
     decided_slot: int = 0
     #: Replicas: the highest fencing token in the slots that they have applied.
@@ -220,11 +219,11 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     certificates: tuple[tuple[int, int], ...] = ()
     #: Replicas: the sizes in the last snapshot that they have taken or restored. Not in reports to the registries.
     sizes: Sizes = Sizes()
-    #: Replicas: a note on the objects that poll; else empty. Not in reports to the registries.
+    #: Replicas: a notice about the objects that poll; else empty. Not in reports to the registries.
     polling: str = ""
     #: Replicas: the Ray jobs that need a dispatcher, and have none with a session.
     unserved_jobs: tuple[str, ...] = ()
-    #: Replicas: the notes of ``Usage``. Not in reports to the registries.
+    #: Replicas: the status notices of ``Usage``. Not in reports to the registries.
     state_notes: tuple[str, ...] = ()
     #: Replicas: the warnings of ``Usage``. Not in reports to the registries.
     state_warnings: tuple[str, ...] = ()
@@ -240,7 +239,7 @@ class Directory(msgspec.Struct, frozen=True, array_like=True, tag=41, tag_field=
     """Registry to every connection: the reports of all members that are connected to it."""
 
     members: tuple[MemberReport, ...]
-    #: Those of the members whose next report is overdue, although their connections are open.
+    #: The members whose next report is overdue, although their connections are open.
     late: tuple[Member, ...] = ()
 
     def registries(self) -> dict[int, tuple[Address, int]]:
@@ -273,7 +272,7 @@ class AskDirectory(msgspec.Struct, frozen=True, array_like=True, tag=44, tag_fie
 
 
 class Moved(msgspec.Struct, frozen=True, array_like=True, tag=48, tag_field="type"):
-    """Leader to client: my run has released the archive to another cluster. Forget its members, and ask these."""
+    """Leader to client: my run has released the archive to another cluster. Drop its members; use these registries."""
 
     registries: tuple[tuple[Member, Address], ...]
 
@@ -288,16 +287,16 @@ class _PushPeriod(msgspec.Struct):
 class DirectoryCache:
     """Merges the directories that the registries push to this process.
 
-    The attribute ``directory`` has the latest report for each role and index.
+    The attribute ``directory`` holds the latest report for each role and index.
 
-    **A member is forgotten** if no registry has listed it for ``forget_after_s``, and at least one registry kept
-    pushing during all that time, with no gap above ``silent_after_s``. By then every running member that can reach that
-    registry has reported to it. The period starts again when a registry starts, restarts, or comes back after a pause
-    or a lost connection. So no member is forgotten while all registries are away.
+    **A member is evicted** if no registry has listed it for ``evict_after_s``, and at least one registry kept pushing
+    during all that time, with no gap above ``silent_after_s``. By then every running member that can reach that
+    registry has reported to it. The period restarts when a registry starts, restarts, or comes back after a pause or a
+    lost connection. So no member is evicted while all registries are unreachable.
 
-    **Never forgotten** are members that are connected to us; members that the newest view names (acceptors by
+    **Never evicted** are members that are connected to this process; members that the newest view names (acceptors by
     incarnation, replicas by index); and the newest registry of each ordinal, through which a forked client process
-    finds the other members. A member that was forgotten wrongly returns as soon as a registry names it.
+    finds the other members. A member that was evicted wrongly returns as soon as a registry lists it.
     """
 
     def __init__(self, silent_after_s: float, forget_after_s: float) -> None:
@@ -305,13 +304,14 @@ class DirectoryCache:
         self._silent_after_s = silent_after_s
         self._forget_after_s = forget_after_s
         self._push_periods: dict[Member, _PushPeriod] = {}
-        #: Time when each known member was last named by a registry, or connected to us.
+        #: When each known member was last listed by a registry, or connected to this process.
         self._known_at_s: dict[Member, float] = {}
 
     def merge(self, registry: Member, pushed: Directory, now_s: float, is_connected: Callable[[Member], bool]) -> None:
-        """Merge a directory that ``registry`` has pushed into ``directory``.
+        """Merge the directory that ``registry`` has pushed, and evict members that have long been unlisted.
 
-        ``is_connected`` says whether a member is connected to this process.
+        Eviction needs a registry that has pushed without a gap for the whole timeout, since only then has every running
+        member had time to report to it. Members for which ``is_connected`` is true are never evicted.
         """
         period = self._note_push(registry, now_s)
         latest = {}
@@ -330,7 +330,10 @@ class DirectoryCache:
         self.directory = directory
 
     def _note_push(self, registry: Member, now_s: float) -> _PushPeriod:
-        """Prolong a registry's period, or begin another after a gap, and return it. Drop those that ended long ago."""
+        """Extend a registry's period of uninterrupted pushes, or start a new one after a gap, and return it.
+
+        A registry's omission of a member counts only after a long such period. Periods that ended long ago are dropped.
+        """
         self._push_periods = {
             other: period
             for other, period in self._push_periods.items()

@@ -1,8 +1,11 @@
 """Provide what every role needs: connections, the directory, reports to the registries, and ticks.
 
-A role consists of a pure core and a ``Messenger``: the latter receives frames and calls the role; the role steps
-its core, and sends what the core asks for. Nothing in between awaits, so no other step runs between a step and its
-sends. An error in a step ends the role, see ``fail_stop``.
+A role (acceptor, replica or registry) consists of a pure core and a ``Messenger``; clients use one too. The messenger
+receives frames and calls the role, which steps its core and sends the core's output. Nothing in between awaits, so no
+other step runs between a step and its sends. An error in a step ends the role, see ``fail_stop``.
+
+Members report to the **registries**, which push the **directory** of all members' addresses. A replacement registry has
+a higher index but the same **ordinal**. A **run** is the ensemble from one start to its stop; each has new members.
 """
 
 from __future__ import annotations
@@ -50,10 +53,10 @@ _REPORT_INTERVAL_S = 0.5
 #: Once a member has been silent for this long, another process with the same index may replace it, even if its
 #: connection is still open. The silent member's process or node may be paused.
 SILENT_AFTER_S = 2.5
-#: Time before a member that no registry names is forgotten. Longer than any running member takes to find a restarted
+#: Time before a member that no registry lists is evicted. Longer than any running member takes to find a restarted
 #: registry.
 _FORGET_AFTER_S = 60.0
-#: This is on the path of every message, and a global is found faster than a member of an enum.
+#: This is on the path of every message, and a global is looked up faster than an enum member.
 _REGISTRY = Role.REGISTRY
 
 
@@ -78,7 +81,7 @@ class MessageHandler:
         """Check timeouts. Called every ``tick_interval_s``, if that is set, after pending messages were received."""
 
     def report(self, report: MemberReport) -> MemberReport:
-        """Fill in the role's own fields of a report for the registries, and return the report."""
+        """Fill in the role-specific fields of a report for the registries, and return the report."""
         return report
 
     def broken(self, error: BaseException) -> None:
@@ -123,9 +126,9 @@ class Messenger(PeerHandler):
         self._heard_at_s: dict[Member, float] = {}
         #: Set by a client that has long had no leader. The ensemble may have moved, so it asks for the registries.
         self.is_leaderless = False
-        #: The registries of the run that has last said ``Moved``. Ray and endpoints may name them for a while longer.
+        #: The registries of the run that last sent ``Moved``. Ray and endpoints may list them for a while longer.
         self._departed_registries: set[Member] = set()
-        #: Whether the registries that Ray names next are of another run than those that it has named before.
+        #: Whether the registries that Ray lists next belong to a different run than the previous ones.
         self._has_run_changed = False
         self._first_secret = boot.secret
         self._tick_interval_s = tick_interval_s
@@ -143,10 +146,10 @@ class Messenger(PeerHandler):
 
     @property
     def has_new_secret(self) -> bool:
-        """Whether the ensemble has another secret than this process began with.
+        """Whether the ensemble's secret has changed since this process started.
 
-        A gateway's name depends on the secret. So it then leaves its place in the directory to a new gateway, and only
-        serves the clients that it has.
+        A gateway's name depends on the secret. So a gateway then leaves its directory entry to a new gateway, and only
+        serves its existing clients.
         """
         return self.boot.secret != self._first_secret
 
@@ -175,14 +178,14 @@ class Messenger(PeerHandler):
         for task in self._tasks:
             task.cancel()
         ending = [task for task in self._tasks if task is not asyncio.current_task()]
-        if ending:  # Cancelled tasks need further turns of the loop, which may be closed next.
+        if ending:  # Cancelled tasks need further iterations of the loop, which may be closed next.
             await asyncio.wait(ending, timeout=CLOSE_TIMEOUT_S)
         await self.peers.close()
 
     def end(self, error: BaseException) -> None:
         """End the process after an error that the role must not survive; Ray restarts it.
 
-        After a ``StorageError`` the role closes its connections at once, so that the others see it leave. But the
+        After a ``StorageError`` the role closes its connections at once, so that its peers see it leave. But the
         process ends only after ``disk_retry_s``, to limit the rate of restarts, since a disk fault lasts for a while.
         """
         if not isinstance(error, StorageError):
@@ -227,7 +230,7 @@ class Messenger(PeerHandler):
         return self._handler.report(report)
 
     def registries_sought(self) -> str:
-        """Return a text for errors: where each registry is, as far as known, and whether it answers."""
+        """Return a text for error messages: each registry's last known address, and whether it answers."""
         known = {ordinal_of(member.index): address for member, address in self.peers.targets(Role.REGISTRY).items()}
         connected = set(map(ordinal_of, self._registries))
         texts = []
@@ -245,9 +248,9 @@ class Messenger(PeerHandler):
         self._handler.directory_changed(directory)
 
     def follow(self, registries: Sequence[tuple[Member, Address]]) -> None:
-        """Leave the members of a run that has handed the ensemble over, and connect to its successor's registries."""
+        """Disconnect from a run that has handed the ensemble over, and connect to its successor's registries."""
         left = self.peers.targets(Role.REGISTRY).keys() - dict(registries).keys()
-        if left:  # A repeat of the same ``Moved`` must not clear it.
+        if left:  # A duplicate ``Moved`` must not clear the set.
             self._departed_registries = left
         self._forget_members()
         self.peers.aim(Role.REGISTRY, (Target(member, address) for member, address in registries))
@@ -257,7 +260,7 @@ class Messenger(PeerHandler):
         self.peers.send(to, to_payload(message), urgent=type(message) in URGENT)
 
     def tell_registries(self) -> None:
-        """Report to all registries now."""
+        """Send this member's report to all registries now. Clients and superseded gateways do not report."""
         if self._process is None or self.has_new_secret:
             return
         # The registries push every report to every process, so the fields that only the status needs are left out.
@@ -297,7 +300,7 @@ class Messenger(PeerHandler):
     @override
     def received_from_peer(self, member: Member, payloads: list[Payload]) -> None:
         """Decode a member's payloads, and pass the messages to the role. Drop payloads that cannot be decoded."""
-        if self.fail_stop.is_half_way:  # This is ``FailStop.step`` written out, since it runs for every message.
+        if self.fail_stop.is_half_way:  # ``FailStop.step`` is inlined here, since this runs for every message.
             return
         if member.role is _REGISTRY:
             self._heard_at_s[member] = time.monotonic()
@@ -360,7 +363,7 @@ class Messenger(PeerHandler):
             await asyncio.sleep(max(0.0, began_s + _REPORT_INTERVAL_S - time.monotonic()))
 
     def _is_any_registry_silent(self, now_s: float) -> bool:
-        """Return whether some ordinal has no registry that was heard from lately. A registry counts itself as heard."""
+        """Return whether some ordinal has no registry that was heard from recently. A registry counts itself."""
         silent_before_s = now_s - SILENT_AFTER_S
         heard = {
             ordinal_of(registry.index)
@@ -378,7 +381,10 @@ class Messenger(PeerHandler):
                 self.send(member, AskDirectory())
 
     async def _look_for_registries(self) -> None:
-        """Ask Ray where the registries are now. If Ray cannot reach a registry, keep its last address."""
+        """Ask Ray for the registries' current addresses, and connect. If Ray cannot reach one, keep its last address.
+
+        If a new run has replaced the ensemble's members, adopt its parameters and drop the old run's members.
+        """
         try:
             answering = await self._discovery.registries()
         except MembersChanged as change:
@@ -400,7 +406,7 @@ class Messenger(PeerHandler):
         self._connect_to_registries(named)
 
     def _connect_to_registries(self, named: dict[Member, Address]) -> None:
-        """Connect to the registries that Ray has named, and stay connected to those that none of them replaces."""
+        """Connect to the registries that Ray has listed, and to the known ones that no listed registry replaces."""
         newest_index = {ordinal_of(index): index for index in sorted(registry.index for registry in named)}
         targets = []
         for registry, address in self.peers.targets(Role.REGISTRY).items():
@@ -413,7 +419,7 @@ class Messenger(PeerHandler):
         self.peers.aim(Role.REGISTRY, targets)
 
     def _adopt(self, boot: Boot) -> None:
-        """Take over the parameters of another run. Connections that depend on those that differ are made anew."""
+        """Adopt the parameters of another run, and reconnect if the secret or the frame limit has changed."""
         before = self.boot
         self.boot = boot
         if (before.secret, before.config.max_frame_bytes) != (boot.secret, boot.config.max_frame_bytes):
@@ -421,7 +427,7 @@ class Messenger(PeerHandler):
             self._forget_members(keeps_gateways=before.secret == boot.secret)
 
     def _forget_members(self, *, keeps_gateways: bool = True) -> None:
-        """Disconnect from all members, and forget them. Gateways normally stay: they belong to their nodes."""
+        """Disconnect from all members, and clear the directory. Gateways normally stay: they belong to their nodes."""
         gateways = tuple(report for report in self.directory.members if report.member.role is Role.GATEWAY)
         self.peers.aim(Role.REGISTRY, ())
         self._directory_cache = DirectoryCache(SILENT_AFTER_S, _FORGET_AFTER_S)
@@ -435,7 +441,7 @@ class Messenger(PeerHandler):
         interval_s = self._tick_interval_s
         now_s = time.monotonic()
         assert interval_s is not None
-        if self.was_away(now_s) and not has_received:  # Read the sockets before anyone is suspected of silence.
+        if self.was_away(now_s) and not has_received:  # Read the sockets before any peer is suspected of silence.
             tick = partial(self._tick, has_received=True)
             self._ticker = asyncio.get_running_loop().call_later(interval_s / 4, self.fail_stop.step, tick)
         else:

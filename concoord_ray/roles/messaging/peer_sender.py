@@ -1,4 +1,4 @@
-"""Send the messages of consensus to other members, without repeating a large value that is still on its way."""
+"""Send consensus messages to other members, and suppress retransmissions of large values that are still in flight."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from concoord_ray.roles.messaging.wire import URGENT, encode, to_payload
 #: A value above this size is large.
 _LARGE_BYTES = 64 << 10
 _WITH_VALUES = frozenset((P1b, P2a, Decisions))
-#: A large value is not sent again until this many retransmission intervals after its last copy has left the process.
+#: A large value is not resent until this many retransmission intervals after its last copy has left the process.
 _PATIENCE = 8
 
 
@@ -31,7 +31,7 @@ class PeerConnections(Protocol):
     """The connections to peers; implemented by ``net.peers.Peers``."""
 
     def has_room(self, to: Member, /) -> bool:
-        """Return whether the send queue to a member is short enough to take more data."""
+        """Return whether the send queue to a member is short enough to accept more data."""
 
     def send_position(self, to: Member, /) -> SendProgress | None:
         """Return the offset after the last byte queued for a member, or None if the member is not connected."""
@@ -69,7 +69,7 @@ class _InFlight(msgspec.Struct, eq=False):
     """A large message that was sent, and probably has not arrived yet."""
 
     large: _LargeMessage
-    #: The place of its end in the connection's stream. None if the connection has closed.
+    #: The offset of its end in the connection's stream. None if the connection has closed.
     end: SendProgress | None
     left_at_s: float = 0.0
 
@@ -98,7 +98,7 @@ class _PeerQueue:
             self._in_flight[key] = sent
 
     def update(self, now_s: float, patience_s: float) -> None:
-        """Record which messages have left this process. Forget messages that left at least ``patience_s`` ago."""
+        """Record which messages have left this process. Those that left ``grace_s`` ago are presumed delivered."""
         waiting = self._waiting
         left = self._left
         while waiting and waiting[0].has_left:
@@ -111,17 +111,17 @@ class _PeerQueue:
                     del self._in_flight[key]
 
     def has(self, key: _SlotKey) -> bool:
-        """Return whether a message in flight has this slot."""
+        """Return whether a message in flight contains this slot."""
         return key in self._in_flight
 
 
 class PeerSender:
-    """Sends a core's messages to peers, and suppresses repeats of a large value that is still on its way.
+    """Sends a core's messages to peers, and suppresses retransmissions of a large value that is still in flight.
 
-    The core repeats every message that is not answered within ``retransmit_interval_s``. Sending 50 MB takes longer
-    than that, and the repeats would fill the network. So a large value is not sent while the peer's connection has no
-    room, or while a copy is still queued or has only just left. This is safe, because TCP loses nothing while the
-    connection lasts. If the peer does miss the value, a later repeat or the peer's catch-up delivers it.
+    The core retransmits every message that is not answered within ``retransmit_interval_s``. Sending 50 MB takes longer
+    than that, and the copies would fill the network. So a large value is not sent while the peer's connection is full,
+    or while a copy is still queued or has only just left. This is safe, because TCP loses nothing while the connection
+    lasts. If the peer does miss the value, a later retransmission or the peer's catch-up delivers it.
     """
 
     def __init__(self, peers: PeerConnections, retransmit_interval_s: float) -> None:
@@ -130,7 +130,7 @@ class PeerSender:
         self._queues: dict[Member, _PeerQueue] = {}
 
     def send(self, sends: Sequence[Send], now_s: float) -> None:
-        """Send messages. Skip a large one if its receiver's send queue is full, or a copy is already on its way."""
+        """Send messages. Skip a large message if its receiver's send queue is full, or a copy is already in flight."""
         peers = self._peers
         is_alone = len(sends) == 1
         for send in sends:
@@ -144,7 +144,7 @@ class PeerSender:
                     peers.send(member, payload, urgent=type(message) in URGENT)
 
     def disconnected(self, member: Member) -> None:
-        """Forget what was in flight to a member: it may be lost."""
+        """Stop tracking the messages in flight to a member, since they may be lost and must be resent."""
         self._queues.pop(member, None)
 
     def _send_large(self, send: Send, large: _LargeMessage, now_s: float) -> None:

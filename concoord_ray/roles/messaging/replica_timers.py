@@ -1,4 +1,4 @@
-"""When a replica ticks: at a fixed interval while it works, less often at rest, and in between for an alarm."""
+"""When a replica ticks: at a fixed interval while busy, less often while quiescent, and in between for an alarm."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from concoord_ray.roles.process.fail_stop import FailStop
 from concoord_ray.roles.replication.replica_core import ReplicaCore
 
 TICK_INTERVAL_S = 0.02
-#: A replica that has had work ticks at that interval for at least this long. At rest it ticks only when something is
-#: due, but at least once in ``_LONGEST_REST_S``.
+#: A replica that has had work ticks at that interval for at least this long. While quiescent it ticks only when
+#: something is due, but at least once in ``_MAX_SLEEP_S``.
 _AWAKE_S = 1.0
 _LONGEST_REST_S = 0.5
 #: The resolution of the event loop's timers. They may be early by as much.
@@ -23,13 +23,13 @@ class Rest:
     """Skips the ticks at which nothing would be due. Waking up is most of what an idle replica costs."""
 
     def __init__(self, messenger: Messenger) -> None:
-        #: Whether the next tick has been put off. The tick itself clears this.
+        #: Whether the next tick has been deferred. The tick itself clears this.
         self.is_resting = False
         self._messenger = messenger
         self._awake_until_s = 0.0
 
     def begin_if_quiet(self, core: ReplicaCore, now_s: float) -> None:
-        """Put off the next tick until the core has something due, unless it has work, or has had some lately."""
+        """Defer the next tick until the core has something due, unless it has work, or has had work recently."""
         self.is_resting = now_s >= self._awake_until_s and core.is_at_rest(now_s)
         if self.is_resting:
             rest_s = min(core.rest_s(now_s) + 2 * _LEAST_WAIT_S, _LONGEST_REST_S)
@@ -53,7 +53,7 @@ class AlarmTimer:
         self._timer: asyncio.TimerHandle | None = None
 
     def set_if_near(self, core: ReplicaCore) -> None:
-        """Have ``ring`` called at the core's next deadline, if that is an alarm and is near."""
+        """Schedule ``fire`` for the core's next deadline, if that is an alarm and is near."""
         if not self.is_next or self._timer is not None:
             return
         due_in_s = core.next_deadline_in_s(time.monotonic())

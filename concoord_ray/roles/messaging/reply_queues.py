@@ -1,4 +1,4 @@
-"""Send a replica's replies to its clients, so that a slow client holds up no other."""
+"""Send a replica's replies through per-client queues with backpressure, so that a slow client holds up no other."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from concoord_ray.roles.replication.reply_routes import ToClient
 
 
 class Replies:
-    """Per-client send queues with back-pressure.
+    """Per-client send queues with backpressure.
 
-    If a client's connection is full, the replies to that client are queued here, and no other client waits. ``crowded``
-    is called when such a queue begins, and ``has_room`` when it is empty again. Each queue is bounded: the executor
-    limits a session's unacknowledged replies to commands, and the client's reads are not executed while it has a queue
-    (``replication.reads``). When a client's connection closes, its queue is dropped, and the client sends
-    its calls again over a new connection.
+    If a client's connection is full, the replies to that client are queued here, and no other client waits.
+    ``on_congested`` is called when such a queue begins, and ``on_drained`` when it is empty again. Each queue is
+    bounded: the executor limits a session's unacknowledged replies to commands, and the client's reads are not executed
+    while it has a queue (``replication.reads``). When a client's connection closes, its queue is dropped, and the
+    client retries its calls over a new connection.
     """
 
     def __init__(
@@ -34,7 +34,7 @@ class Replies:
         self._held: dict[Member, deque[ServiceMessage]] = {}
 
     def send(self, messages: list[ToClient]) -> None:
-        """Send messages to clients. Each client gets its messages in order, except that urgent ones go first."""
+        """Send messages, or queue those for full connections. Order is preserved per client, except for urgent ones."""
         peers = self._peers
         is_alone = len(messages) == 1
         for to, message in messages:
@@ -60,7 +60,7 @@ class Replies:
         self._held.pop(client, None)
 
     def _drain(self, to: Member) -> None:
-        """Send as much of a client's queue as its connection has room for."""
+        """Send as much of a client's queue as its connection accepts, and report when the queue is empty."""
         held = self._held.get(to)
         if held is None:
             return

@@ -181,12 +181,12 @@ def in_bursts(messages: list[tuple[_To, ServiceMessage]], config: Config) -> lis
             room_bytes = 0
             continue
         room_bytes -= size_bytes
-        if room_bytes < 0 or to != receiver:  # This message goes alone, unless the next one joins it.
+        if room_bytes < 0 or to != receiver:  # This message is sent alone, unless the next message joins it.
             joined.append((to, message))
             burst = []
             receiver = to
             room_bytes = limit_bytes - size_bytes
         elif len(burst) == 1:
-            joined[-1] = to, Burst(burst)  # It shares the list, and so gets the later messages too.
+            joined[-1] = to, Burst(burst)  # The ``Burst`` shares the list, so it gets the later messages too.
         burst.append(message)
     return joined

@@ -1,8 +1,12 @@
-"""Upload a leader's log and snapshots to the archive.
+"""Upload a leader's log and snapshots to the archive in object storage, for disaster recovery and cluster hand-over.
 
-``archive.upload_policy`` decides what to write, and this module makes the requests to the object storage. They run in
-threads, and no step of the replica waits for one. A manifest, a snapshot and a deletion may be under way at once, so
-that a large snapshot does not hold up the log.
+The archive is a **chain** of numbered **manifests**, each with the next part of the log and a reference to the newest
+snapshot. One **run** (the ensemble from one start to its stop) owns the chain, until it writes a **release** manifest.
+A run that finds another run's manifest is **fenced**, and must stop serving.
+
+``archive.upload_policy`` decides what to write, and this module makes the requests. They run in threads, and no step of
+the replica waits for them. A manifest, a snapshot and a deletion may be in flight at once, so that a large snapshot
+does not hold up the log.
 """
 
 from __future__ import annotations
@@ -38,10 +42,10 @@ from concoord_ray.storage.disk.snapshot_format import write_file
 
 #: The longest time between two prunings, which delete what is no longer needed for ``archive_retention_s``.
 _PRUNE_INTERVAL_S = 3600.0
-#: A fenced run tries so often to save its state in the bucket, at this interval, before it also tries its disk.
+#: A fenced run makes this many attempts to save its state in the bucket, at this interval, before also trying its disk.
 _FENCED_ATTEMPTS = 3
 _FENCED_RETRY_S = 1.0
-#: The activities, of which each has at most one request under way. Log messages have these names.
+#: The activities, each of which has at most one request in flight. Log messages use these names.
 _LOG = "log"
 _SNAPSHOT = "snapshot"
 _CHECK = "check"
@@ -77,7 +81,7 @@ def contacts(reports: Iterable[MemberReport]) -> tuple[Contact, ...]:
 
 
 def send_to_successor(messenger: Messenger, successor: Successor | None, members: Iterable[Member]) -> None:
-    """Send the clients and gateways among ``members`` to a successor's registries, if it names any."""
+    """Redirect the clients and gateways among ``members`` to the registries of the cluster that takes over, if any."""
     if successor is None:
         return
     registries = tuple(
@@ -101,6 +105,7 @@ class Archiver:
     """Makes one replica's requests to the archive while that replica leads, and reports on their outcome."""
 
     def __init__(self, messenger: Messenger, core: ReplicaCore, process: ProcessInfo) -> None:
+        """Set up archiving, and block log truncation until the first ``tick`` says which slots the archive needs."""
         boot = messenger.boot
         #: None unless this replica leads, or knows that the run is over. Other threads may read it.
         self.report: ArchiveReport | None = None
@@ -108,25 +113,25 @@ class Archiver:
         self._chain = Chain(boot.config.archive, boot.name)
         self._messenger = messenger
         self._core = core
-        #: By activity, such as ``_LOG``: the task that is under way, and the error if the last request has failed.
+        #: By activity, such as ``_LOG``: the task in flight, and the error if the last request has failed.
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._errors: dict[str, str] = {}
         self._prune_at_s = 0.0
-        #: For a fenced run: where it has saved its last state, and where it does so if the bucket refuses. Without
-        #: ``storage=`` that is the folder of Ray's session, because the members' own folder is deleted with them.
+        #: For a fenced run: where it has saved its last state, and the fallback if the bucket refuses. Without
+        #: ``storage=`` that is the folder of Ray's session, because the members' folder is deleted with them.
         self._saved_to = ""
         self._host = process.host
         self._refuge = Path(boot.config.storage or Path(process.temp_dir).parent)
         #: The newest ``ArchiveReport.last_manifest`` of any leader.
         self._reported_manifest = b""
-        #: When the archive was last known to lack nothing.
+        #: When the archive was last known to contain every executed slot.
         self._complete_at_s = time.monotonic()
         core.replica.truncation.archive_slot = 0
         if boot.config.storage and boot.data_name:
             self._begin(_TIDYING, asyncio.to_thread(_delete_released_data, boot))
 
     def tick(self, now_s: float) -> None:
-        """Begin the requests that are due."""
+        """Start the archive requests that are due if this replica leads, and keep unarchived slots from truncation."""
         replica = self._core.replica
         writer = self.writer
         if replica.is_ending and not writer.is_over:
@@ -144,7 +149,7 @@ class Archiver:
         replica.truncation.archive_slot = writer.needed_slot(replica.learner)
 
     def _learn_from_leader(self, now_s: float) -> None:
-        """Copy what the leader reports of the archive, in case this replica leads next."""
+        """On a follower, copy the archive's status from the leader's report, in case this replica leads next."""
         leader = self._core.replica.election.leader
         reports = self._messenger.directory.members
         leader_report = next((report for report in reports if report.member == leader), None)
@@ -177,7 +182,7 @@ class Archiver:
             self._begin(_LOG, self._append(previous, manifest, segment))
 
     def _check_and_prune(self, now_s: float) -> None:
-        """Check that the archive has all that a restore needs, and delete what none needs, if these are due."""
+        """If due, verify that the archive contains all that a restore needs, and delete data past the retention."""
         writer = self.writer
         if _CHECK not in self._tasks and writer.last and writer.is_check_due(now_s):
             self._begin(_CHECK, self._check(writer.last))
@@ -185,7 +190,7 @@ class Archiver:
             self._prune(now_s)
 
     def wants_snapshot(self, applied_slot: int) -> bool:
-        """Return whether the replica is to take a snapshot now, and ``offer`` it."""
+        """Return whether the replica is to take a snapshot now, and pass it to ``on_snapshot``."""
         return self._wants_to_save(applied_slot) or self.writer.next_snapshot.is_wanted(applied_slot)
 
     def offer(self, snapshot: Snapshot) -> None:
@@ -197,7 +202,7 @@ class Archiver:
             self._begin(_SNAPSHOT, self._upload(named, snapshot))
 
     def redirect(self, members: Iterable[Member]) -> None:
-        """Send the clients and gateways among ``members`` to the successor, if this run's release names one."""
+        """Redirect the clients and gateways among ``members`` to the successor, if this run's release names one."""
         send_to_successor(self._messenger, None if self.writer.last is None else self.writer.last.successor, members)
 
     def measure(self, meter: Meter) -> None:
@@ -207,7 +212,7 @@ class Archiver:
         meter.gauges[ARCHIVE_FAILING, ""] = float(report is not None and bool(report.error))
 
     def close(self) -> None:
-        """Stop waiting for the requests that are under way."""
+        """Stop waiting for the requests in flight."""
         for task in self._tasks.values():
             task.cancel()
 
@@ -217,13 +222,14 @@ class Archiver:
         task.add_done_callback(partial(self._forget_task, activity))
 
     def _forget_task(self, activity: str, task: asyncio.Task[None]) -> None:
-        if self._tasks.get(activity) is task:  # Another may have begun between its end and this callback.
+        if self._tasks.get(activity) is task:  # A new task may have started between this task's end and this callback.
             del self._tasks[activity]
 
     async def _request(self, activity: str, *call: Any) -> Any:
         """Run ``call``, a function and its arguments, in a thread. Return its result, or the exception that it raised.
 
-        The exception is not raised, because no fault of the archive may end the replica.
+        The exception is not raised, because no archive failure may end the replica. Only the start and the end of a
+        series of failures are logged.
         """
         try:
             result = await asyncio.to_thread(*call)
@@ -247,6 +253,7 @@ class Archiver:
     def _handle_chain_end(self, result: Any, written: Manifest | None) -> None:
         """Handle the ``result`` of reading or appending to the chain: a ``ChainEnd``, or an exception.
 
+        Stop serving if the run is ready for its release, has written the release, or turns out to be fenced.
         ``written`` is the manifest that the request tried to append, or None if the request only read.
         """
         writer = self.writer
@@ -301,7 +308,10 @@ class Archiver:
         return view.is_last and slot >= view.first_slot
 
     async def _save(self, snapshot: Snapshot) -> None:
-        """Save the last state of a fenced run (Rule A10). This never gives up: the members have the only copy."""
+        """Save the last state of a fenced run, which may have calls that the archive is missing (Rule A10).
+
+        This retries for ever, in the bucket and then also on the local disk, because the members have the only copy.
+        """
         boot = self._messenger.boot
         data = snapshot.data
         named = SnapshotRef(
@@ -329,6 +339,7 @@ class Archiver:
         self._begin(_PRUNING, self._request(_PRUNING, self._chain.prune, self.writer.last, retention_s))
 
     def _update_report(self, now_s: float) -> None:
+        """Rebuild ``report``, the archive's progress, lag and errors, which is published with the member's report."""
         replica = self._core.replica
         writer = self.writer
         if not writer.is_behind(replica):
@@ -354,7 +365,7 @@ class Archiver:
         )
 
     def _fenced_text(self) -> str:
-        """Return the message that another cluster has taken the archive without a release; empty if none has."""
+        """Return the message that another cluster has claimed the archive without a release; empty if none has."""
         other = self.writer.successor
         if other is None or self.writer.is_released:
             return ""

@@ -1,4 +1,7 @@
-"""Sync an acceptor's records in groups, and send its answers only after that."""
+"""Group commit for an acceptor: sync many records with one fsync, and only then send the replies that depend on them.
+
+To **release** a submission is to run its callback, which sends those replies. Fast disks are synced on the event loop.
+"""
 
 from __future__ import annotations
 
@@ -42,13 +45,14 @@ class GroupCommit:
         loop: asyncio.AbstractEventLoop,
         failed: Callable[[BaseException], None],
     ) -> None:
+        """Start the commit thread. ``append`` makes records durable, and ``failed`` is called at the first error."""
         self.meter = Meter()
         self._append = append
         self._loop = loop
         self._failed = failed
         #: Submissions, and None after the last.
         self._queue: SimpleQueue[_Submission | None] = SimpleQueue()
-        #: The number of submissions that are not released yet, and of the latest commits that were all quick.
+        #: The number of submissions that are not released yet, and the number of consecutive quick commits.
         self._unreleased = 0
         self._quick_commits = 0
         self._is_broken = False
@@ -122,6 +126,7 @@ class GroupCommit:
         return group, True
 
     def _release(self, group: Sequence[_Submission], took_s: float) -> None:
+        """On the loop, record a commit's duration, and run the callbacks of its now durable submissions in order."""
         if took_s > 0:
             self.meter.observed[SYNC_DURATION].append(took_s)
             if took_s < _QUICK_COMMIT_S:

@@ -1,4 +1,4 @@
-"""With ``storage=``, write a replica's decided slots to its disk, and notice if its files are removed.
+"""With ``storage=``, write a replica's decided slots to its disk, and recreate its files if they are removed.
 
 No call waits for these writes: the acceptors have every acknowledged slot already.
 """
@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 #: How often the decided slots are written, and how often they are synced. Each sync costs the disk a few pages.
 WRITE_INTERVAL_S = 1.0
 _SYNC_INTERVAL_S = 5.0
-#: A segment ends when its values have this size, which bounds the memory that encoding it takes.
+#: A segment ends when its values reach this size, which bounds the memory for encoding it.
 _SEGMENT_BYTES = 4 << 20
 
 
@@ -41,7 +41,7 @@ class StoredLog:
         self._schedule = schedule
         self._files = LogFiles(snapshots.directory)
         self._lock = asyncio.Lock()
-        #: The slots that wait to be written, their size, and the slot after the last that was added.
+        #: The slots that wait to be written, their size, and the slot after the last slot added.
         self._waiting: list[Decided] = []
         self._waiting_bytes = 0
         self._next_slot = 0
@@ -55,7 +55,10 @@ class StoredLog:
         self._next_slot = self._files.resume(snapshot_slot)
 
     def add(self, decisions: Sequence[Decided]) -> None:
-        """Queue decided slots. Those that the files have already, as after a restart, are ignored."""
+        """Queue decided slots for writing, except those already in the files, as after a restart.
+
+        After a gap, or if the disk is too far behind, drop the queue and request a snapshot that covers it instead.
+        """
         for decided in decisions:
             if decided.slot < self._next_slot:
                 continue
@@ -72,7 +75,7 @@ class StoredLog:
         return now_s - self._written_at_s >= WRITE_INTERVAL_S and not self._lock.locked()
 
     async def write(self, now_s: float, *, must_sync: bool = False) -> None:
-        """Write the queued slots, and make the directory again if it was removed. Raises ``StorageFailed``."""
+        """Write the queued slots on a thread. Recreate the directory if it was removed. Raises ``StorageFailed``."""
         self._written_at_s = now_s
         async with self._lock:
             waiting = self._waiting
@@ -88,7 +91,10 @@ class StoredLog:
                 self._schedule.want(first_slot)
 
     def _write(self, waiting: list[Decided], durable_slot: int, *, must_sync: bool) -> bool:
-        """Do the work of ``write`` on a thread. Return whether a snapshot is needed to replace removed files."""
+        """Append slots to the log files, and delete the files that snapshots have made obsolete. Runs on a thread.
+
+        Returns whether a snapshot is needed, because files had been removed externally.
+        """
         was_removed = bool(self.fault) or not (self._snapshots.is_intact and self._files.is_intact)
         if was_removed and not self._recreate_directory():
             return False

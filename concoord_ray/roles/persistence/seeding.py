@@ -1,7 +1,7 @@
-"""A replica before its first view: it waits for its **seed**, the snapshot with which a recovered run begins.
+"""A replica before its first view: it waits for the **bootstrap snapshot**, from which a recovered run starts.
 
-In a hand-over or a restart, clients come to the replica meanwhile. They are told to wait, for as long as the seed is
-making progress.
+In a hand-over or a restart, clients connect to the replica meanwhile. They are asked to wait, for as long as the
+bootstrap is making progress.
 """
 
 from __future__ import annotations
@@ -23,27 +23,27 @@ from concoord_ray.storage.archive.chain import Chain, key_of
 
 
 class ReplicaSeeding:
-    """The seed of one replica, from when it is expected until the replica has begun with it."""
+    """One replica's bootstrap snapshot, from when it is expected until the replica has started from it."""
 
     def __init__(self, messenger: Messenger) -> None:
         self.snapshot: bytes | None = None
-        #: The executor's report on having loaded ``snapshot``.
+        #: The executor's result of loading ``snapshot``.
         self.loaded: Applied | None = None
-        #: Set once there is that report, or the replica has begun and need not wait for it.
+        #: Set once ``loaded`` is there, or the replica has started and need not wait for it.
         self.is_done = asyncio.Event()
-        #: Set when a client or a gateway connects before the first view. The owner sends them here after its release.
+        #: Set when a client or gateway connects before the first view. The old owner redirects them after its release.
         self.is_called = asyncio.Event()
-        #: Whether the first view is decided, so that a seed comes too late.
+        #: Whether the first view is decided, so that a bootstrap snapshot comes too late.
         self.is_too_late = False
         self._messenger = messenger
-        #: When the seed has last made progress on its way here. None if none is expected.
+        #: When the bootstrap last made progress. None if no snapshot is expected.
         self._progress_at_s: float | None = None
 
     async def expect(self, after_manifest: int) -> None:
-        """Have clients wait, because this run is getting its state, and is to claim the archive after this manifest.
+        """Have clients wait, because this run is loading its state, and will claim the archive after this manifest.
 
-        Call this again and again while that makes progress. It has no effect once any run has claimed the archive,
-        because leases may run out from then on. Without an archive, no other run can serve meanwhile.
+        Call this repeatedly while the loading makes progress. It has no effect once any run has claimed the archive,
+        because leases may expire from then on. Without an archive, no other run can serve meanwhile.
         """
         began_s = time.monotonic()
         with contextlib.suppress(ArchiveUnavailable):  # Then the claim cannot be written either.
@@ -61,7 +61,7 @@ class ReplicaSeeding:
         return Chain(boot.config.archive, boot.name).bucket
 
     def ask_for_patience(self, client: Member, messages: list[WireMessage]) -> None:
-        """Answer a client's ``KeepAlive`` with ``HandingOver``, if a seed is expected. Ignore other messages."""
+        """Answer a client's ``KeepAlive`` with ``HandingOver``, if a snapshot is expected. Ignore other messages."""
         if self._progress_at_s is None:
             return
         for message in messages:
@@ -69,7 +69,7 @@ class ReplicaSeeding:
                 self._messenger.send(client, HandingOver.answering(message, time.monotonic() - self._progress_at_s))
 
     def accept(self, snapshot: bytes) -> None:
-        """Keep a seed, in place of any earlier one. Raises ConfigurationError if it comes too late."""
+        """Store a bootstrap snapshot, replacing any earlier one. Raises ConfigurationError if it comes too late."""
         if self.is_too_late:
             name = self._messenger.boot.name
             raise ConfigurationError(
@@ -81,12 +81,12 @@ class ReplicaSeeding:
         self.is_done.clear()
 
     def note_loaded(self, applied: Applied | None) -> None:
-        """Keep the executor's report on the seed, until there is a core to give it to."""
+        """Store the executor's result of loading the snapshot, until there is a core to pass it to."""
         self.loaded = applied
         self.is_done.set()
 
     def finish(self) -> None:
-        """Free the seed, since the replica has begun."""
+        """Free the bootstrap snapshot, since the replica has started."""
         self.snapshot = None
         self.loaded = None
         self.is_done.set()

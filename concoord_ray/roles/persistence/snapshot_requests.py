@@ -1,8 +1,11 @@
-"""Have a replica's executor take a snapshot when anybody needs one, and hand it to all who do.
+"""Have a replica's executor take a snapshot when any consumer needs one, and share it among all consumers.
 
-The disk needs snapshots (``snapshot_store``), and so do the archive (``archiver``), replicas that lag (the core), a
-rollback without a standby (``rollback_point``), and callers of ``ReplicaRole.snapshot``, such as a backup. Besides, a
-**trial** checks now and then that the state can still be pickled. It is not written to the disk.
+The consumers are the disk (``snapshot_store``), the archive (``archiver``), lagging peers (the core), a rollback
+without a standby (``rollback_point``), and callers of ``ReplicaRole.snapshot``, such as a backup. In addition, a
+periodic **dry run** checks that the state can still be pickled. It is not written to the disk.
+
+A snapshot's ``faults`` name objects that could not be pickled; a **fault record** in the log then quarantines them. A
+state is **in doubt** if it has diverged from the leader's and the log has not reported that yet.
 """
 
 from __future__ import annotations
@@ -38,17 +41,17 @@ class _SnapshotRequest(NamedTuple):
 class _SnapshotAttempt(NamedTuple):
     """The snapshot that is being taken."""
 
-    #: Whether it only checks that the state can be pickled, or gives a rollback its start.
+    #: Whether it only checks that the state can be pickled, or serves as a rollback point.
     is_trial: bool
-    #: The core's ``checked_slot`` when it was asked for. Later slots may differ from the leader's.
+    #: The core's ``checked_slot`` at the time of the request. Later slots may have diverged from the leader's.
     checked_slot: int
 
 
 class SnapshotRequests:
-    """Asks for one snapshot at a time, and distributes the result."""
+    """Requests one snapshot at a time, and distributes the result."""
 
     def __init__(self, store: SnapshotStore, perform: Callable[[], None]) -> None:
-        """``perform`` is called whenever the core may have something new to send."""
+        """``process_outputs`` is called whenever the core may have something new to send."""
         #: The size of the last good snapshot, for the metrics.
         self.last_size_bytes = 0
         self._store = store
@@ -68,13 +71,13 @@ class SnapshotRequests:
         return future
 
     def note_fault_record(self, next_slot: int) -> None:
-        """Ask for a snapshot at once, since a fault record below this slot may have ended an earlier failure."""
+        """Request a snapshot at once, since a fault record below this slot may have ended an earlier failure."""
         self._not_before_s = 0.0
         self._fault_record_slot = next_slot
         self._store.schedule.want(next_slot)
 
     def take_if_needed(self, core: ReplicaCore, supervisor: Supervisor, archiver: Archiver | None) -> None:
-        """Take a snapshot if one is needed, or if it is time for a trial."""
+        """Take a snapshot if one is needed, or if it is time for a dry run."""
         if self._attempt is not None:
             return
         is_needed = self._is_needed(core, archiver)
@@ -93,11 +96,12 @@ class SnapshotRequests:
         return core.state.wants_snapshot or is_requested or is_due
 
     def _taken(self, core: ReplicaCore, archiver: Archiver | None, result: Snapshot | SnapshotFailed) -> None:
+        """Handle the result of a snapshot attempt: discard it, report its failure, or distribute the snapshot."""
         attempt = self._attempt
         assert attempt is not None
         self._attempt = None
         if _is_useless(result, core):
-            pass  # The requests keep waiting, for a snapshot of the right state.
+            pass  # The requests keep waiting, for a snapshot of the correct state.
         elif isinstance(result, SnapshotFailed):
             self._note_failure(core, str(result), ())
             self._fail_requests(result)
@@ -108,12 +112,13 @@ class SnapshotRequests:
     def _distribute(
         self, core: ReplicaCore, archiver: Archiver | None, snapshot: Snapshot, attempt: _SnapshotAttempt
     ) -> None:
-        # The faults of a snapshot from before the last fault record may be over, so the next attempt need not wait.
+        """Pass a snapshot to waiting callers and, if it is complete and trusted, to the archive, peers and disk."""
+        # A fault record after this snapshot may have resolved its faults, so the next attempt need not back off.
         if snapshot.faults and snapshot.slot >= self._fault_record_slot:
             self._note_failure(core, str(snapshot.faults[0]), snapshot.faults)
         if (
             core.state.differs_from_leader and core.replica.election.leader is not None
-        ):  # Its next repair may be minutes away.
+        ):  # This replica's next repair may be minutes away, so do not let callers wait for it.
             self._fail_requests(ConcoordError("an object differs between the replicas, and the leader's state counts"))
         self._answer_requests(snapshot.data, min(snapshot.slot, attempt.checked_slot))
         if snapshot.faults or snapshot.is_in_doubt:  # It is only good for a backup or a recovery.
@@ -126,7 +131,7 @@ class SnapshotRequests:
             self._store.keep(snapshot, core.replica.learner, self._perform)
 
     def _answer_requests(self, data: ChunkedBytes, good_below: int) -> None:
-        """Answer the requests that need no slot from ``good_below`` on. The others wait for the next snapshot."""
+        """Answer the requests that need no slot from ``good_below`` on. Other requests wait for the next snapshot."""
         waiting = []
         for request in self._requests:
             if request.future.done():  # It was cancelled.
@@ -144,7 +149,7 @@ class SnapshotRequests:
         self._requests = []
 
     def _note_failure(self, core: ReplicaCore, failure: str, faults: Sequence[FaultRecord]) -> None:
-        """Tell the core of a failed snapshot, and write a warning unless the last one failed in the same way."""
+        """Report a failed snapshot to the core, and log a warning unless the previous one failed in the same way."""
         now_s = time.monotonic()
         if failure != core.state.trials.failure:
             logger.warning("%s: %s", core.replica.me, failure)
@@ -155,7 +160,7 @@ class SnapshotRequests:
 
 
 def _is_useless(result: Snapshot | SnapshotFailed, core: ReplicaCore) -> bool:
-    """Return whether the result is that of a wrong state, or of one that a leader may still overrule."""
+    """Return whether the result comes from a wrong state, or from a state that a leader may still overrule."""
     if core.state.contradicts_log:
         return True
     is_in_doubt = isinstance(result, Snapshot) and result.is_in_doubt
@@ -163,7 +168,7 @@ def _is_useless(result: Snapshot | SnapshotFailed, core: ReplicaCore) -> bool:
 
 
 def _with_faults_to_report(snapshot: Snapshot, core: ReplicaCore) -> Snapshot:
-    """If the last fault is that of a cache, keep only that one: the sweep of the caches may end the others too."""
+    """If the last fault is a cache's, report only that fault: sweeping the caches may resolve the other faults too."""
     if not snapshot.faults or snapshot.faults[-1].kind is not FaultKind.CACHE:
         return snapshot
     if core.replica.view.is_last:  # No call follows the end of the log, so no sweep is needed.

@@ -1,4 +1,8 @@
-"""Write a replica's snapshots to its disk in the background, and find the one to start from."""
+"""Write a replica's snapshots to its disk in the background, and find the snapshot to start from.
+
+With the setting ``storage=`` the files are synced to the user's directory, along with the decided log, and a write
+error ends the replica. Without it they are unsynced in Ray's temporary directory, and disk faults are tolerated.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ from concoord_ray.storage.disk.temp_snapshots import TempSnapshots
 
 logger = logging.getLogger(__name__)
 
-#: Without ``storage=``, the log is kept for a disk that takes no snapshot for this many times ``disk_retry_s``.
+#: Without ``storage=``, the log is retained during a disk fault for this many times ``disk_retry_s``.
 _DISK_RETRIES = 6
 
 
@@ -34,15 +38,17 @@ class SnapshotStore:
 
     The methods run on the loop, which never waits for the disk.
 
-    A restarted replica begins from the newest snapshot, and the log below it may be dropped.
-    ``replication.snapshot_schedule.SnapshotSchedule`` decides when one is due; this class writes it.
+    A restarted replica starts from the newest snapshot, and the log below it may be dropped.
+    ``replication.snapshot_schedule.SnapshotSchedule`` decides when a snapshot is due; this class writes it.
 
-    Without snapshots the log is kept, and would fill the disks of the whole ensemble. So with ``storage=`` the role
-    ends if a write fails, because the disk is full for example. Without ``storage=`` calls go on if the disk is full or
-    stalled, the status has a warning, and a snapshot is written when that is possible again. See ``durable_slot``.
+    Without snapshots the log is retained, and would fill the disks of the whole ensemble. So with ``storage=`` the role
+    ends if a write fails. Without ``storage=`` calls continue if the disk is full or stalled, the status shows a
+    warning, and a snapshot is written when that is possible again. See ``durable_slot``.
     """
 
     def __init__(self, boot: Boot, process: ProcessInfo, fail_stop: FailStop) -> None:
+        """Open and lock the replica's data directory. If it has several, use the one with the newest snapshot."""
+
         def open_files(directory: Path) -> SnapshotFiles | TempSnapshots:
             if boot.config.storage:
                 return SnapshotFiles(directory, ensemble=boot.ensemble)
@@ -59,7 +65,7 @@ class SnapshotStore:
         #: With ``storage=``, the log files, once the first view is decided.
         self._log: StoredLog | None = None
         self._fail_stop = fail_stop
-        #: The tasks that use the disk. ``_disk_lock`` runs those for snapshots one at a time, in order.
+        #: The tasks that use the disk. ``_disk_lock`` serializes the snapshot tasks, in order.
         self._tasks: set[asyncio.Task[None]] = set()
         self._disk_lock = asyncio.Lock()
 
@@ -76,10 +82,10 @@ class SnapshotStore:
         return "" if self._log is None else self._log.fault
 
     def durable_slot(self, replica: Replica) -> int:
-        """Return the slot below which this replica can do without the log. Normally its disk has a snapshot of it.
+        """Return the slot below which this replica allows log truncation: normally that of its snapshot on disk.
 
-        Without ``storage=``, the log is kept during a fault of the disk, so that a brief fault loses nothing even if
-        all members die. If the fault lasts, or the log gets long, the state in memory has to do: calls must go on.
+        Without ``storage=``, the log is retained during a disk fault, so that a brief fault loses nothing even if all
+        members die. If the fault lasts or the log gets long, the state in memory counts, since a full log stops calls.
         """
         if isinstance(self._files, TempSnapshots) and self.fault:
             has_lasted = self._ticked_at_s - self._was_sound_at_s > _DISK_RETRIES * self._check_interval_s
@@ -104,7 +110,7 @@ class SnapshotStore:
         return self.schedule.durable_slot >= slot and not self.schedule.is_missing and not self._disk_lock.locked()
 
     def _can_write(self) -> bool:
-        """Return whether to try a write. After a fault in Ray's directory, that is when ``_check`` has found room."""
+        """Return whether to try a write. After a fault in Ray's directory, ``_check`` must first find free space."""
         if not self.fault:
             return True
         return self._log is None and self.schedule.is_missing
@@ -115,7 +121,7 @@ class SnapshotStore:
             await asyncio.wait([self._start_task(self._log.write(time.monotonic(), must_sync=True))])
 
     def tick(self, now_s: float) -> None:
-        """Write the log files, and check now and then whether a snapshot has to be written again."""
+        """Write the log files when due. Without ``storage=``, watch for a stalled disk or a lost snapshot file."""
         self.schedule.add_age(now_s - self._ticked_at_s)
         self._ticked_at_s = now_s
         if self._log is not None and self._log.is_due(now_s):
@@ -134,9 +140,10 @@ class SnapshotStore:
             self.schedule.is_missing = await asyncio.to_thread(files.needs_repair)
 
     def newest(self, seed: bytes | None = None) -> bytes | None:
-        """Return the snapshot to start from, if any. This blocks. Call it only after the first view is decided.
+        """Open the files at startup, and return the snapshot to start from, if any.
 
-        ``seed`` is the snapshot that was last given to ``begin_with``. It is not read again from its file.
+        This blocks. Call it only after the first view is decided. ``bootstrap`` is the snapshot that was last given to
+        ``write_bootstrap``, which need not be read back from its file.
         """
         files = self._files
         known = None
@@ -156,11 +163,11 @@ class SnapshotStore:
         return data
 
     async def begin_with(self, snapshot: bytes) -> None:
-        """Write the ensemble's first snapshot. It must be on disk before the first view is decided."""
+        """Write the run's bootstrap snapshot. It must be on disk before the first view is decided."""
         await asyncio.to_thread(self._files.write_seed, header(snapshot).next_slot, snapshot)
 
     def keep(self, snapshot: Snapshot, learner: Learner, kept: Callable[[], None]) -> None:
-        """Write a snapshot in the background, and then call ``kept``.
+        """Write a snapshot in the background, and then call ``on_done``.
 
         Does nothing if the disk already has this snapshot or a newer one, or if another write is in progress.
         """
@@ -170,7 +177,7 @@ class SnapshotStore:
     def preserve(self) -> None:
         """With ``storage=``, copy the newest snapshot to the file ``before-quarantine-SLOT``.
 
-        Later snapshots may lack the data of the object that is about to be quarantined.
+        Later snapshots may omit the data of the object that is about to be quarantined.
         """
         if isinstance(self._files, SnapshotFiles):
             self._start_task(self._preserve(self._files))
@@ -203,7 +210,7 @@ class SnapshotStore:
         self._fail_stop.step(kept)
 
     def _write_file(self, snapshot: Snapshot) -> bool:
-        """Write a snapshot, on a thread. Return False after a fault of Ray's disk; ``storage=`` raises instead."""
+        """Write a snapshot, on a thread. Return False after a disk fault; with ``storage=``, raise instead."""
         if isinstance(self._files, TempSnapshots):
             return self._files.write(snapshot.slot, snapshot.data)
         was_removed = self._is_removed()  # The directory may be back by the time that the write has failed.

@@ -1,1 +1,1 @@
-"""A member as a process of the operating system: its priority, its memory, its output and its end."""
+"""A member as an operating system process: its priority, its memory, its output and its exit."""

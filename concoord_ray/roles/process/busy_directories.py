@@ -1,4 +1,4 @@
-"""Restart a member that has begun without its data, once the process that had locked them is gone."""
+"""Restart a member that started without its data, once the process that had locked the data is gone."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ _LOOK_EVERY_S = 1.0
 async def restart_when_unlocked(member: Member, mine: Path, has_begun: Callable[[], bool]) -> None:
     """Restart this member if another process unlocks one of the member's data directories.
 
-    The wait ends without a restart once ``has_begun()`` says that the member takes part in the ensemble.
+    The wait ends without a restart once ``has_joined()`` says that the member takes part in the ensemble.
 
-    The member began with the empty directory ``mine``, because another process still had its data open
-    (``disk.data_directories``). Usually a majority of the others adds such a member to the view. But if all members
-    began without their data, there is no such majority, and they need the data in the directories that were in use.
+    The member started with the empty directory ``current``, because another process still had its data open
+    (``disk.data_directories``). Usually a majority of its peers adds such a member to the view. But if all members
+    started without their data, there is no such majority, and they need the data in the directories that were in use.
     """
     busy = await asyncio.to_thread(locked_by_others, mine)
     while busy and not has_begun():

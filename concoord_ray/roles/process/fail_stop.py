@@ -29,7 +29,7 @@ class FailStop:
     def __init__(self, failed: Callable[[BaseException], None]) -> None:
         """The function ``failed`` ends the role. It may be called more than once, until the role has ended."""
         self.fail = failed
-        #: Whether a step has failed, so that no other may run.
+        #: Whether a step has failed half-way, so that no further step may run.
         self.is_half_way = False
 
     def step(self, step: Callable[..., object], *arguments: Any) -> None:
@@ -58,7 +58,7 @@ class FailStop:
 
 
 def exit_broken(member: Member, error: BaseException) -> NoReturn:
-    """End the process of a role that must not go on. Ray restarts it."""
+    """Exit the process of a role that must not continue. Ray restarts it."""
     logger.critical("%s stops: %s", member, error, exc_info=error)
     logging.shutdown()
     os._exit(EXIT_BROKEN)

@@ -1,4 +1,4 @@
-"""Measure the memory of an executor and of its node, and decide when user code has taken too much.
+"""Measure the memory of an executor (the child process that runs user code), and decide when it uses too much.
 
 Ray's memory monitor kills workers when a node's memory use passes a threshold. It kills members first, and does not
 count their executors, so a method that allocates without bound would cost every member on the node. The supervisor
@@ -22,7 +22,7 @@ _HARMLESS_BYTES = 128 << 20
 _PLENTY_BYTES = 2 << 30
 #: User code is not blamed if the node has had less than this left at every measurement: it was nearly full already.
 _SCARCE_BYTES = 512 << 20
-#: A snapshot takes up to this multiple of the state's size: one copy where it is pickled, and one in the replica.
+#: A snapshot needs up to this multiple of the state's size: one copy where it is pickled, and one in the replica.
 _SNAPSHOT_FACTOR = 2
 
 _PROC = "/proc"
@@ -57,7 +57,7 @@ class MemoryUse(NamedTuple):
 
     #: The process's memory, without mapped files. A fork includes the pages that it shares with its parent.
     used_bytes: int
-    #: How much more the node's processes may take before Ray kills workers. Negative if it is killing them.
+    #: How much more the node's processes may allocate before Ray kills workers. Negative if it is killing them.
     left_bytes: int
 
     @property
@@ -72,9 +72,9 @@ class MemoryUse(NamedTuple):
 
 
 class MemoryGrowth:
-    """The memory that one execution of a method, or of other user code, has taken so far.
+    """The memory that one execution of a method, or of other user code, has allocated so far.
 
-    The code has taken too much once it has allocated more than is still left on the node. This rule works for any
+    The code has used too much once it has allocated more than is still left on the node. This rule works for any
     number of replicas on the node, which all run the same method. A single replica is stopped at half of the memory
     that was left at first, and three are stopped at a quarter each. The remaining memory is the safety margin that lets
     the supervisor act before Ray does.
@@ -87,7 +87,7 @@ class MemoryGrowth:
         self._harmless_bytes = max(_HARMLESS_BYTES, _SNAPSHOT_FACTOR * first.used_bytes if is_pickling else 0)
 
     def add(self, use: MemoryUse) -> str:
-        """Add a measurement. Returns the cause for a fault record if the code has taken too much, and otherwise ""."""
+        """Add a measurement. Return the cause for a fault record if the code has allocated too much, else ""."""
         taken_bytes = use.used_bytes - self._first.used_bytes
         self._most_left_bytes = max(self._most_left_bytes, use.left_bytes)
         if taken_bytes < self._harmless_bytes or self._most_left_bytes < _SCARCE_BYTES:
@@ -136,7 +136,7 @@ def left_bytes() -> int:
 
 
 def limit_bytes() -> int:
-    """Return the memory at which the kernel kills: that of the machine, or the lowest limit of our control groups."""
+    """Return the memory usage at which the kernel's OOM killer acts: the machine's total, or a lower cgroup limit."""
     limits = [_sum_of("MemTotal:", _read(f"{_PROC}/meminfo")) << 10]
     own_groups = re.findall(r"(?m)^\d+:(?:memory)?:/(.*)", _read(f"{_PROC}/self/cgroup"))
     for own in map(PurePosixPath, own_groups):

@@ -2,7 +2,7 @@
 
 Ray treats its workers as expendable. It gives them the highest ``oom_score_adj``, so that the kernel kills them before
 any other process, and a niceness of 15, at which a thread gets a thirtieth of an ordinary thread's share of a CPU. A
-member takes both back, as far as it is permitted to, and then ranks with the raylet that has started it.
+member reverts both, as far as it is permitted to, and then ranks with the raylet that started it.
 
 All of this works only on Linux, and does nothing elsewhere.
 """
@@ -21,11 +21,11 @@ from concoord_ray.roles.process.memory_monitor import limit_bytes
 _PROC = Path("/proc")
 #: The unit of ``oom_score_adj`` is a thousandth of the memory, and this is its highest value.
 _THOUSAND = 1000
-#: The kernel is to count an executor as this much larger than it is. That puts it before every member, but not before
-#: a process that has really filled the node: if an executor and its standby are both killed, their replica restarts.
+#: The OOM killer is to count an executor as this much larger than it is. That puts it before every member, but not
+#: before a process that really fills the node: if an executor and its standby are both killed, their replica restarts.
 _EXECUTOR_HANDICAP_BYTES = 512 << 20
-#: A thread is starved if it has spent this share of its time waiting for a CPU, and this long for its average turn. A
-#: thread that only shares its CPU with a few equals waits often too, but for milliseconds.
+#: A thread is starved if it has spent this share of its time waiting for a CPU, and this long per timeslice on average.
+#: A thread that only shares its CPU with a few equals waits often too, but for milliseconds.
 _STARVED_SHARE = 0.25
 _STARVED_WAIT_S = 0.05
 
@@ -39,7 +39,7 @@ def raise_priority() -> None:
         _set_oom_score_adj(os.getpid(), min(_oom_score_adj(os.getpid()), _oom_score_adj(os.getppid())))
     with contextlib.suppress(OSError):
         wanted = os.getpriority(os.PRIO_PROCESS, os.getppid())
-        for _ in range(2):  # A thread may have started another before its own turn came.
+        for _ in range(2):  # A thread may have started another thread before its niceness was lowered.
             for thread in (_PROC / "self/task").iterdir():
                 _lower_niceness(int(thread.name), wanted)
 
@@ -75,7 +75,7 @@ class CpuWaits(NamedTuple):
 
     @classmethod
     def measure(cls) -> CpuWaits:
-        """Measure the calling thread. Where the kernel does not count, it has never waited."""
+        """Measure the calling thread. Return zero waits if the kernel provides no scheduler statistics."""
         try:
             _, waited_ns, turns = map(int, (_PROC / "thread-self/schedstat").read_bytes().split())
         except OSError:

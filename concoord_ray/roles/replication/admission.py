@@ -1,7 +1,7 @@
-"""Decide whether the leader accepts a call, tells its client ``Busy``, or refuses the call as too large.
+"""Admission control: decide whether the leader accepts a call, replies ``Busy``, or refuses the call as too large.
 
-The work that is accepted and not yet done is bounded, in the ``Backlog`` for commands and in ``reads`` for reads. A
-client that is told ``Busy`` sends its call again a little later.
+Accepted but unfinished work is bounded, by the ``Backlog`` for commands and by ``reads`` for reads. A client that gets
+``Busy`` retries a little later. A call's **route** lists the clients that wait for its reply.
 """
 
 from __future__ import annotations
@@ -16,34 +16,34 @@ from concoord_ray.roles.replication.backlog_and_batch_sizes import Backlog, size
 from concoord_ray.roles.replication.reads import Reads
 from concoord_ray.roles.replication.reply_routes import CallId, ClientOutbox, ReplyRoutes
 
-#: The status shows the size of a call or a result that came near the limit for this long.
+#: How long the status shows the size of a call or result that came near the limit.
 _LARGEST_KEPT_S = 900.0
 
 
 class SizeLimit:
-    """Checks that a large call or result fits into a frame, and remembers for the status how near one has come."""
+    """Checks that a large call or result fits into a frame, and tracks the peak size for the status."""
 
     def __init__(self, config: Config, now_s: float) -> None:
-        #: Anything up to this size fits, and is of no interest to the status. So it needs no ``check``.
+        #: Anything up to this size fits and is irrelevant to the status, so it needs no ``check``.
         self.small_bytes = config.max_payload_bytes // 2
         self._max_bytes = config.max_payload_bytes
-        #: The largest recent size that has passed ``check``, and when it came.
+        #: The largest recent size that has passed ``check``, and when it was seen.
         self._largest_bytes = 0
         self._largest_at_s = now_s
         self._now_s = now_s
 
     @property
     def share(self) -> float:
-        """The share of the limit that the largest recent call or result has used; 0 if all were small."""
+        """The fraction of the limit that the largest recent call or result has used; 0 if all were small."""
         is_recent = self._now_s - self._largest_at_s < _LARGEST_KEPT_S
         return self._largest_bytes / self._max_bytes if is_recent else 0.0
 
     def tick(self, now_s: float) -> None:
-        """Let the largest size age."""
+        """Update the current time, so that the peak size can expire."""
         self._now_s = now_s
 
     def check(self, size_bytes: int) -> bool:
-        """Return whether a call or result of this size fits. If so, note the size for ``share``."""
+        """Return whether a call or result of this size fits. If so, record the size for ``utilization``."""
         if size_bytes > self._max_bytes:
             return False
         is_stale = self._now_s - self._largest_at_s > _LARGEST_KEPT_S
@@ -61,7 +61,7 @@ class SizeLimit:
 
 
 class Admission:
-    """Puts each call that reaches the leader into the backlog or the queue of reads, or turns it away."""
+    """Adds each call that reaches the leader to the backlog or the read queue, or rejects it."""
 
     def __init__(
         self,
@@ -83,13 +83,13 @@ class Admission:
         self._size_limit = size_limit
 
     def admit(self, client: Member, message: Request | Read) -> None:
-        """Queue a call and remember that this client waits for its reply, or tell the client why not."""
+        """Queue a call and record that ``client`` waits for its reply, or reject the call as busy or too large."""
         entry = message.entry
         call_id = (entry.session, entry.seq)
         routes = self._routes.by_call
         route = routes.get(call_id)
         if route is not None:
-            # The call is under way, or parked. It needs no second slot, but a client that asks again is answered too.
+            # A retry of a call that is in flight or parked needs no second slot, but its sender must get the reply.
             if client not in route:
                 route.append(client)
             return
@@ -103,8 +103,8 @@ class Admission:
         elif size_bytes > self._size_limit.small_bytes and not self._size_limit.check(size_bytes):
             self._outbox.send(client, self._size_limit.make_refusal(call_id, "it", size_bytes))
         elif self._backlog.is_full_for(size_bytes) or self._learner.log_bytes >= self._max_log_bytes:
-            # The log is full if it is kept for a replica that lags. Commands then wait until that replica has caught up
-            # or left the view, which bounds memory without dropping slots that somebody needs (Rule P14).
+            # The log fills up while it is retained for a lagging replica. Commands then wait until that replica has
+            # caught up or left the view, which bounds memory without dropping slots that are still needed (Rule P14).
             self._outbox.send(client, Busy(*call_id))
         else:
             routes[call_id] = [client]

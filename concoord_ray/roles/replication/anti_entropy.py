@@ -1,13 +1,13 @@
-"""Find out where a replica's objects differ from the leader's, and have the log report it (Rules R25 to R27).
+"""Anti-entropy: detect objects that diverge between replicas, and report them in the log (Rules R25 to R27).
 
-1. The leader logs digests of its replies and states (``unlogged_digests``), and every executor checks its own
-   against them (``tables.divergence_checks``).
-2. A follower that differs goes on executing, and tells the leader, again and again until the log has dealt with it.
-3. The leader has an object examined if only its answer has differed (``examinations``). If its state has, the leader
-   reports the object in the log.
-4. The follower then takes the leader's snapshot (``state_replacement``).
+1. The leader logs digests of its replies, and of its objects' states at **comparison** slots (``unlogged_digests``).
+   Every executor checks its local digests against them (``tables.divergence_checks``).
+2. A divergent follower continues to execute, and notifies the leader repeatedly until the log has the outcome.
+3. If only an object's reply has diverged, the leader has all replicas checksum the object's full state
+   (``checksum_schedule``). If the state has diverged, the leader logs a **report** of the object.
+4. The follower then restores the leader's snapshot (``state_replacement``).
 
-This module does no I/O.
+A divergence (a "difference" in messages) is described by a ``FaultRecord``. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from concoord_ray.roles.replication.unlogged_digests import UnloggedDigests
 
 logger = logging.getLogger(__name__)
 
-#: A follower's message, or a batch, has at most this many differences. The message names as many other replies.
+#: The maximum number of divergent states in a batch or a follower's message, and of divergent replies in a message.
 _MOST_REPORTED = 1000
 _OTHER_VARIABLES = (
     "%s has differed between executions, or a @readonly method changes it. The leader's value counts, but each "
@@ -41,27 +41,27 @@ _OTHER_VARIABLES = (
 
 
 class AntiEntropy:
-    """Owns all that one replica knows of digests and differences.
+    """One replica's digests and known divergences.
 
-    The supervisor tells it what the executor has done, and the ``Batcher`` asks it what to propose.
+    The supervisor feeds it the executor's results, and the ``Batcher`` asks it what to propose.
     """
 
     def __init__(self, config: Config) -> None:
         self.digests = UnloggedDigests(config)
-        #: The executor's ``Applied.differences``. It goes on with slots meanwhile, but not with reads.
+        #: The executor's ``Applied.differences``. While there are any, it executes slots but no reads.
         self.differences: tuple[FaultRecord, ...] = ()
         #: The warnings for the status.
         self.notes: tuple[Divergence, ...] = ()
         #: The last slot that this leadership has proposed for a comparison.
         self._comparing_slot = -1
-        #: The differences that the log lacks, by object id and kind. A leader proposes them, and a follower sends them.
+        #: The divergences not yet logged, by object id and kind. A leader proposes them; a follower sends them to it.
         self._unlogged: dict[tuple[int, FaultKind], FaultRecord] = {}
         self._examinations = Examinations()
-        #: The objects that have answered otherwise here than on the leader, until the log has them examined.
+        #: The objects whose local replies differed from the leader's, until the log schedules their full checksum.
         self._other_replies: dict[int, None] = {}
         self._report_interval_s = config.heartbeat_interval_s / 2
         self._report_at_s = 0.0
-        #: The variables that the log of this process has warned of.
+        #: The variables (globals, class attributes, caches) that this process has already warned about.
         self._warned_of: set[str] = set()
 
     @property
@@ -72,38 +72,38 @@ class AntiEntropy:
         return has_digests or has_reports or self._examinations.has_work
 
     def checked_slot(self, applied_slot: int) -> int:
-        """Return the slot below which all are known to have left the leader's state."""
+        """Return the first slot after which the local state is not yet known to match the leader's."""
         return min([applied_slot, *self.digests.open_slots(), *(fault.slot for fault in self.differences)])
 
     # Events.
 
     def decided(self, batch: Batch) -> None:
-        """Read the next decided batch, before it is executed."""
-        if self._other_replies:  # The log has dealt with these objects, so they need no more reports.
+        """Inspect the next decided batch, before it is executed."""
+        if self._other_replies:  # The batch checksums or reports these objects, so stop notifying the leader of them.
             for object_id in (*batch.examines, *(fault.objects[0] for fault in batch.differences)):
                 self._other_replies.pop(object_id, None)
 
     def restored(self) -> None:
-        """Forget what is known of the executor's state, which a snapshot replaces."""
+        """Discard what is known about the executor's state, because a snapshot replaces that state."""
         self.digests.restored()
         self.differences = ()
 
     def rolled_back(self) -> None:
-        """Record that the executor is back at an earlier state. It reports that state's differences anew."""
+        """Record that the executor has rolled back. It will report the earlier state's divergences again."""
         self.differences = ()
 
     def note_differences(self, differences: tuple[FaultRecord, ...], rollback_slot: int) -> None:
-        """Keep the executor's differences. One from before the rollback point is moved there, to be undone."""
+        """Store the executor's divergences. Move any from before ``rollback_slot`` to it, so they can be undone."""
         undoable = tuple(
             fault if fault.slot >= rollback_slot else replace(fault, slot=rollback_slot, entry=BEFORE_ENTRIES)
             for fault in differences
         )
-        # Equal records keep their old instances, since ``QuarantineProposer`` takes another instance for a new fault.
+        # Keep the old instances of equal records, since ``QuarantineProposer`` treats a new instance as a new fault.
         if undoable != self.differences:
             self.differences = undoable
 
     def executed(self, applied: Applied, replica: Replica, now_s: float) -> None:
-        """Handle the executor's results, and report what has differed."""
+        """Record the digests and divergences in the executor's results, and notify the leader of divergences."""
         self.digests.executed(applied, now_s)
         has_other_reply = False
         for event in applied.events:
@@ -117,27 +117,28 @@ class AntiEntropy:
                 case ReplyDiffered(object_id):
                     self._other_replies[object_id] = None
                     has_other_reply = True
-        # The next tick would report too. But the sooner the log has a difference, the fewer calls build on it.
+        # The next tick would report too, but the sooner a divergence is logged, the fewer calls build on it.
         if (self.differences or has_other_reply) and now_s >= self._report_at_s:
             self._report(replica, None, now_s)
 
     def tick(self, replica: Replica, fault: FaultRecord | None, now_s: float) -> None:
-        """Repeat the report, which may be lost. ``fault`` is the one at which the executor waits, if any."""
-        if not replica.is_leader:  # Only a leader can have objects examined, and followers report to the next one.
+        """Repeat the message to the leader, which may be lost. ``fault`` is the one blocking the executor, if any."""
+        if not replica.is_leader:  # Only a leader schedules checksums, and followers will notify the next leader.
             self._examinations.clear()
         self._examinations.note_executed(replica.progress.applied_slot, now_s)
         if (self.differences or self._other_replies or self._unlogged or fault) and now_s >= self._report_at_s:
             self._report(replica, fault, now_s)
 
     def begin_leading(self, now_s: float) -> None:
-        """Have the digests proposed that the log may lack."""
+        """Arrange to propose the digests that may be missing from the log."""
         self.digests.begin_leading(now_s)
         self._comparing_slot = -1
 
     def receive(self, report: Differences, replica: Replica) -> None:
-        """Handle a follower's report, if this replica leads and its own state is known to be good.
+        """Queue the checksums and log reports that a follower asks for, if this replica leads with a trusted state.
 
-        After a restart all replicas may fail alike in the replay, as for a broken library. That is no difference.
+        A new leader first executes its adopted slots: after a restart, all replicas may fail identically in the replay
+        (because of a broken library, say), which is not a divergence.
         """
         adopted_below = replica.leader.adopted_below
         if not replica.is_leader or self.differences or replica.progress.applied_slot < adopted_below:
@@ -146,7 +147,7 @@ class AntiEntropy:
         self.log_differences(report.faults)
 
     def log_differences(self, faults: Iterable[FaultRecord]) -> None:
-        """Queue differences for the log. It does no harm if one gets there twice."""
+        """Queue divergences to be reported in the log. Duplicate reports are harmless."""
         for fault in faults:
             self._unlogged.setdefault((fault.objects[0], fault.kind), fault)
 
@@ -155,9 +156,10 @@ class AntiEntropy:
         return tuple(map(self._unlogged.pop, keys))
 
     def take_work(self, replica: Replica, now_s: float, *, may_compare: bool) -> dict[str, Any]:
-        """Return the fields of a batch that compares, examines or reports in the leader's next slot; or none.
+        """Return the anti-entropy fields of a ``Batch`` for the leader's next slot, or an empty dict if none are due.
 
-        ``may_compare`` says that the time for a comparison has come.
+        Reports of divergences come first. Otherwise the batch may ask all replicas for one object's full checksum and,
+        if ``may_compare`` says that it is time, for a comparison. One comparison is in flight at a time.
         """
         slot = replica.leader.next_slot
         applied_slot = replica.progress.applied_slot
@@ -165,7 +167,7 @@ class AntiEntropy:
             self._examinations.forget(fault.objects[0] for fault in differences)
             return {"differences": differences}
         fields: dict[str, Any] = {}
-        if self.differences:  # This leader's own state is in doubt, so it is no measure for the others'.
+        if self.differences:  # This leader's state is in doubt, so followers must not be compared against it.
             return fields
         if examines := self._examinations.take(slot, now_s):
             fields["examines"] = examines
@@ -176,27 +178,30 @@ class AntiEntropy:
         return fields
 
     def _report(self, replica: Replica, stopping_fault: FaultRecord | None, now_s: float) -> None:
-        """Tell the leader which objects have other states here than the log says, and which have replied otherwise."""
-        if replica.progress.contradicts_log:  # Then even a deterministic object differs here (Rule R23).
+        """Notify the leader of the objects whose local states or replies diverge from the digests in the log.
+
+        ``stopping_fault``, which blocks the executor, is included if a divergence may have caused it (Rule R24).
+        """
+        if replica.progress.contradicts_log:  # Even deterministic objects diverge in such a state (Rule R23).
             return
         faults = list(self.differences[:_MOST_REPORTED])
         if stopping_fault is not None and may_follow_from_difference(stopping_fault):
             faults.append(stopping_fault)
-        if not replica.is_leader:  # These are sent only once. If the message is lost, the next difference brings them.
+        if not replica.is_leader:  # Sent only once. If the message is lost, the next divergence queues them again.
             faults += self._take_unlogged()
         replies = tuple(islice(self._other_replies, _MOST_REPORTED))
         if not (faults or replies):
             return
         self._report_at_s = now_s + self._report_interval_s
         applied_slot = replica.progress.applied_slot
-        if replica.is_leader:  # Its own states are for ``QuarantineProposer`` to judge.
+        if replica.is_leader:  # ``QuarantineProposer`` handles the leader's own divergent states.
             self._examinations.add(replies, applied_slot)
         elif replica.election.leader is not None:
             report = Differences(applied_slot, tuple(faults), replies)
             replica.outputs.send.append(Send((replica.election.leader,), cast("Any", report)))
 
     def _update_notes(self, notes: tuple[Divergence, ...], replica: Replica) -> None:
-        """Keep the warnings for the status. The leader also logs those that are new."""
+        """Store the warnings for the status. The leader also logs the new warnings."""
         known = {note.text for note in self.notes}
         for note in notes:
             if replica.is_leader and note.text not in known:

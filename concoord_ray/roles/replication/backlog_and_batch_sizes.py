@@ -1,7 +1,7 @@
 """The leader's queue of commands: its bounds, and which commands go into one batch.
 
-Slots are executed in order, so a call waits for all that was proposed before it. Bulk data therefore wait here, and not
-in the log. Here another session's call can still pass them.
+Slots are executed in order, so a call waits for everything proposed before it (head-of-line blocking). Bulk data
+therefore wait in this queue instead of the log, because here the calls of other sessions (clients) can overtake them.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ _MAX_BATCH_COMMANDS = 4096
 _MAX_BATCH_BYTES = 4 << 20
 #: The leader is busy if it has this many commands that are not applied.
 _BUSY_COMMANDS = 4
-#: A batch of this size would gain little by more commands, since the cost of its slot is a small part of its own.
+#: A batch of this size gains little from more commands, since the fixed cost of its slot is already amortized.
 _AMPLE_COMMANDS = 32
 _AMPLE_BYTES = 64 << 10
-#: No further batch is proposed while those that are not applied total this size.
+#: No further batch is proposed while the proposed but unapplied batches total this size.
 _MAX_BYTES_IN_FLIGHT = 16 << 20
 #: Entries up to this size are limited only in number. Otherwise one process's bulk data could keep out all other calls.
 _SMALL_BYTES = 1 << 10
@@ -40,9 +40,9 @@ def size_of(entry: Entry) -> int:
 
 
 def _session_concerned(entry: Entry) -> int:
-    """Return the session of an entry, or the one that it names if it has none.
+    """Return an entry's session or, for a sessionless entry, the session that its command names.
 
-    So the end of a session does not pass the calls that the leader has accepted from it.
+    This stops the expiry of a session from overtaking the calls that the leader has accepted from that session.
     """
     if entry.session != NO_SESSION:
         return entry.session
@@ -61,7 +61,7 @@ class Backlog:
 
     A command counts until its slot is applied here: while it waits to be proposed, while acceptors vote, and while user
     code holds up the executor. So this limit bounds every queue behind the leader. Parked calls do not count, so the
-    release of a lock is accepted however many calls wait for it.
+    release of a lock is accepted however many calls wait for the lock.
     """
 
     def __init__(self, config: Config) -> None:
@@ -94,7 +94,7 @@ class Backlog:
         self._waiting_bytes += size_bytes
 
     def take_batch(self, slot: int) -> tuple[Entry, ...]:
-        """Remove and return the entries to propose in this slot: as many as the limits allow, and at least one."""
+        """Remove and return the entries to propose in ``slot``: as many as the limits allow, and at least one."""
         entries = self.waiting
         size_bytes = self._waiting_bytes
         if len(entries) <= _MAX_BATCH_COMMANDS and size_bytes <= self._max_batch_bytes:
@@ -105,7 +105,7 @@ class Backlog:
             self.waiting = entries[n_fitting:]
             entries = entries[:n_fitting]
             size_bytes = running_totals[n_fitting - 1]
-            if n_fitting < len(running_totals):  # The batch is full of bytes, and not of small commands.
+            if n_fitting < len(running_totals):  # The byte limit was hit, so these sessions may be sending bulk data.
                 self._move_to_back(set(map(_session_concerned, entries)))
         self._waiting_bytes -= size_bytes
         self._proposed.append(_ProposedBatch(slot, len(entries), size_bytes))
@@ -116,18 +116,18 @@ class Backlog:
         self.waiting.sort(key=lambda entry: _session_concerned(entry) in sessions)
 
     def gains_by_waiting(self) -> bool:
-        """Return whether the leader is busy, and its next batch is so small that it should wait for the last one."""
+        """Return whether the leader is busy, and its next batch is so small that it should wait for those in flight."""
         if self._n_entries < _BUSY_COMMANDS or not self._proposed:
             return False
         return len(self.waiting) < _AMPLE_COMMANDS and self._waiting_bytes < _AMPLE_BYTES
 
     def has_window(self, decided_below: int) -> bool:
-        """Return whether another batch may follow those that are proposed and not applied."""
+        """Return whether the limit on bytes in flight allows another batch to be proposed."""
         if self._size_bytes < _MAX_BYTES_IN_FLIGHT:  # The usual case.
             return True
         if self._size_bytes - self._waiting_bytes < _MAX_BYTES_IN_FLIGHT:
             return True
-        # However large a batch is, the acceptors may vote on the next one while the executor works on it.
+        # However large a batch is, the acceptors may vote on the next batch while the executor works on this one.
         return len(self._proposed) == 1 and self._proposed[0].slot < decided_below
 
     def forget_applied(self, applied_slot: int) -> None:
@@ -138,7 +138,7 @@ class Backlog:
             self._size_bytes -= batch.size_bytes
 
     def clear(self) -> None:
-        """Forget everything, because another replica leads."""
+        """Discard all entries, because this replica has stopped leading."""
         self.waiting.clear()
         self._proposed.clear()
         self._n_entries = self._size_bytes = self._waiting_bytes = 0

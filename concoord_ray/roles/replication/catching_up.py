@@ -2,13 +2,13 @@
 
 A follower that executes no faster than the leader would keep its lag for ever. It has two remedies:
 
-- **It skips ahead** to another replica's snapshot (``state_replacement``), once it lags by clearly more than a snapshot
-  takes. What remains is the work that the leader did meanwhile, which depends on the state's size and not on the log's.
-- **It asks the leader for a slower pace**, as MongoDB's flow control does. The leader's executor then pauses for a
-  share of the time (``supervision.executor_pace``), unless it is idle for that long anyway.
+- **It skips ahead** to a peer's snapshot (``state_replacement``), once its lag clearly exceeds the time that this
+  takes. The remaining lag is the leader's work in the meantime, which depends on the size of the state, not of the log.
+- **It throttles the leader**, as MongoDB's flow control does. The leader's executor then pauses for a share of the time
+  (``supervision.executor_pace``), unless it is idle for that long anyway.
 
-The pauses that a follower may ask for are limited, and it earns new ones slowly. So a follower that is simply slower
-than the leader soon stops setting the pace. It then skips ahead again and again, which keeps the log from filling up.
+A follower's pauses come out of a budget that refills slowly (a token bucket). So a follower that is simply slower than
+the leader soon stops setting the pace. It then skips ahead repeatedly, which keeps the log from filling up.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from concoord_ray.paxos.election import Candidacy
 from concoord_ray.paxos.log import is_long
 from concoord_ray.paxos.replica import Replica
 
-#: A follower lags once it has been behind at this many heartbeats more than it has not, counting up to twice as many.
+#: A follower lags while a counter exceeds this: +1 per heartbeat at which it is behind, else -1, capped at twice this.
 _HEARTBEATS = 10
-#: It skips ahead if it is behind by this many election timeouts, plus twice what a snapshot takes.
+#: A follower skips ahead if it is behind by this many election timeouts, plus twice the time that a snapshot takes.
 _SKIP_ELECTIONS = 3
 #: A cautious estimate of the speed at which a snapshot is taken, sent and restored.
 _SNAPSHOT_BYTES_PER_S = 10 << 20
-#: A follower may ask for pauses of this length in all, plus three times what a snapshot takes.
+#: The total length of the pauses that a follower may request, plus three times the time that a snapshot takes.
 _PAUSES_S = 8.0
-#: The share of the time for which it asks the leader to pause at first, at most, and in the long run.
+#: The share of the time for which a follower asks the leader to pause: initially, at most, and in the long run.
 _FIRST_SHARE = 0.25
 _MOST_SHARE = 0.75
 _LASTING_SHARE = 0.03
@@ -53,7 +53,7 @@ class Lag:
         self.state_bytes = 0
         self._replica = replica
         self._config = config
-        #: The leader's milestones that this replica has not reached. The age of the first is this replica's lag.
+        #: The leader's applied slots that this replica has not reached. The age of the first is this replica's lag.
         self._milestones: deque[_Milestone] = deque(maxlen=_MOST_MILESTONES)
         self._heartbeats_behind = 0
         #: This replica's applied slot at the last heartbeat, and when that last changed.
@@ -63,7 +63,7 @@ class Lag:
         #: The lag that was left when the last snapshot had been restored.
         self._snapshot_s = 0.0
         self._was_restoring = False
-        #: The pauses that this replica has asked for, less those that it has earned since.
+        #: The used part of the pause budget: the pauses requested, less the refill since.
         self._paused_s = 0.0
 
     @property
@@ -74,25 +74,25 @@ class Lag:
         return max(self._skip_above, self._replica.progress.applied_slot)
 
     def record_snapshot(self) -> None:
-        """Stop asking for a snapshot. If this one is not restored, the next is asked for only at twice the lag."""
+        """Stop requesting a snapshot, because one has arrived. If it is not restored, retry only at twice the lag."""
         self._skip_above = None
         self._was_restoring = True
 
     def record_heartbeat(self, leaders_slot: int, now_s: float) -> None:
-        """Handle a heartbeat of a leader that has applied every slot below ``leaders_slot``."""
+        """Measure the lag and choose a remedy, on a heartbeat of a leader that has applied up to ``leaders_slot``."""
         replica = self._replica
         lag_s = self._measure(leaders_slot, now_s)
         is_restoring = replica.is_behind or self._applied_slot < replica.learner.first_slot
         if self._was_restoring and not is_restoring:
             self._snapshot_s = lag_s
         self._was_restoring = is_restoring
-        # An executor that is stuck or still starting is the supervisor's business. Neither remedy would help it.
+        # The supervisor handles an executor that is stuck or still starting. Neither remedy would help it.
         is_moving = now_s - self._moved_at_s < _SKIP_ELECTIONS * self._config.election_timeout_s
         needs_remedy = replica.progress.is_lagging and is_moving and not is_restoring
         self._choose_remedy(lag_s, needs_remedy=needs_remedy)
 
     def _measure(self, leaders_slot: int, now_s: float) -> float:
-        """Update ``is_lagging``, and return how long ago the leader reported a slot that this replica still lacks."""
+        """Update ``is_lagging``, and return the lag: the age of the oldest leader's slot not yet applied here."""
         progress = self._replica.progress
         milestones = self._milestones
         if progress.applied_slot != self._applied_slot:
@@ -115,7 +115,10 @@ class Lag:
         return lag_s
 
     def _choose_remedy(self, lag_s: float, *, needs_remedy: bool) -> None:
-        """Want a snapshot if the lag is clearly longer than a snapshot takes. Otherwise ask the leader for pauses."""
+        """Request a snapshot if the lag clearly exceeds the time that a snapshot takes. Otherwise request pauses.
+
+        ``needs_remedy`` says that this follower lags persistently, although its executor is making progress.
+        """
         snapshot_s = max(self._snapshot_s, self.state_bytes / _SNAPSHOT_BYTES_PER_S)
         tolerated_s = 2 * snapshot_s
         if not is_long(self._replica.learner.log_bytes, self._config):  # A full log would stop all commands.
@@ -123,14 +126,14 @@ class Lag:
         if lag_s <= tolerated_s:
             self._skip_above = None
         elif needs_remedy and self._skip_above is None:
-            # Other followers, which are to give the snapshot, have come as far as the leader a few heartbeats ago.
+            # Another follower will supply the snapshot, and is about where the leader was a few heartbeats ago.
             recent = self._milestones[max(0, len(self._milestones) - _HEARTBEATS)]
             self._skip_above = recent.slot - 1
         wants_pauses = needs_remedy and self._skip_above is None
         self._ask_for_pauses(allowed_s=_PAUSES_S + 3 * snapshot_s if wants_pauses else 0.0)
 
     def _ask_for_pauses(self, allowed_s: float) -> None:
-        """Ask for more and more pauses until ``allowed_s`` is nearly used up, and then for no more than are earned."""
+        """Request ever more pauses until the budget ``allowed_s`` is nearly spent, then only as fast as it refills."""
         left_s = allowed_s - self._paused_s
         share = min(_FIRST_SHARE + self._paused_s / allowed_s, _MOST_SHARE, left_s) if left_s > 0 else 0.0
         self._paused_s = max(0.0, self._paused_s + (share - _LASTING_SHARE) * self._config.heartbeat_interval_s)

@@ -1,8 +1,8 @@
 """One replica's estimate of ensemble time, with which a leader stamps its batches (Rule R13).
 
 Ensemble time decides timeouts and timers. It is no machine's clock: a replica takes it from the leader's heartbeats and
-from the stamps in the log, and lets it run on at the rate of its own monotonic clock. So the next leader continues
-where the last one has stopped, however their clocks are set.
+from the stamps in the log, and advances it at the rate of the local monotonic clock. So a new leader continues where
+the previous leader stopped, however their clocks are set.
 """
 
 from __future__ import annotations
@@ -29,5 +29,5 @@ class EnsembleClock:
         return self._known_ns + floor(since_s * 1e9) if since_s > 0.0 else self._known_ns
 
     def age_s(self, stamp_ns: int, now_s: float) -> float:
-        """Return the seconds that have passed since the leader gave a batch the timestamp ``stamp_ns``."""
+        """Return the seconds elapsed since the leader gave a batch the timestamp ``stamp_ns``."""
         return (self._known_ns - stamp_ns) / 1e9 + now_s - self._known_at_s

@@ -1,7 +1,8 @@
-"""Decide when a leader has an object examined, so that this takes little of the calls' time (Rule R28).
+"""Rate-limit the full checksums that the leader requests for objects whose replies diverged (Rule R28).
 
-The executor does one thing at a time, so all calls wait while it reads a large object. The leader therefore measures
-how long such a slot has taken, and pauses for many times as long before the next. Calls are never held back.
+A full checksum makes every replica digest an object's entire state, to find out whether the state has diverged too. The
+executor is single-threaded, so all calls wait while it reads a large object. The leader therefore measures how long
+such a slot took, and waits many times as long before it repeats a checksum. Calls are never held back.
 """
 
 from __future__ import annotations
@@ -11,24 +12,24 @@ from math import inf
 
 from concoord_ray.roles.replication.repair_pauses import SHARE
 
-#: A leader remembers its last examination of this many objects, and queues as many.
+#: The maximum number of objects in each queue, and of objects whose last checksum is remembered.
 _MOST_OBJECTS = 10_000
 
 
 class Examinations:
-    """The objects whose answers have differed, and whose whole states a leader has yet to have compared.
+    """The objects whose replies have diverged, and whose full checksums the leader has yet to request.
 
-    An object is examined at once. But answers may differ in every call and do no harm, as ``list(a_set)`` may. So
-    further examinations of an object wait for their share of the time, until its state has been found to differ.
+    An object's first checksum is immediate. But replies may diverge harmlessly in every call, as ``list(a_set)`` may.
+    So further checksums of an object are rate-limited, until its state is found to diverge.
     """
 
     def __init__(self) -> None:
-        #: The ids of the objects that wait for their first examination, and for a further one, in order.
+        #: The ids of the objects that wait for their first checksum, and for a repeated checksum, in order.
         self._first: dict[int, None] = {}
         self._repeated: dict[int, None] = {}
-        #: By object id, the last slot that this leadership has proposed to examine it.
+        #: By object id, the last slot in which this leadership has proposed the object's checksum.
         self._examined_slots: dict[int, int] = {}
-        #: The slot of the examination that is under way, or None; and when it was proposed.
+        #: The slot of the checksum in flight, or None; and when it was proposed.
         self._slot: int | None = None
         self._began_s = 0.0
         self._paused_until_s = -inf
@@ -39,32 +40,35 @@ class Examinations:
         return bool(self._first or self._repeated) or self._slot is not None
 
     def add(self, object_ids: Iterable[int], applied_slot: int) -> None:
-        """Queue the objects of a replica that is at ``applied_slot``, unless an examination lies ahead of it."""
+        """Queue objects reported by a replica at ``applied_slot``, unless it has yet to execute their checksum."""
         for object_id in object_ids:
             examined_slot = self._examined_slots.get(object_id)
-            if examined_slot is not None and examined_slot >= applied_slot:  # That one will show the same difference.
+            if examined_slot is not None and examined_slot >= applied_slot:  # That checksum will reveal any divergence.
                 continue
             queue = self._first if examined_slot is None else self._repeated
             if len(queue) < _MOST_OBJECTS:
                 queue[object_id] = None
 
     def forget(self, object_ids: Iterable[int]) -> None:
-        """Drop all that is known of these objects, because their states are known to differ."""
+        """Stop tracking these objects, because their states are known to diverge."""
         for object_id in object_ids:
             self._first.pop(object_id, None)
             self._repeated.pop(object_id, None)
             self._examined_slots.pop(object_id, None)
 
     def note_executed(self, applied_slot: int, now_s: float) -> None:
-        """Begin the pause if the examination is done. If it has not waited for the last pause, the two add up."""
+        """Start the pause if the checksum in flight is done. Any unexpired pause is added to the new one."""
         if self._slot is not None and self._slot < applied_slot:
             self._slot = None
             took_s = now_s - self._began_s
             self._paused_until_s = max(self._paused_until_s, self._began_s) + took_s / SHARE
 
     def take(self, slot: int, now_s: float) -> tuple[int, ...]:
-        """Return the ``Batch.examines`` of the leader's next slot."""
-        if self._slot is not None:  # One at a time, since the pause follows from how long each has taken.
+        """Return ``Batch.examines`` for the leader's next slot: the id of one object to checksum, or an empty tuple.
+
+        An object's first checksum takes priority, and does not wait for the pause.
+        """
+        if self._slot is not None:  # One at a time, since each pause is computed from its checksum's duration.
             return ()
         if self._first:
             queue = self._first
@@ -80,7 +84,7 @@ class Examinations:
         return (object_id,)
 
     def _remember(self, object_id: int, slot: int) -> None:
-        """Record an examination, and forget the one that was recorded longest ago if there are too many."""
+        """Record a checksum, and evict the oldest record if there are too many."""
         slots = self._examined_slots
         slots.pop(object_id, None)
         slots[object_id] = slot
@@ -88,7 +92,7 @@ class Examinations:
             del slots[next(iter(slots))]
 
     def clear(self) -> None:
-        """Forget everything, because another replica leads."""
+        """Discard all records, because this replica does not lead."""
         self._first.clear()
         self._repeated.clear()
         self._examined_slots.clear()

@@ -1,4 +1,4 @@
-"""Tell clients who leads, and why their calls have to wait: for a quorum, a slow method, or another cluster."""
+"""Notify clients of the leader, and of why their calls wait: for a quorum, a slow method, or another cluster."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from concoord_ray.roles.replication.reply_routes import ClientOutbox
 
 
 class LeaderNews(msgspec.Struct, frozen=True, gc=False):
-    """All that one replica tells its clients about who leads."""
+    """What one replica announces to its clients about the leadership."""
 
-    #: Whether this replica leads and takes calls. The leader of a run that is ending takes none.
+    #: Whether this replica leads and accepts calls. The leader of a run that is shutting down accepts none.
     is_serving: bool = False
-    #: The index of the replica that takes calls, or None if this replica knows of none.
+    #: The index of the replica that accepts calls, or None if this replica knows of none.
     leader_index: int | None = None
     #: False if this replica knows no leader, and reaches no majority of the acceptors either.
     has_quorum: bool = True
@@ -37,25 +37,25 @@ class Announcer:
     """Sends one replica's clients the messages ``Leading``, ``NotLeader``, ``HeldUp`` and ``HandingOver``."""
 
     def __init__(self, replica: Replica, outbox: ClientOutbox, config: Config, now_s: float) -> None:
-        #: The leadership that the clients were last told of.
+        #: The last announcement to the clients.
         self.leadership = LeaderNews()
-        #: When this run was last known to be on its way to releasing the archive, or None. The role sets it.
+        #: When this run last made progress towards releasing the archive, or None. The role sets it.
         self.progress_at_s: float | None = None
         self._replica = replica
         self._outbox = outbox
-        #: The slow method that the clients were last told of, and the earliest time to tell them of another.
+        #: The slow method last reported to the clients, and the earliest time to report another.
         self._slow_method = ""
         self._tell_again_at_s = now_s
         self._tell_interval_s = config.retransmit_interval_s
 
     def announce(self, leadership: LeaderNews) -> None:
-        """Tell all clients of a change of the leadership."""
+        """Notify all clients of a leadership change."""
         self.leadership = leadership
         for client in self._outbox.clients:
             self.tell_leadership(client)
 
     def tell_leadership(self, client: Member) -> None:
-        """Tell one client who leads, because it is new or has called the wrong replica."""
+        """Notify one client of the leader, because the client is new or has called the wrong replica."""
         leadership = self.leadership
         if not leadership.is_serving:
             self._outbox.send(client, NotLeader(leadership.leader_index, leadership.has_quorum))
@@ -65,13 +65,13 @@ class Announcer:
             self._outbox.send(client, HeldUp(self._slow_method))
 
     def tell_hand_over(self, client: Member, probe: KeepAlive, now_s: float) -> None:
-        """Ask a client for patience, if this run has ended and is passing its archive to another cluster."""
+        """Ask a client to keep waiting, if this run has ended and is passing its archive to another cluster."""
         if self.progress_at_s is not None and self._replica.view.is_last:
             self._outbox.send(client, HandingOver.answering(probe, age_s=now_s - self.progress_at_s))
 
     def tell_slow_method(self, method: str, now_s: float) -> None:
-        """Tell the clients which slow method their calls wait behind, if that has changed. Empty means none."""
-        # Every client gets a message, so methods that take turns at being slow must not cause one each.
+        """Notify the clients of the slow method that blocks their calls, if it has changed. Empty means none."""
+        # Rate-limited, since this is a broadcast and several slow methods may alternate.
         if method == self._slow_method or now_s < self._tell_again_at_s:
             return
         self._slow_method = method

@@ -1,13 +1,13 @@
-"""Hand the leadership over when the leader is alive, but another replica would answer calls much sooner.
+"""Leadership transfer: hand over when the leader is alive, but another replica would answer calls much sooner.
 
 **The leader's executor is stuck** (``Stall``). Heartbeats say nothing about the executor. If that process is stopped,
-or hangs on this node alone, consensus goes on and the followers execute every slot, but no call is answered. A method
-that is slow on all replicas is another case: no replica passes it much sooner than the leader, so the leader stays.
+or hangs on this node alone, consensus continues and the followers execute every slot, but no call is answered. A method
+that is slow on all replicas is different: no replica finishes it much sooner than the leader, so the leader stays.
 
 **The leader's link is slow** (``SlowLink``). Every call waits for a majority of the acceptors, so the replicas compare
-how long they take to reach one. But a leader's pings also wait behind its own traffic, and so would the next leader's.
-So it first pauses until its queues are empty, as TCP BBR does to measure a round trip. One quick ping ends the pause,
-and the leader stays.
+their round-trip times to a majority. But a leader's pings also queue behind its own traffic, as the next leader's
+would. So the leader first pauses proposals until its queues drain, as TCP BBR does to measure a round trip. One fast
+ping ends the pause, and the leader stays.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ _GRACE = 1 / 3
 _MUCH = 2
 #: A pause lasts for at most this many election timeouts, and a few round trips.
 _PAUSE_ELECTIONS = 2
-#: While its link stays slow, a replica hands over to the same replica at most once in this time. If the leadership has
-#: come back, there was a reason: that replica's node is drained, for example, or clients cannot reach it.
+#: While its link stays slow, a replica hands over to the same peer at most once in this time. If the leadership has
+#: come back, there was a reason: the peer's node is being drained, for example, or clients cannot reach it.
 _AGAIN_S = 300.0
 
 
@@ -40,7 +40,7 @@ class Stall:
         #: The slot that the executor has not got past for an election timeout, or None. The role sets it.
         self.slot: int | None = None
         self._replica = replica
-        #: Since when another replica has been beyond that slot; None if none is.
+        #: Since when a peer has been beyond that slot; None if no peer is.
         self._overtaken_at_s: float | None = None
 
     @property
@@ -52,7 +52,7 @@ class Stall:
         return self.slot is not None and self._replica.leader.next_slot <= self.slot
 
     def tick(self, now_s: float) -> None:
-        """Hand the leadership to the replica that is furthest ahead, if this one leads and is stuck."""
+        """Hand the leadership to the peer that is furthest ahead, if this replica leads and its executor is stuck."""
         replica = self._replica
         if self.slot is None or not replica.is_leader:
             self._overtaken_at_s = None
@@ -77,7 +77,7 @@ class _NearerReplica(NamedTuple):
 
 
 class SlowLink:
-    """Watches whether another replica reaches a majority of the acceptors much sooner than this one, while it leads."""
+    """Watches whether a peer reaches a majority of the acceptors much sooner than this replica, while it leads."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -85,11 +85,11 @@ class SlowLink:
         self._slow_s = 0.0
         #: When the pause began, and since when nothing has been in flight.
         self._paused_at_s = self._quiet_at_s = 0.0
-        #: For the replicas that this one has handed over to, the earliest time to do so again.
+        #: For each peer that this replica has handed over to, the earliest time to do so again.
         self._not_before_s: dict[Member, float] = {}
 
     def tick(self, now_s: float) -> None:
-        """Pause and then hand over, if this replica leads and another one is much nearer to a majority."""
+        """Pause and then hand over, if this replica leads and a peer is much nearer to a majority."""
         replica = self._replica
         self._notice_recovery()
         nearer = self._compare_links(now_s) if replica.is_leader else []
@@ -102,7 +102,7 @@ class SlowLink:
             self._hand_over_if_still_slow(untried[0], now_s)
 
     def _notice_recovery(self) -> None:
-        """Forget that this replica's link was slow, if its latest ping was much quicker."""
+        """Clear the slow-link state if the latest ping was much faster."""
         replica = self._replica
         samples_s = replica.quorum_check.times.samples_s
         if replica.slow_link and samples_s and _MUCH * samples_s[-1] < self._slow_s:
@@ -110,9 +110,9 @@ class SlowLink:
             self._not_before_s = {}
 
     def _compare_links(self, now_s: float) -> list[_NearerReplica]:
-        """Return the replicas that could lead and are much nearer to a majority, the nearest first.
+        """Return the peers that could lead and reach a majority of acceptors much faster, the fastest first.
 
-        If there are any, note this leader's link as slow.
+        If there are any, mark this leader's link as slow.
         """
         replica = self._replica
         own_s = replica.quorum_check.times.quantile_s(0, now_s)  # The quickest sample.
@@ -130,7 +130,7 @@ class SlowLink:
         return nearer
 
     def _hand_over_if_still_slow(self, to: Member, now_s: float) -> None:
-        """Hand over once the link has stayed slow without any traffic. Give up if the pause takes too long."""
+        """Hand over once the link has stayed slow without any traffic. Abandon the pause if it lasts too long."""
         replica = self._replica
         timeout_s = replica.election.patience.timeout_s
         measuring_s = _GRACE * timeout_s + 2 * self._slow_s

@@ -1,4 +1,4 @@
-"""Pass on the text that timers and waiting calls print, since no reply carries it (``protocol.printed_text``)."""
+"""Forward the text that timers and parked calls print, since no reply carries it (``protocol.printed_text``)."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from concoord_ray.protocol.commands import NO_SESSION
 from concoord_ray.protocol.printed_text import LooseOutput
 from concoord_ray.roles.replication.reply_routes import ClientOutbox
 
-#: At most this much output waits for clients that cannot be reached yet.
+#: The maximum size of the output that is buffered for clients that cannot be reached yet.
 _HELD_BYTES = 4 << 20
 
 
 class OutputRelay:
-    """Sends loose output to the client of its session, or else leaves it to the leader's own console."""
+    """Sends output that no reply carries to its session's client, or else to the leader's console."""
 
     def __init__(self, replica: Replica, outbox: ClientOutbox) -> None:
-        #: Output that no client will show. The role takes it.
+        #: Output that no client will show. The role drains it.
         self.for_console: deque[bytes] = deque()
         self._replica = replica
         self._outbox = outbox
@@ -29,17 +29,17 @@ class OutputRelay:
         #: The output that waits for a session's next renewal, and its size.
         self._held: dict[int, list[bytes]] = {}
         self._held_bytes = 0
-        #: The output of the slots below this one was passed on already. A fault record has them executed again.
+        #: The output of the slots below this one is already forwarded. A fault record may re-execute those slots.
         self._next_slot = 0
 
     def record_renewal(self, session: int, client: Member) -> None:
-        """Record which client has renewed a session's lease, and send it the output that has waited for that."""
+        """Record which client has renewed a session's lease, and send it the session's buffered output."""
         self._clients[session] = client
         for output in self._take_held(session):
             self._send(session, output)
 
     def executed(self, applied: Applied) -> None:
-        """Pass on the loose output of executed slots, and forget the sessions that have ended."""
+        """Forward the output of executed slots, and discard the records of the sessions that have ended."""
         for left in applied.events_of(OutputLeft):
             for loose in filter(self._is_new, left.outputs):
                 self._send(loose.session, loose.output)
@@ -49,11 +49,11 @@ class OutputRelay:
             self.for_console += self._take_held(ended.session)
 
     def _is_new(self, loose: LooseOutput) -> bool:
-        """Return whether nobody has passed this on yet. An earlier leader may have, if it has proposed the slot."""
+        """Return whether this output is yet to be forwarded. An earlier leader may have sent an adopted slot's."""
         return self._replica.is_leader and loose.slot >= max(self._replica.leader.adopted_below, self._next_slot)
 
     def _send(self, session: int, output: bytes) -> None:
-        """Send output to its session's client. Failing that, hold it until the next renewal, or show it here."""
+        """Send output to its session's client. Failing that, buffer it until the next renewal, or print it here."""
         client = self._clients.get(session)
         # Output must not overtake earlier output of the session that is still held.
         if client is not None and session not in self._held and self._outbox.try_send(client, ShowOutput(output)):

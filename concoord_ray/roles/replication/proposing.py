@@ -1,14 +1,17 @@
-"""Decide when the leader proposes a batch, and fill in the batch's fields.
+"""Decide when the leader proposes a batch (the value of one log slot), and fill in the batch's fields.
 
-Most batches carry the commands that wait in the ``Backlog``. The leader also proposes:
+Most batches carry the commands that wait in the ``Backlog``. Replicated time advances only through the timestamps
+(**stamps**) of batches. The leader also proposes:
 
-- an empty batch to move time on, when a timeout or timer is due, or a read has asked for the time;
-- a turn for repeated timers (``timer_turns``);
-- the calls that objects make of each other, and their answers (``object_turns``);
+- an empty batch to advance time, when a timeout or timer is due, or a read has asked for the time;
+- a time slice, which is a slot in which repeated timers may fire (``timer_slices``);
+- an outbox batch, with object-to-object calls and their replies (``outbox_schedule``);
 - an empty batch when its executor is stuck, so that followers can show that they are ahead (``leadership_transfer``);
-- fault records (``quarantine_proposals``), and the comparisons, reports and digests of ``anti_entropy``.
+- fault records, which quarantine objects whose code has crashed or hung (``quarantine_proposals``);
+- the digests, comparisons and reports by which ``anti_entropy`` detects divergent replicas.
 
-An entry may be proposed any number of times, by any leader. The executor executes it once (Rule R2).
+**Adopted** slots are those that a new leader has inherited from earlier leaders in phase 1. An entry may be proposed
+any number of times, by any leader. The executor executes it once (Rule R2).
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ from concoord_ray.roles.replication.quarantine_proposals import QuarantinePropos
 from concoord_ray.roles.replication.reads import Reads
 from concoord_ray.roles.replication.timer_turns import TimerTurns
 
-#: The most calls that a batch lists as having raised.
+#: The maximum number of calls that a batch lists as having raised.
 _MAX_RAISED = 32
 #: The slot and the time of the last stamp, before a leadership has stamped anything.
 _UNSTAMPED = -1
@@ -40,8 +43,8 @@ _UNSTAMPED = -1
 class Batcher:
     """Proposes the batches of one replica while it leads.
 
-    The role calls ``flush`` at once if ``should_flush_at_once``, else at the end of the loop's turn if ``wants_flush``.
-    All commands that have arrived by then share one batch, and all reads one confirmation round.
+    The role calls ``flush`` at once if ``should_flush_at_once``, else at the end of the event loop iteration if
+    ``wants_flush``. All commands that have arrived by then share one batch, and all reads one confirmation round.
     """
 
     def __init__(
@@ -58,7 +61,7 @@ class Batcher:
         entropy: Callable[[int], bytes],
         generation: int,
     ) -> None:
-        #: Whether the run is being stopped, so that comparisons make no pauses. The role sets it.
+        #: Whether the run is being stopped, so that comparisons are not delayed. The role sets it.
         self.is_stopping = False
         self.turns = TimerTurns()
         self.object_turns = ObjectTurns()
@@ -81,7 +84,7 @@ class Batcher:
         self._raised: dict[tuple[int, int], None] = {}
         self._raised_from_slot = 0
 
-        #: The ensemble time of the next timeout or timer that needs no turn, or None.
+        #: The ensemble time of the next timeout or timer that needs no time slice, or None.
         self._next_deadline_ns: int | None = None
         #: The last slot that this leadership has stamped, and the time up to which that slot fires deadlines.
         self._stamped_slot = _UNSTAMPED
@@ -99,7 +102,7 @@ class Batcher:
         return deadline_ns if turn_ns is None else min(deadline_ns, turn_ns)
 
     def wants_flush(self) -> bool:
-        """Return whether ``flush`` has work: commands to propose, or reads that can move on."""
+        """Return whether ``flush`` has work: entries to propose, or reads that can advance."""
         if self._backlog.waiting and self._may_propose_commands():
             return True
         if self.object_turns.offered and self._is_turn_of_objects():
@@ -109,7 +112,7 @@ class Batcher:
         return self._reads.can_advance() or self._reads_need_stamp()
 
     def should_flush_at_once(self) -> bool:
-        """Return whether to call ``flush`` now, because waiting for the end of the loop's turn would gain nothing.
+        """Return whether to call ``flush`` now, because waiting for the end of the loop iteration would gain nothing.
 
         Waiting helps only while a slot or confirmation round is in flight: when that completes, clients are answered
         and send further calls, which can then share a batch.
@@ -119,27 +122,26 @@ class Batcher:
         return self._reads.can_end_or_begin_round() if self._reads.unanswered else False
 
     def _may_propose(self) -> bool:
-        """Return whether this replica leads, has room for another slot in flight, and is not measuring its link."""
+        """Return whether this replica leads, may have another slot in flight, and is not measuring its link."""
         return self._replica.leader.has_window(self._config.max_slots_in_flight) and not self._replica.is_pausing
 
     def _may_stamp(self) -> bool:
-        """Return whether a slot may be proposed that is no fault record or report of a difference.
+        """Return whether an ordinary slot may be proposed, as opposed to a fault record or a divergence report.
 
-        A leader whose own state differs from the digests in the log first has to deal with that (Rule R27).
+        A leader whose state diverges from the digests in the log must resolve that first (Rule R27).
         """
         return self._may_propose() and not self._anti_entropy.differences
 
     def _may_propose_commands(self) -> bool:
-        """Return whether another slot of commands may be proposed. The slots in flight are limited in bytes too.
+        """Return whether another slot of commands may be proposed now. Three rules can delay it:
 
-        So no slot follows a large one until that is decided, since a large slot takes all the bandwidth.
-
-        A slot costs the members much more than a small call in it. So a busy leader collects calls until its last
-        batch is executed. It does not if the acceptors are far away, since that would add a round trip to those calls.
-
-        A new leader proposes no calls until it has executed the slots adopted from earlier leaders. Otherwise new calls
-        could follow an adopted slot with a fault, and a fault record would have to assume that they may have been
-        answered.
+        - The slots in flight are limited in bytes. A large slot uses all the bandwidth, so no slot follows until it is
+          decided.
+        - A slot costs the members much more than a small call in it, so a busy leader accumulates calls until its last
+          batch is executed. It does not if the acceptors are far away, since that would add a round trip to those
+          calls.
+        - A new leader first executes its adopted slots. Otherwise new calls could follow an adopted slot with a fault,
+          and the fault record would have to assume that those calls may have been answered.
         """
         replica = self._replica
         if replica.progress.applied_slot < replica.leader.adopted_below:
@@ -149,7 +151,7 @@ class Batcher:
         return self._may_stamp() and self._backlog.has_window(replica.learner.next_slot)
 
     def _is_turn_of_objects(self) -> bool:
-        """Return whether the objects' entries may be proposed. While the log is full they wait, as commands do."""
+        """Return whether the outbox batch may be proposed. While the log is full it waits, as commands do."""
         replica = self._replica
         is_due = self.object_turns.is_due(replica.progress.applied_slot, replica.leader.next_slot)
         has_log_room = replica.learner.log_bytes < self._config.max_log_bytes
@@ -169,14 +171,14 @@ class Batcher:
     # Events.
 
     def begin_leading(self) -> None:
-        """Forget the proposals of an earlier leadership of this replica, which may have been lost."""
+        """Discard the proposals of an earlier leadership of this replica, which may have been lost."""
         self._stamped_slot = self._fired_until_ns = _UNSTAMPED
         self.turns.begin_leading()
         self.object_turns.begin_leading()
         self._raised_from_slot = self._replica.progress.applied_slot
 
     def executed(self, applied: Applied) -> None:
-        """Keep those of the executor's results that the next batch needs."""
+        """Store the executor's results that go into the next batch, or that determine when it is proposed."""
         self._next_deadline_ns = applied.next_deadline_ns
         self.last_token = applied.last_token
         self._horizon_ns = None
@@ -207,11 +209,11 @@ class Batcher:
     # Proposing.
 
     def flush(self, now_s: float, wall_ns: int) -> None:
-        """End a loop turn: propose the waiting entries, in as few slots as limits allow, and move reads on."""
+        """Propose all that is due, in as few slots as the limits allow, and advance the pending reads."""
         leader = self._replica.leader
         if not leader.is_leading or self._replica.is_ending:
             return
-        if self.turns.offers:  # Before the commands, which might otherwise take every free slot.
+        if self.turns.offers:  # Before the commands, which might otherwise use every free slot.
             self._propose_turn_if_due(now_s, wall_ns)
         if self.object_turns.offered and self._is_turn_of_objects():
             self._propose_stamped(self.object_turns.take(leader.next_slot), now_s, wall_ns)
@@ -242,15 +244,15 @@ class Batcher:
                 self._propose_stamped((), now_s, wall_ns, **fields)
 
     def propose_overdue_digests(self, now_s: float) -> None:
-        """Give digests a batch of their own, if no batch of calls has come to take them along."""
+        """Propose digests in a dedicated batch, if no batch of calls has come along to piggyback them on."""
         if self._anti_entropy.digests.have_waited(now_s) and self._may_stamp():
             self.propose_digests(now_s)
 
     def propose_digests(self, now_s: float) -> None:
-        """If this replica leads, propose the digests that no batch has taken yet, for others to check (Rule R25)."""
+        """If this replica leads, propose the digests that are in no batch yet, for followers to check (Rule R25)."""
         anti_entropy = self._anti_entropy
         leader = self._replica.leader
-        if self._replica.progress.applied_slot < leader.adopted_below:  # An adopted slot may have the last leader's.
+        if self._replica.progress.applied_slot < leader.adopted_below:  # An adopted slot may already carry them.
             return
         while leader.may_propose and (digests := anti_entropy.digests.take(is_alone=True)):
             batch = Batch(stamp_ns=0, wall_ns=0, entries=(), digests=digests)
@@ -264,7 +266,7 @@ class Batcher:
 
     def _propose_fault_records(self, now_s: float, wall_ns: int) -> None:
         due = self._fault_records.take_due(now_s)
-        # A state that has merely differed is reported, and not quarantined. This leader's then counts.
+        # Mere divergence of a state is reported, not quarantined. This leader's state then becomes authoritative.
         self._anti_entropy.log_differences(fault for fault in due if fault.kind is FaultKind.STATE)
         if quarantines := tuple(fault for fault in due if fault.kind is not FaultKind.STATE):
             self._propose_stamped((), now_s, wall_ns, fault_records=quarantines)
@@ -272,7 +274,11 @@ class Batcher:
     def _propose_stamped(
         self, entries: tuple[Entry, ...], now_s: float, wall_ns: int, turn: tuple[int, ...] = (), **fields: Any
     ) -> None:
-        """Propose a batch with the present time and the executor's last results. ``fields`` are further ones of it."""
+        """Propose ``entries`` in a batch stamped with the current time. ``fields`` are further ``Batch`` fields.
+
+        The leader's clocks and entropy make execution deterministic. The batch also piggybacks the leader's latest
+        results (fencing token, calls that raised, digests), against which followers and replays are checked.
+        """
         leader = self._replica.leader
         applied_slot = self._replica.progress.applied_slot
         stamp_ns = self._clock.now_ns(now_s)

@@ -1,8 +1,8 @@
 """Decide when a leader proposes a quarantine, and which skipped calls may have been answered (Rules R21, R22).
 
-A crash or hang of user code does not by itself settle a call's outcome, since it may happen on one node only. The
-executor waits at the fault. If another replica gets past that slot, the leader makes way for it. Otherwise the leader
-puts a fault record into the log, which has every replica skip the call and quarantine its object.
+A crash or hang of user code (a **fault**) does not by itself settle a call's outcome, since it may happen on one node
+only. The executor blocks at the fault. If a peer gets past that slot, the leader steps down in its favour. Otherwise
+the leader logs a **fault record**, which makes every replica skip the call and quarantine its object.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ class QuarantineProposer:
     """Tracks the faults that one replica has found, until they are in the log as fault records."""
 
     def __init__(self, replica: Replica, config: Config) -> None:
-        #: The fault at which this replica's executor waits, and since when.
+        #: The fault that blocks this replica's executor, and since when.
         self.fault: FaultRecord | None = None
         self.fault_at_s = 0.0
-        #: This replica's differences from the leader's states, if ``fault`` is the first of them; else empty.
+        #: This replica's divergences from the leader's states, if ``fault`` is the first of them; else empty.
         self._differences: tuple[FaultRecord, ...] = ()
         self._replica = replica
         self._config = config
@@ -39,14 +39,14 @@ class QuarantineProposer:
         self._leads_since_s = math.inf
         #: Whether this leadership has proposed a record of ``fault``.
         self._is_proposed = False
-        #: Faults that stop no executor, such as those that snapshots find.
+        #: Faults that block no executor, such as those that snapshots find.
         self._reported: list[FaultRecord] = []
 
     def stopped_at(self, fault: FaultRecord | None, now_s: float, differences: tuple[FaultRecord, ...] = ()) -> None:
-        """Record the fault at which the executor waits, None if it does not.
+        """Record the fault that blocks the executor, or None if it is not blocked.
 
-        The earliest of the ``differences`` from the leader's states counts as such a fault, although the executor goes
-        on. So a replica that has any makes way for one that has none, and gives nobody its state (Rule R27).
+        The earliest of ``differences`` (divergences from the leader's digests) counts as such a fault, although the
+        executor continues. So a divergent replica yields to a healthy one, and serves no snapshots (Rule R27).
         """
         self._differences = differences if fault is None else ()
         if self._differences:
@@ -83,10 +83,11 @@ class QuarantineProposer:
             self._reported.clear()
 
     def take_due(self, now_s: float) -> tuple[FaultRecord, ...]:
-        """Return the fault records to propose in the leader's next slot. Later calls do not return them again.
+        """Return the fault records to propose in the leader's next slot. Each is returned only once.
 
-        The leader's own differences are due together, once it has executed all slots. If none contradicts a caller,
-        they are of the kind ``STATE``, which asks for a report and not for a quarantine.
+        If the leader itself has diverged from the logged digests, its divergences become due together, once it has
+        executed all slots. Those that contradict a reply to a caller (kind ``REPLY``) lead to quarantines. If there are
+        none, the records are of the kind ``STATE``, which only reports the divergence.
         """
         leader = self._replica.leader
         # An adopted slot that is not decided yet may carry an earlier leader's fault record.
@@ -109,10 +110,10 @@ class QuarantineProposer:
         return max(self._replica.leader.adopted_below, self._replica.progress.reached_slot)
 
     def _has_waited(self, fault: FaultRecord, now_s: float) -> bool:
-        """Return whether the other replicas have had enough time to execute the slot of ``fault`` without a fault.
+        """Return whether the peers have had enough time to execute the slot of ``fault`` successfully.
 
-        There is no wait if the fault is outside the log, or is missing code for a call that cannot have been answered.
-        Waiting would save nothing in these cases.
+        Waiting may avoid a quarantine. It would gain nothing if the fault is outside the log (in a read or snapshot),
+        or is missing code for a call that cannot have been answered.
         """
         if fault.slot == OUTSIDE_LOG:
             return True
@@ -125,7 +126,11 @@ class QuarantineProposer:
         return now_s - self._leads_since_s >= self._config.election_timeout_s
 
     def _complete(self, fault: FaultRecord) -> FaultRecord:
-        """Complete a fault for the log: set its slot, and say which of the skipped calls may have been answered."""
+        """Complete a fault for the log: set its slot, and say which of the skipped calls may have been answered.
+
+        A caller may rely on a call that was answered. So if a leader has probably executed the calls, ``keeps_calls``
+        has them retained, to run when the object is resumed (Rule R22).
+        """
         answered_below = self._answered_below()
         if fault.slot == OUTSIDE_LOG:  # It skips nothing, and applies from the slot that carries it.
             return replace(fault, slot=self._replica.leader.next_slot, entry=BEFORE_ENTRIES)
@@ -135,7 +140,7 @@ class QuarantineProposer:
             return replace(fault, answered_below=answered_below, keeps_calls=True)
         learner = self._replica.learner
         batches = [decode_outline(decided.value) for decided in learner.page(fault.slot, learner.log_bytes)]
-        if fault.kind is FaultKind.CONSTRUCTOR and has_raised(fault, batches):  # No caller has got the object.
+        if fault.kind is FaultKind.CONSTRUCTOR and has_raised(fault, batches):  # No caller has received the object.
             return fault
         was_executed = self._replica.progress.reached_slot > fault.slot or _shows_execution(batches, fault.slot)
         return replace(fault, answered_below=answered_below, keeps_calls=was_executed or fault.is_missing_code)

@@ -4,24 +4,24 @@ A read waits for three things, one after another:
 
 1. **A confirmation round** that began after the read had arrived, in which a majority of the acceptors confirms the
    leader's ballot. Otherwise a leader that does not know that it is deposed would answer from an old state.
-2. **The barrier**: the log must have every slot that the leader had adopted or learned when the round began. For a
-   read that was sent right behind writes, it must also have those that the leader had proposed.
-3. **Its turn.** A read may run later, on a newer state, so results are made only as fast as there is room for them. The
-   number of running reads is limited so that their results total about ``_READ_RESULTS_BYTES``. And if a client's
-   connection is full, its reads wait until there is room, and do not hold up other clients' reads.
+2. **The barrier** (the read index): the log must contain every slot that the leader had adopted or learned when the
+   round began. For a read pipelined behind writes, it must also contain the slots that the leader had proposed.
+3. **Capacity.** A read may run later, on a newer state, so results are produced only as fast as they can be sent
+   (backpressure). The number of running reads is limited so that their results total about ``_READ_RESULTS_BYTES``. If
+   a client's connection is full, its reads wait until it drains, and do not hold up other clients' reads.
 
 A read that asks for the time gets the timestamp of a slot. If no slot stamped after its arrival is applied yet,
-``StateMachine.read`` leaves it unanswered; the leader proposes an empty batch with the present time, and runs the
-read again once that is applied. So the read sees the state and the time of one and the same slot. Hence, whoever
-leads, and whatever the replicas' clocks say:
+``StateMachine.read`` leaves it unanswered; the leader proposes an empty batch with the current time, and runs the
+read again once that batch is applied. So the read sees the state and the time of the same slot. Hence, whichever
+replica leads, and whatever the replicas' clocks say:
 
 - a read sees the leader's time at some moment between its call and its answer. (While a new leader's clock is
   behind times already given out, time stands still.)
 - if one call ends before another begins, the second sees no earlier time, whether they are reads or commands;
 - a read that sees a later time than another sees no older state.
 
-A read that asks for the time therefore waits for the log as a command does, unless a slot has just been logged.
-One that is known to ask, or that may write a file, waits before it runs at all. Other reads never touch the log.
+A read that asks for the time therefore waits for the log as a command does, unless a slot has just been logged. A read
+that is known to ask, or that may write a file, waits before it runs at all. Other reads never touch the log.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from concoord_ray.roles.replication.reply_routes import CallId
 
 #: The size that the results of the running reads should have in total.
 _READ_RESULTS_BYTES = 32 << 20
-#: The most reads that run at once, and the most until the size of a result is known.
+#: The maximum number of concurrent reads, and the maximum until the size of a result is known.
 _MAX_RUNNING = 32
 _MAX_RUNNING_AT_FIRST = 8
 #: While the estimated size of a result limits the number of running reads, each answer multiplies the estimate by this
@@ -71,7 +71,7 @@ class Reads:
 
         # The stages of a read, in order.
         self._awaiting_round: list[Reading] = []
-        #: Whether one of those was sent right behind writes.
+        #: Whether a read in ``_awaiting_round`` was pipelined behind writes.
         self._follows_writes = False
         self._round: _Round | None = None
         self._awaiting_barrier: deque[_Round] = deque()
@@ -80,14 +80,14 @@ class Reads:
         self.ready: list[Reading] = []
         #: The reads that are ready or with the executor.
         self._running: set[CallId] = set()
-        #: Reads that have asked for a time that is not in the log yet. They return to ``_awaiting_turn``.
+        #: Reads that have asked for a time that is not in the log yet. They return to ``_awaiting_capacity``.
         self.awaiting_time: list[Reading] = []
 
         #: The estimated size of a result, and how many reads may therefore run at once.
         self._result_bytes = _READ_RESULTS_BYTES / _MAX_RUNNING_AT_FIRST
         self._max_running = _MAX_RUNNING_AT_FIRST
-        #: Whether every read in ``_awaiting_turn`` is for a client whose connection is full. Until that changes, there
-        #: is no use in going through them again.
+        #: Whether every read in ``_awaiting_capacity`` is for a client whose connection is full. Until that changes,
+        #: scanning the queue again is useless.
         self._is_stuck = False
 
     def is_full(self) -> bool:
@@ -107,7 +107,7 @@ class Reads:
         return bool(self._awaiting_round) and self._replica.may_confirm
 
     def can_end_or_begin_round(self) -> bool:
-        """Return whether a majority has confirmed the present round, or waiting reads can begin the next."""
+        """Return whether a majority has confirmed the current round, or waiting reads can begin the next."""
         if self._round is not None:
             return self._replica.quorum_check.confirmed_nonce >= self._round.nonce
         return bool(self._awaiting_round) and self._replica.may_confirm
@@ -121,7 +121,7 @@ class Reads:
         self._unanswered_bytes += size_bytes
 
     def advance(self, now_s: float) -> None:
-        """Move reads on to their next stage, and begin a confirmation round if one is needed."""
+        """Advance reads to their next stage, and begin a confirmation round if one is needed."""
         replica = self._replica
         if self._round is not None and replica.quorum_check.confirmed_nonce >= self._round.nonce:
             self._awaiting_barrier.append(self._round)
@@ -133,14 +133,14 @@ class Reads:
             self._give_turns()
         if self._awaiting_round and self._round is None and replica.may_confirm:
             barrier = replica.read_barrier
-            if self._follows_writes:  # They have been proposed by now. Before them, the read would only be refused.
+            if self._follows_writes:  # The writes are proposed by now. A read that overtook them would be refused.
                 barrier = max(barrier, replica.leader.next_slot)
                 self._follows_writes = False
             self._round = _Round(replica.confirm(now_s), barrier, self._awaiting_round)
             self._awaiting_round = []
 
     def mark_answered(self, call_id: CallId, result_bytes: int) -> None:
-        """Forget a read, and learn from the size of its result how many may run at once. Other calls are ignored."""
+        """Remove an answered read, and adapt the concurrency limit to its result's size. Other calls are ignored."""
         size_bytes = self.unanswered.pop(call_id, None)
         if size_bytes is None:
             return
@@ -152,7 +152,7 @@ class Reads:
             self._max_running = max(1, min(_MAX_RUNNING, int(_READ_RESULTS_BYTES / self._result_bytes)))
 
     def postpone(self, reading: Reading) -> None:
-        """Put aside a read that has to run again, once a slot that was stamped after its arrival is applied."""
+        """Defer a read that has to run again, once a slot that was stamped after its arrival is applied."""
         call_id = (reading.entry.session, reading.entry.seq)
         if call_id in self.unanswered:
             self._running.discard(call_id)
@@ -165,11 +165,11 @@ class Reads:
         self._is_stuck = False
 
     def notice_room(self) -> None:
-        """Try the reads that wait for their turn again, because some client has room for results."""
+        """Let ``advance`` retry the reads that wait for capacity, because a client's connection has drained."""
         self._is_stuck = False
 
     def clear(self) -> None:
-        """Forget everything, because another replica leads."""
+        """Discard all reads, because this replica has stopped leading."""
         self.unanswered.clear()
         self._unanswered_bytes = 0
         self._awaiting_round.clear()
@@ -181,7 +181,7 @@ class Reads:
         self.awaiting_time.clear()
 
     def _give_turns(self) -> None:
-        """Make as many reads ready as the limit allows, except those whose clients have no room for the results."""
+        """Mark confirmed reads as ready to run, up to the concurrency limit. Skip clients with full connections."""
         queue = self._awaiting_turn
         n_untried = len(queue)
         while n_untried > 0:

@@ -1,8 +1,9 @@
 """The pure core of a replica: pass each event to consensus (``paxos.replica``) and to the other parts of this folder.
 
-The core does no I/O. ``roles.replica`` feeds it messages and ticks, passes decided slots and then reads to the
-executor, and hands the results back to ``executed`` and ``answer``. So user code never holds up heartbeats, elections
-or the log.
+The core does no I/O. ``roles.replica`` (the **role**) feeds it messages and ticks, passes decided slots and then reads
+to the executor process, and hands the results back to ``executed`` and ``answer``. So user code never holds up
+heartbeats, elections or the log. A call's **route** lists the clients that wait for its reply. A **gateway** is a
+per-node actor that makes calls on behalf of clients. **Adopted** slots are those inherited from earlier leaders.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ _STATE_MESSAGES = (SnapshotPull, SnapshotChunk, SnapshotComing, FaultRecord)
 
 
 class ReplicaCore:
-    """All that one replica decides, without its sockets, timers, disk and executor."""
+    """All of one replica's decision logic, without its sockets, timers, disk and executor."""
 
     def __init__(
         self,
@@ -71,9 +72,9 @@ class ReplicaCore:
         entropy: Callable[[int], bytes],
         generation: int = 0,
     ) -> None:
-        """``entropy`` returns the given number of random bytes, which nobody can guess.
+        """``entropy`` returns the given number of unpredictable random bytes.
 
-        The slots that this replica proposes raise the fencing tokens to its run's ``generation``.
+        The slots that this replica proposes raise the fencing token counter to at least ``generation``.
         """
         self.replica = replica
         self.clock = EnsembleClock(now_s)
@@ -81,22 +82,22 @@ class ReplicaCore:
         self._config = config
         self._ticked_at_s = now_s
 
-        # These keep this replica's state equal to the others'.
+        # Keeping this replica's state equal to its peers'.
         self.state = StateReplacement(replica, config)
         self.anti_entropy = anti_entropy
 
-        # These hand the leadership to a replica that would answer sooner.
+        # Leadership transfer.
         self.stall = Stall(replica)
         self._slow_link = SlowLink(replica)
 
-        # These know the clients.
+        # Clients.
         self.outbox = ClientOutbox()
         self.leases = Leases(now_s)
         self.announcer = Announcer(replica, self.outbox, config, now_s)
         self.output = OutputRelay(replica, self.outbox)
         self._routes = ReplyRoutes(self.outbox)
 
-        # These take a call from its arrival to the log or the executor.
+        # The path of a call from its arrival to the log or the executor.
         self._size_limit = SizeLimit(config, now_s)
         self._backlog = Backlog(config)
         self.reads = Reads(replica, config, self._routes.has_room_for)
@@ -122,11 +123,11 @@ class ReplicaCore:
             generation=generation,
         )
 
-    # Questions of the role.
+    # Queries for the role.
 
     @property
     def is_serving(self) -> bool:
-        """Whether this replica has told its clients that it leads."""
+        """Whether this replica has announced to its clients that it leads."""
         return self.announcer.leadership.is_serving
 
     @property
@@ -136,19 +137,19 @@ class ReplicaCore:
 
     @property
     def checked_slot(self) -> int:
-        """All slots below this one are known to have left the leader's state, or there is no leader to wait for."""
+        """The first slot not yet known to match the leader's state; ``applied_slot`` if there is no leader."""
         if self.announcer.leadership.leader_index is None:
             return self.applied_slot
         return self.anti_entropy.checked_slot(self.applied_slot)
 
     @property
     def callers(self) -> dict[str, int]:
-        """The number of sessions by the release of their processes, if this replica leads. Any thread may ask."""
+        """The number of sessions by the library release of their processes, if this replica leads. Thread-safe."""
         return self.leases.count_by_release() if self.is_serving else {}
 
     @property
     def limits(self) -> dict[str, float]:
-        """The shares that are in use of the limits that this replica and its callers watch. Any thread may ask."""
+        """The utilization (0 to 1) of each limit that this replica and its callers watch. Thread-safe."""
         of_callers = self.leases.highest_shares() if self.is_serving else dict.fromkeys(CALLER_LIMITS, 0)
         n_queued = max(len(self._backlog), len(self.reads.unanswered))
         return {
@@ -177,7 +178,7 @@ class ReplicaCore:
         return self.applied_slot == self.replica.learner.next_slot and self.replica.is_at_rest(now_s)
 
     def rest_s(self, now_s: float) -> float:
-        """Return the seconds for which a replica that is at rest, and stays so, needs no ``tick``."""
+        """Return the seconds for which a replica that stays quiescent needs no ``tick``."""
         rest_s = self.replica.due_at_s - now_s
         if self.is_serving and len(self.leases) > 0:
             rest_s = min(rest_s, self.leases.hold_until_s - now_s)
@@ -187,7 +188,7 @@ class ReplicaCore:
     # Connections.
 
     def connected(self, peer: Member, now_s: float) -> None:
-        """Handle a new connection: send peers what they missed, and tell clients who leads."""
+        """Handle a new connection: send peers what they missed, and notify clients of the leader."""
         if peer.role in (Role.ACCEPTOR, Role.REPLICA):
             self.replica.connected(peer, now_s)
         elif peer.role in (Role.CLIENT, Role.GATEWAY):
@@ -209,14 +210,14 @@ class ReplicaCore:
         self.outbox.crowded.add(client)
 
     def resume_reads(self, client: Member) -> None:
-        """Run a client's reads again, because its connection has room."""
+        """Run a client's reads again, because its connection has drained."""
         self.outbox.crowded.discard(client)
         self.reads.notice_room()
 
     # Messages.
 
     def receive_peer(self, source: Member, message: Message | StateMessage | Differences, now_s: float) -> None:
-        """Handle a message from an acceptor or another replica."""
+        """Dispatch a message from an acceptor or another replica, and then check for a leadership change."""
         if type(message) is P2b or type(message) is Pong:
             self.replica.receive(source, message, now_s)
             # A P2b or Pong never begins a leadership. So if this replica leads, it led before, and nothing has changed.
@@ -234,8 +235,8 @@ class ReplicaCore:
         self._notice_leadership(now_s)
 
     def receive_client(self, client: Member, message: ServiceMessage, now_s: float) -> None:
-        """Handle a message from a client or gateway."""
-        if self.replica.is_ending:  # Do not answer calls: clients will send them to the next run.
+        """Handle a call or keep-alive from a client or gateway, or redirect the sender unless this replica serves."""
+        if self.replica.is_ending:  # Do not answer calls: clients will retry them with the members that take over.
             self.announcer.tell_leadership(client)
             if type(message) is KeepAlive:
                 self.announcer.tell_hand_over(client, message, now_s)
@@ -251,13 +252,14 @@ class ReplicaCore:
             self._receive_keep_alive(client, message, now_s)
 
     def _receive_keep_alive(self, client: Member, message: KeepAlive, now_s: float) -> None:
+        """On the leader, renew a session's lease, and confirm the renewal to the client if that is safe."""
         if message.session == NO_SESSION:  # The sender only asks whether the leader is alive.
             self.outbox.send(client, Kept(NO_SESSION, message.sent_ns))
             return
         self.leases.record_caller(message)
         is_open = self.leases.renew(message.session, now_s)
         # A leader that is cut off from the acceptors must not confirm a lease. Another replica may lead by now, and may
-        # expire the session while its client still counts on its locks.
+        # expire the session while its client still relies on its locks.
         silence_s = now_s - self.replica.majority_heard_at_s
         if is_open and silence_s <= _HEARD_HEARTBEATS * self._config.heartbeat_interval_s:
             self.outbox.send(client, Kept(message.session, message.sent_ns))
@@ -284,14 +286,15 @@ class ReplicaCore:
         # too, so its routes are dropped first.
         if not replica.leader.is_leading:
             self._notice_leadership(now_s)
-        # A new leader that differs from the last one may have other replies to the adopted slots. Clients send these
-        # calls again, so they are proposed again, and answered once the differences are dealt with.
+        # A new leader that has diverged from the previous one may have different replies for the adopted slots, so it
+        # withholds them. Clients retry these calls, which are answered once the divergence is resolved.
         if applied.next_slot <= replica.leader.adopted_below and applied.differences:
             return
         for reply in applied.replies:
             self.answer(reply)
 
     def _handle_events(self, applied: Applied, now_s: float) -> None:
+        """Dispatch each event in the executor's results (leases, faults, divergences, ...) to its component."""
         for event in applied.events:
             match event:
                 case LeaseGranted(session, ttl_ns):
@@ -326,7 +329,7 @@ class ReplicaCore:
             return
         call_id = (reply.session, reply.seq)
         route = self._routes.by_call.pop(call_id, None)
-        if route is None:  # Nobody has asked this replica, or not under its present leadership.
+        if route is None:  # No client has asked this replica under its current leadership.
             return
         size_bytes = len(reply.payload)
         if self.reads.unanswered:
@@ -339,15 +342,15 @@ class ReplicaCore:
                 self.outbox.messages.append((client, reply))
 
     def stopped_at(self, fault: FaultRecord | None, now_s: float) -> None:
-        """Record the fault at which the executor waits, None if it does not. Call it before each ``tick``."""
+        """Record the fault that blocks the executor, or None if it is not blocked. Call it before each ``tick``."""
         self.state.fault_records.stopped_at(fault, now_s, self.anti_entropy.differences)
 
     # Time and leadership.
 
     def tick(self, now_s: float) -> None:
-        """Check the timeouts and leases. Call this after all messages that have arrived were received."""
+        """Run every component's periodic checks, and expire leases. Call this after receiving all pending messages."""
         if now_s - self._ticked_at_s > self._config.election_timeout_s:
-            self.leases.renew_all(now_s)  # This process paused; the clients were not silent.
+            self.leases.renew_all(now_s)  # This process was paused, so it could not have heard the clients' renewals.
         self._ticked_at_s = now_s
         self._size_limit.tick(now_s)
         self.replica.time_ns = self.clock.now_ns(now_s)
@@ -362,7 +365,7 @@ class ReplicaCore:
             self._expire_sessions(now_s)
 
     def end(self, now_s: float) -> None:
-        """Stop serving for good. If this replica leads, it proposes the last view, which stops all replicas."""
+        """Stop serving permanently. If this replica leads, it proposes the last view, which stops all replicas."""
         self.batcher.propose_digests(now_s)  # Nothing can be proposed after the stop-sign.
         self.replica.end(now_s)
         self._notice_leadership(now_s)
@@ -376,7 +379,7 @@ class ReplicaCore:
             self._backlog.add(entry, size_of(entry))
 
     def _notice_leadership(self, now_s: float) -> None:
-        """If consensus has changed its mind on who leads, begin or stop serving, and tell the clients."""
+        """If the leadership has changed, begin or stop serving, and notify the clients."""
         leadership = LeaderNews.seen_by(self.replica, now_s)
         announced = self.announcer.leadership
         if leadership == announced:
@@ -389,13 +392,13 @@ class ReplicaCore:
 
     def _begin_serving(self, now_s: float) -> None:
         self.batcher.begin_leading()
-        self.leases.renew_all(now_s)  # The clients have renewed their leases with the last leader.
+        self.leases.renew_all(now_s)  # The clients' renewals went to the previous leader.
         # The leases in a recovered state have length 0, so their sessions end before the first call.
         self._expire_sessions(now_s)
         self.anti_entropy.begin_leading(now_s)
 
     def _stop_serving(self) -> None:
-        """Forget all unanswered calls. Their clients send them to the next leader."""
+        """Discard all unanswered calls. Their clients retry them with the next leader."""
         self._routes.clear()
         self._backlog.clear()
         self.reads.clear()

@@ -1,8 +1,8 @@
-"""Where a replica's messages to clients go: who is connected, who has room, and who waits for which reply.
+"""Route a replica's messages to clients: track who is connected, who is congested, and who waits for which reply.
 
 "Client" includes gateways here. A reply goes to every client that has asked for it under this leadership. The list of
-these clients is the call's **route**. Routes are not replicated: at a change of leader the clients are told, and send
-their unanswered calls again (Rule R8).
+these clients is the call's **route**. Routes are not replicated: when the leader changes, the clients are notified and
+retry their unanswered calls (Rule R8).
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ class ClientOutbox:
     """The connected clients of one replica, and the messages for them that its role has yet to send."""
 
     def __init__(self) -> None:
-        #: In order. The role takes them.
+        #: In order. The role drains them.
         self.messages: list[ToClient] = []
         #: The connected clients, in the order in which they have connected.
         self.clients: dict[Member, None] = {}
-        #: The clients whose connections have no room for more messages.
+        #: The clients whose connections are full.
         self.crowded: set[Member] = set()
 
     def send(self, client: Member, message: ServiceMessage) -> None:
@@ -64,7 +64,7 @@ class ReplyRoutes:
             self._remove_departed()
 
     def has_room_for(self, call_id: CallId) -> bool:
-        """Return whether one of a call's clients has room for its reply, or all of them have disconnected."""
+        """Return whether any of a call's clients can accept its reply now, or all of them have disconnected."""
         crowded = self._outbox.crowded
         if not crowded:
             return True
@@ -72,7 +72,7 @@ class ReplyRoutes:
         return not route or not crowded.issuperset(route)
 
     def clear(self) -> None:
-        """Forget all routes, because another replica leads. A call that kept one would never be proposed again."""
+        """Discard all routes when leadership ends. A call with a stale route would never be proposed again."""
         self.by_call.clear()
 
     def _remove_departed(self) -> None:

@@ -1,6 +1,6 @@
 """The leases of sessions: renew them, and find the sessions whose clients have fallen silent (Rule R3).
 
-Every replica knows the open sessions from the log, but only the leader hears renewals. So only the leader judges
+Every replica knows the open sessions from the log, but only the leader hears renewals. So only the leader expires
 leases, on its own monotonic clock, and from the moment at which it began to lead. An expiry takes effect only through
 the log, and is void if the session has logged anything that the leader had not seen.
 """
@@ -30,7 +30,7 @@ class Leases:
     """The lease of each open session, as one replica sees it."""
 
     def __init__(self, now_s: float) -> None:
-        #: No lease ends before this time, so until then nobody needs to look at them all.
+        #: A lower bound on the next expiry, so that the leases need not be scanned before then.
         self.hold_until_s = now_s
         self._by_session: dict[int, _Lease] = {}
 
@@ -38,7 +38,7 @@ class Leases:
         return len(self._by_session)
 
     def grant(self, session: int, ttl_s: float, now_s: float) -> None:
-        """Begin the lease of a session that the log has opened, or has given a lease of another length."""
+        """Start the lease of a session that the log has opened, or whose lease length it has changed."""
         self._by_session[session] = _Lease(ttl_s, until_s=now_s + ttl_s)
         self.hold_until_s = min(self.hold_until_s, now_s + ttl_s)
 
@@ -65,7 +65,7 @@ class Leases:
         for session, lease in self._by_session.items():
             if lease.until_s <= now_s:
                 expired.append(session)
-                # The proposal may turn out void. The session is then returned again after another lease.
+                # The proposal may turn out void. The session is then returned again after another lease period.
                 lease.until_s = now_s + lease.ttl_s
         self.hold_until_s = min((lease.until_s for lease in self._by_session.values()), default=now_s)
         return expired
@@ -73,7 +73,7 @@ class Leases:
     # For the status. Other threads read it too, so they iterate over a copy of the leases.
 
     def record_caller(self, message: KeepAlive) -> None:
-        """Keep what a session's process says about itself."""
+        """Record the library release and the limit utilization that a session's process reports."""
         lease = self._by_session.get(message.session)
         if lease is not None:
             lease.release = message.release
@@ -85,6 +85,6 @@ class Leases:
         return dict(Counter(lease.release for lease in leases if lease.release))
 
     def highest_shares(self) -> dict[str, float]:
-        """Return, for each of ``CALLER_LIMITS``, the highest share of it that any process has in use."""
+        """Return, for each of ``CALLER_LIMITS``, the highest utilization of any process."""
         leases = list(self._by_session.values())
         return {name: max((lease.limits.get(name, 0) for lease in leases), default=0) for name in CALLER_LIMITS}

@@ -10,13 +10,13 @@ from concoord_ray.paxos.replica import Replica
 
 #: This many slots make a snapshot due, however small they are.
 _LOG_SLOTS = 16384
-#: A snapshot is due when the log has grown by one part in so many of its limit.
+#: A snapshot is due when the log has grown by its limit divided by this number.
 _PARTS_OF_FULL_LOG = 4
 #: A snapshot is due by age after as many seconds as the last one's size divided by this rate. That writes up to
-#: about 90 MB a day. A snapshot smaller than ``_LEAST_AGEING_BYTES`` counts as having that size.
+#: about 90 MB a day. A snapshot smaller than ``_MIN_AGEING_BYTES`` counts as having that size.
 _AGEING_BYTES_PER_S = 1 << 10
 _LEAST_AGEING_BYTES = 8 << 10
-#: A change of the executor's memory makes a snapshot due if it is this large, and at least one part in so many.
+#: A change in the executor's memory makes a snapshot due if it reaches this size, and the peak divided by this number.
 _CHANGE_BYTES = 8 << 20
 _CHANGE_PARTS = 8
 #: A leader lets its log grow this many times as much as a follower does before a snapshot is due.
@@ -42,11 +42,11 @@ class SnapshotSchedule:
       disks, and is proposed and executed again after a restart. Bulk data cause such a snapshot at most once a second:
       a few large calls fill ``snapshot_log_bytes``, and a fork costs more than they do, however small the state is.
     - When the log has grown by a quarter of its limit. A snapshot of a larger state would otherwise come late, or
-      never: a full log takes no more commands, and is kept until snapshots cover it.
+      never: a full log accepts no more commands, and is retained until snapshots cover it.
     - When the last snapshot is old for its size: after 8 s for a small state, after 33 minutes for 2 MB. This keeps the
       replay after a crash short (Rule R24), even if the log grows slowly.
-    - When the executor's memory has fallen, since the disk gets back what was deleted only by a snapshot. If it has
-      grown, one is due at rest, so that the sizes in the status catch up.
+    - When the executor's memory has fallen, since only a snapshot reclaims the disk space of deleted data. If the
+      memory has grown, a snapshot is due once the replica is quiescent, so that the sizes in the status catch up.
     - When an epoch has begun. The next view change has to wait until the earlier epochs are on the replicas' disks.
     - When the log begins after ``durable_slot``, as it does after restoring another replica's snapshot. This replica
       could then not restart from its own disk alone.
@@ -64,7 +64,7 @@ class SnapshotSchedule:
         self.durable_slot = 0
         #: A snapshot is due until ``durable_slot`` has reached this one.
         self.wanted_slot = 0
-        #: Whether the last snapshot was removed or could not be written, and there is room now (``disk.temp_storage``).
+        #: Whether the last snapshot was removed or could not be written, and now fits (``disk.temp_storage``).
         self.is_missing = False
         self._is_writing = False
         self._has_log_files = bool(config.storage)
@@ -77,17 +77,17 @@ class SnapshotSchedule:
         #: The growth of the log since the last snapshot, with and without the overhead of its slots.
         self._log_bytes = 0
         self._value_bytes = 0
-        #: The executor's memory since a change of it has last made a snapshot due.
+        #: The range of the executor's memory since a change in it last made a snapshot due.
         self._memory: _MemoryRange | None = None
 
     def record_memory(self, used_bytes: int, slot: int, *, is_at_rest: bool) -> None:
-        """Record the executor's memory, 0 if it is unknown, and make a snapshot due if that has changed much."""
+        """Record the executor's memory (0 if unknown), and make a snapshot of ``slot`` due if it has changed much."""
         if not used_bytes:
             self._memory = None
             return
         least_bytes, most_bytes = self._memory or (used_bytes, used_bytes)
-        # The disk gets back what was deleted only by a snapshot. Growth only outdates the sizes in the status, which
-        # can wait until the replica is at rest.
+        # Only a snapshot reclaims the disk space of deleted data. Growth merely outdates the sizes in the status, which
+        # can wait until the replica is quiescent (idle).
         fallen_bytes = most_bytes - used_bytes
         grown_bytes = used_bytes - least_bytes if is_at_rest else 0
         if max(fallen_bytes, grown_bytes) >= max(_CHANGE_BYTES, most_bytes // _CHANGE_PARTS):
@@ -101,7 +101,7 @@ class SnapshotSchedule:
         self.wanted_slot = max(self.wanted_slot, slot)
 
     def add_age(self, passed_s: float) -> None:
-        """Add ``passed_s`` to the age of the last snapshot."""
+        """Add ``elapsed_s`` to the age of the last snapshot."""
         self._age_s += passed_s
 
     def record_durable(self, slot: int, size_bytes: int) -> None:
@@ -115,7 +115,11 @@ class SnapshotSchedule:
         self._value_bytes += size_bytes
 
     def is_due(self, replica: Replica) -> bool:
-        """Return whether this replica should take a snapshot now. The docstring of the class gives the reasons."""
+        """Return whether this replica should write a snapshot now, to bound the log and the replay after a restart.
+
+        Pickling delays calls, so a leader with enough followers takes only the few snapshots that its own log files
+        (``storage=``) need (Rule R15). The class docstring explains each trigger.
+        """
         applied_slot = replica.progress.applied_slot
         view = replica.view
         if self._is_writing:
@@ -158,5 +162,5 @@ class SnapshotSchedule:
         self.record_durable(slot, size_bytes)
 
     def abandon_write(self) -> None:
-        """Record that the snapshot of ``begin_write`` could not be written. The disk still has the one before."""
+        """Record that the snapshot of ``begin_write`` could not be written. The disk still has the previous one."""
         self._is_writing = False

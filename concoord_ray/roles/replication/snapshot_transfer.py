@@ -4,6 +4,8 @@ A replica that needs slots which no other replica still has in its log pulls a s
 picks any replica that answers, and requests one chunk at a time. So a large snapshot never fills a connection that
 other messages need, and the sender need not track the receivers' progress. The sender takes a snapshot unless it has
 one that is new enough, and drops it when nobody has pulled for a while. The leader is asked last: it has other work.
+
+``above`` is always the slot that a snapshot must be beyond to be useful to the receiver.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from concoord_ray.protocol.user_code_faults import FaultRecord
 _SILENT_INTERVALS = 20
 #: A replica that answers that it is taking a snapshot is waited for up to this many retransmission intervals.
 _TAKING_INTERVALS = 240
-#: A request is repeated after this multiple of the time that the last answer took, not to flood a slow connection.
+#: A request is retried after this multiple of the last reply's latency, so as not to flood a slow connection.
 _REPEAT_FACTOR = 4
 #: The snapshot number in a pull that accepts any snapshot which is new enough.
 _ANY = -1
@@ -39,7 +41,7 @@ class Snapshot(NamedTuple):
     #: One for each group that could not be pickled, and is not quarantined yet. A snapshot with faults is only good for
     #: a backup or a recovery: other replicas may be able to pickle those groups.
     faults: Sequence[FaultRecord] = ()
-    #: Whether the state has a difference that the log has not reported (Rule R27). That is only good for a recovery.
+    #: Whether the state has a divergence that the log has not reported (Rule R27). It is then only good for a recovery.
     is_in_doubt: bool = False
 
 
@@ -67,10 +69,9 @@ class SnapshotSource:
     def answer(
         self, receiver: Member, pull: SnapshotPull, first_slot: int, next_slot: int, now_s: float
     ) -> SnapshotChunk | SnapshotComing:
-        """Return the requested chunk, or the notice that a snapshot has to be taken first.
+        """Return the requested chunk, a refusal, or ``SnapshotComing`` if a snapshot has to be taken first.
 
-        This replica's log goes from ``first_slot`` to ``next_slot``. A replica that is not ahead of the receiver says
-        so at once.
+        This replica's log goes from ``first_slot`` to ``next_slot``. It refuses unless it is ahead of the receiver.
         """
         if next_slot <= pull.above:
             return make_refusal(next_slot)
@@ -113,10 +114,7 @@ class SnapshotSource:
 
 
 class SnapshotSink:
-    """The receiving side: pulls a snapshot for a replica that is behind.
-
-    In all methods, ``above`` is the slot that a snapshot must be beyond to be of use.
-    """
+    """The receiving side: pulls a snapshot for a replica that is behind."""
 
     def __init__(self, config: Config) -> None:
         self._interval_s = config.retransmit_interval_s
@@ -138,9 +136,9 @@ class SnapshotSink:
             self._discard_chunks()
 
     def tick(self, above: int, sources: tuple[Member, ...], now_s: float) -> list[tuple[Member, SnapshotPull]]:
-        """Return the ``SnapshotPull`` to send now, if any.
+        """Return the ``SnapshotPull`` to send now, if any, with its destination.
 
-        A replica that does not answer is asked again. If it stays silent, the next replica in ``sources`` is asked.
+        An unanswered pull is retried with exponential backoff. After a timeout, the next of ``sources`` is tried.
         """
         if not sources:
             return []
@@ -162,20 +160,20 @@ class SnapshotSink:
     def receive(
         self, source: Member, chunk: SnapshotChunk, above: int, now_s: float
     ) -> tuple[Snapshot | None, list[tuple[Member, SnapshotPull]]]:
-        """Add a chunk; return the snapshot if it is complete, and the next requests."""
+        """Append a received chunk. Return the snapshot if it is now complete (else None), and the pulls to send."""
         if source != self._source:
             return None, []
-        if chunk.slot <= above:  # A refusal. Count the source as silent, so that the next tick asks another one.
+        if chunk.slot <= above:  # A refusal. Count the source as silent, so that the next tick tries another source.
             self._heard_at_s = -math.inf
             return None, []
         if chunk.offset == 0 and self._number == _ANY:
             self._number = chunk.number
-        elif chunk.offset == 0 and chunk.number != self._number:  # The source has a new snapshot: start anew.
+        elif chunk.offset == 0 and chunk.number != self._number:  # The source has a new snapshot: restart.
             self._discard_chunks()
             return None, self._ask(above, now_s)
         if not self._is_next(chunk):
             return None, []
-        # The chunk was first requested when the one before it came.
+        # Adapt the retry timeout to this chunk's latency. It was first requested when the previous chunk arrived.
         took_s = min(now_s - self._heard_at_s, _SILENT_INTERVALS * self._interval_s)
         self._repeat_after_s = max(self._interval_s, _REPEAT_FACTOR * took_s)
         self._heard_at_s = now_s

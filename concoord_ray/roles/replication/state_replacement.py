@@ -1,16 +1,17 @@
-"""Decide when a replica replaces its state by another replica's snapshot, and whether it may give away its own.
+"""Decide when a replica replaces its state with a peer's snapshot, and whether it may serve its own state to peers.
 
-A replica asks for a snapshot (``snapshot_transfer``) for one of five reasons:
+A **fault record** is a log entry that makes all replicas skip a call that crashed or hung, and quarantine its object. A
+replica requests a snapshot (``snapshot_transfer``) for one of five reasons:
 
-- It **is behind**: it needs slots that no log has any more. Its log then continues from the snapshot. In the other
-  cases it keeps its log, and executes the slots after the snapshot again.
+- It **is behind**: it needs slots that all logs have dropped. Its log then continues from the snapshot. In the other
+  cases it keeps its log, and re-executes the slots after the snapshot.
 - It **contradicts the log** (Rule R23): it has executed calls that a fault record skips, or a fault record has chosen
   another replica's state. Its state is wrong then, so it does not lead, and does not send or save its state.
-- It **is stopped**: its executor waits at a fault, which another replica may not have.
-- It **differs from the leader**, in an object that the log has reported, or in its variables, sessions, tokens or time
-  (Rule R26). Neither state is wrong, and the leader's counts only because it leads. So only the leader's snapshot
-  repairs that, and ``repair_pauses`` says how often.
-- It **lags** so far that a snapshot is quicker than the log (``catching_up``).
+- It **is stopped**: its executor is blocked at a fault, which a peer may not have hit.
+- It **diverges from the leader**, in an object that the log has reported, or in its variables, sessions, tokens or time
+  (Rule R26). Neither state is wrong, and the leader's is authoritative only because it leads. So only the leader's
+  snapshot repairs the divergence, and ``repair_backoff`` limits how often.
+- It **lags** so far that a snapshot is faster than the log (``catching_up``).
 """
 
 from __future__ import annotations
@@ -36,14 +37,14 @@ logger = logging.getLogger(__name__)
 
 #: A replica that contradicts the log tries to lead only when there has been no leader for this many election timeouts.
 _LEADERLESS_ELECTIONS = 3
-#: One failed snapshot leads to this many fault records at most. The next snapshot follows at once, and finds the rest.
+#: The maximum number of fault records from one failed snapshot. The next snapshot follows at once, and finds the rest.
 _MOST_FAULT_RECORDS = 256
 
 StateMessage = Union[SnapshotPull, SnapshotChunk, SnapshotComing, FaultRecord]
 
 
 class StateReplacement:
-    """Gets one replica another's snapshot when it needs one, and sends its own to others.
+    """Fetches a peer's snapshot when this replica needs one, and serves this replica's snapshots to peers.
 
     It does no I/O: its messages go to the replica's outputs, and the role takes and restores the snapshots.
     """
@@ -53,7 +54,7 @@ class StateReplacement:
         self.to_restore: ChunkedBytes | None = None
         self.fault_records = QuarantineProposer(replica, config)
         self.lag = Lag(replica, config)
-        #: Schedules trial snapshots, and records why the last snapshot has failed, if it has.
+        #: Schedules dry-run snapshots, and records why the last snapshot failed, if it did.
         self.trials = Trials()
         self._replica = replica
         self._config = config
@@ -63,7 +64,7 @@ class StateReplacement:
         #: time since which it has known no leader.
         self._consistent_from = 0
         self._leaderless_since_s = 0.0
-        #: While this follower differs from the leader: the lowest ``Snapshot.slot`` that repairs its state; else 0.
+        #: While this follower diverges from the leader: the lowest ``Snapshot.slot`` that repairs its state; else 0.
         self.leaders_state_from = 0
         self.repairs = RepairPauses()
 
@@ -74,28 +75,28 @@ class StateReplacement:
 
     @property
     def differs_from_leader(self) -> bool:
-        """Whether this follower has to take the leader's state."""
+        """Whether this follower has to restore the leader's state."""
         return self.leaders_state_from > 0 and not self._replica.is_leader
 
     @property
     def has_work(self) -> bool:
-        """Whether this replica has to take a snapshot for another, or to get one because its state is wrong."""
+        """Whether this replica has to take a snapshot for a peer, or to fetch one because its state is wrong."""
         return self._source.is_wanted or self.contradicts_log
 
     @property
     def wants_snapshot(self) -> bool:
-        """Whether another replica waits for a snapshot of this one's state."""
+        """Whether a peer waits for a snapshot of this replica's state."""
         return self._source.is_wanted and not self.contradicts_log
 
     @property
     def wants_trial(self) -> bool:
-        """Whether to take a snapshot as a trial."""
+        """Whether to take a snapshot only to check that the state can be pickled."""
         return self.trials.is_wanted and not self.contradicts_log
 
     # Events.
 
     def receive(self, source: Member, message: StateMessage, now_s: float) -> None:
-        """Handle a message of another replica."""
+        """Handle a peer's snapshot transfer message, or a follower's report of a fault in taking a snapshot."""
         if isinstance(message, SnapshotPull):
             self._send_all([(source, self._answer_pull(source, message, now_s))])
         elif isinstance(message, SnapshotComing):
@@ -105,15 +106,18 @@ class StateReplacement:
             self._send_all(pulls)
             if snapshot is not None:
                 self.restore_if_useful(snapshot.data, now_s)
-        elif message.kind is FaultKind.CACHE:  # It quarantines nothing, so the follower's word is enough.
+        elif message.kind is FaultKind.CACHE:  # This quarantines nothing, so the leader need not reproduce it.
             self.fault_records.report(message)
-        else:  # A follower's snapshot has failed, maybe only on its node. Try one here.
+        else:  # A follower's snapshot has failed, maybe only on its node. Try to reproduce the failure here.
             self.trials.request()
 
     def note_fault_records(
         self, fault_records: Sequence[FaultRecord], next_slot: int, *, is_late: bool, now_s: float
     ) -> None:
-        """Handle executed fault records. ``is_late`` says that this replica had executed calls that one skips."""
+        """Handle executed fault records. If they invalidate the local state, step down until a snapshot repairs it.
+
+        ``is_late`` says that this replica had already executed calls that one of the records skips.
+        """
         replica = self._replica
         self.trials.retry()  # The object that made snapshots fail may be quarantined now.
         chooses_other_state = any(record.source not in (None, replica.me) for record in fault_records)
@@ -121,32 +125,32 @@ class StateReplacement:
             self._consistent_from = next_slot
             self._leaderless_since_s = now_s
             self._source.drop()  # The snapshot that it is sending may have the wrong state too.
-            # This cannot wait for ``tick``, since the same results may lead to a report of differences.
+            # This cannot wait for ``tick``, since the same executor results may lead to a divergence report.
             replica.progress.contradicts_log = True
             replica.election.is_barred = True
             if replica.is_leader or replica.leader.is_scouting:  # Its answers may be wrong.
                 replica.abdicate(now_s)
 
     def note_difference(self, slot: int, *, is_first: bool = False) -> None:
-        """Record that this replica differs from the leader after ``slot``. ``is_first`` is as in ``ObjectDiffered``."""
+        """Record a divergence from the leader after ``slot``. ``is_first`` is as in ``ObjectDiffered``."""
         if is_first:
             self.repairs.start_over()
-        if not self.leaders_state_from:  # A later slot would restart the transfer that is under way.
+        if not self.leaders_state_from:  # A later slot would restart the transfer in progress.
             self.leaders_state_from = slot + 1
 
     def tick(self, now_s: float) -> None:
         """Request missing chunks, drop a snapshot that nobody pulls, and decide whether this replica may lead."""
         replica = self._replica
-        # Consensus knows nothing of states. It needs these two to prefer a replica with a good one as the next leader.
+        # Consensus knows nothing of states. It needs these flags to prefer a healthy replica as the next leader.
         replica.progress.contradicts_log = self.contradicts_log
         replica.progress.differs_from_leader = self.differs_from_leader
         self._source.tick(now_s)
         self.trials.tick(replica, now_s)
         self.fault_records.tick(now_s)
         if replica.is_leader:
-            self.leaders_state_from = 0  # The leader's state is the one that counts.
+            self.leaders_state_from = 0  # The leader's state is authoritative.
             self.repairs.end(now_s)
-            # Another replica has no such fault, so it can go on without a quarantine (Rule R21).
+            # A peer has executed the slot that blocks this leader, so it can continue without a quarantine (Rule R21).
             if self.fault_records.has_another_passed_fault():
                 replica.abdicate(now_s)
         if self.contradicts_log:
@@ -156,15 +160,15 @@ class StateReplacement:
     def _lead_if_alone(self, now_s: float) -> None:
         """Let this replica lead although its state contradicts a fault record, if there has been no leader for a while.
 
-        Its state then becomes the state of the ensemble, by a fault record that has all others restore it. All
-        replicas with a good state may be lost, and to wait for them would stop every other object too.
+        Its state then becomes the ensemble's, through a fault record that makes all other replicas restore it. All
+        replicas with a correct state may be lost, and waiting for them would stop every other object too.
         """
         replica = self._replica
         if replica.is_leader:  # The last branch has let it campaign, and it has won.
             logger.critical("%s leads with its own state of quarantined objects: no other replica has led", replica.me)
             self._consistent_from = 0
             self.fault_records.report(FaultRecord(objects=(), method="", cause="", source=replica.me))
-        elif replica.election.leader is not None:  # That one's snapshot will repair this replica.
+        elif replica.election.leader is not None:  # That leader's snapshot will repair this replica.
             self._leaderless_since_s = now_s
             replica.election.is_barred = True
         elif now_s - self._leaderless_since_s >= _LEADERLESS_ELECTIONS * self._config.election_timeout_s:
@@ -174,14 +178,14 @@ class StateReplacement:
     # This replica's snapshots.
 
     def offer_snapshot(self, snapshot: Snapshot, now_s: float) -> None:
-        """Send a new snapshot of this replica's state to all that wait for one."""
-        if not self.contradicts_log:  # That may have come to light while the snapshot was taken.
+        """Serve a new snapshot of this replica's state to all peers that wait for one."""
+        if not self.contradicts_log:  # The contradiction may have been found while the snapshot was being taken.
             self._send_all(self._source.offer(snapshot, now_s))
             self.trials.succeeded(snapshot, now_s)
             self.lag.state_bytes = len(snapshot.data)
 
     def snapshot_failed(self, failure: str, faults: Sequence[FaultRecord], now_s: float) -> None:
-        """Record that no snapshot can be taken, and have the groups that ``faults`` blame quarantined.
+        """Record that a snapshot has failed, and arrange to quarantine the unpicklable objects that ``faults`` name.
 
         A follower only reports a fault to the leader, which then tries to take a snapshot itself, because the cause may
         be local to the follower's node.
@@ -196,12 +200,12 @@ class StateReplacement:
             self._send_all([(replica.election.leader, faults[0])])
 
     def _answer_pull(self, receiver: Member, pull: SnapshotPull, now_s: float) -> SnapshotChunk | SnapshotComing:
-        """Answer a request for a chunk. This replica offers only a state that it has, or will soon have."""
-        if self.contradicts_log:  # The receiver would take over the error.
+        """Answer a peer's request for a snapshot chunk. Refuse unless this replica has, or soon will, that state."""
+        if self.contradicts_log:  # The receiver would inherit the wrong state.
             return make_refusal(pull.above)
         replica = self._replica
-        # A replica that lags, or is stopped at a fault, will not soon reach the end of its log. The receiver had better
-        # ask another one than wait for that.
+        # A replica that lags, or is stopped at a fault, will not reach the end of its log soon. The receiver should try
+        # another peer instead of waiting.
         is_lagging = replica.progress.is_lagging and not replica.is_leader
         reachable_slot = replica.progress.applied_slot if is_lagging else replica.learner.next_slot
         next_slot = min(reachable_slot, replica.progress.stopped_slot)
@@ -210,14 +214,17 @@ class StateReplacement:
     # Other replicas' snapshots.
 
     def restore_if_useful(self, snapshot: bytes | ChunkedBytes, now_s: float) -> None:
-        """Restore a snapshot, unless this replica's own state is correct and more recent."""
+        """Align the log with a snapshot and queue the snapshot for the executor, unless the local state is better.
+
+        A snapshot within the local log is accepted only if the local state is wrong, blocked, divergent or lagging.
+        """
         replica = self._replica
         header = snapshot_header(snapshot)
         view = following_view(header.extra) or replica.view
         only_lags = self._only_lags()
         may_go_back = self.contradicts_log or self._stopped_slot() is not None or self.differs_from_leader or only_lags
         self.lag.record_snapshot()
-        if only_lags and header.gaps:  # The log still has what this snapshot lacks.
+        if only_lags and header.gaps:  # The snapshot omits data that replaying the log would still produce.
             return
         # If the snapshot is beyond the log, the log continues from it. Otherwise the slots after it are executed again.
         is_accepted = replica.install(view, header.next_slot, now_s)
@@ -232,7 +239,7 @@ class StateReplacement:
         self._begin_restore(Snapshot(header.next_slot, ChunkedBytes.of(snapshot)), now_s)
 
     def _begin_restore(self, snapshot: Snapshot, now_s: float) -> None:
-        """Leave a snapshot for the executor, and forget all that was wrong with the state which it replaces."""
+        """Queue a snapshot for the executor, and clear the faults and divergences of the state that it replaces."""
         self.to_restore = snapshot.data
         self.trials.succeeded(snapshot, now_s)
         self.leaders_state_from = self._consistent_from = 0
@@ -240,15 +247,16 @@ class StateReplacement:
         self._replica.election.is_barred = False
 
     def _pull_if_needed(self, now_s: float) -> None:
+        """If this replica needs a snapshot, choose the peers to fetch it from and drive the transfer; else stop it."""
         replica = self._replica
         leader = replica.election.leader
-        # The record of a fault, or the report of a difference, normally arrives within an election timeout.
+        # A fault record or divergence report normally arrives within an election timeout, so wait that long for it.
         has_waited = now_s - self.fault_records.fault_at_s >= self._config.election_timeout_s
         is_stopped = self._stopped_slot() is not None and has_waited
         if replica.is_behind or self.contradicts_log or is_stopped or self._only_lags():
             sources = sorted(replica.peers, key=lambda peer: (peer == leader, peer.index))  # The leader has other work.
         elif self.differs_from_leader and leader is not None and self.repairs.begin_if_due(now_s):
-            sources = [peer for peer in replica.peers if peer == leader]  # Another follower may differ too.
+            sources = [peer for peer in replica.peers if peer == leader]  # Another follower may have diverged too.
         else:
             self._sink.stop()
             return
@@ -258,7 +266,7 @@ class StateReplacement:
         """Return the slot that a snapshot must be beyond to be useful to this replica.
 
         If this replica's state is wrong, the snapshot may be older than that state. But it must cover the slots that
-        went wrong, which would else go wrong here again.
+        went wrong, which would otherwise go wrong here again.
         """
         if self.contradicts_log:
             return self._consistent_from - 1
@@ -277,7 +285,7 @@ class StateReplacement:
         return None if slot == NEVER or self._replica.is_leader else slot
 
     def _only_lags(self) -> bool:
-        """Return whether this replica wants a snapshot only because that is quicker than the log."""
+        """Return whether this replica wants a snapshot only because that is faster than executing the log."""
         needs_snapshot = self._replica.is_behind or self.contradicts_log or self._stopped_slot() is not None
         return self.lag.skip_above is not None and not needs_snapshot
 

@@ -1,8 +1,8 @@
-"""Keep a replica's digests of replies and states until the log has the leader's, and say when to propose them.
+"""Buffer a replica's digests of replies and states until the log contains the leader's, and say when to propose them.
 
-Every execution of a slot is checked against the leader's digests in the log (Rule R25). They go into the leader's next
-batch, or into one of their own if no call follows. Followers keep their digests too: if the leader dies before it has
-logged its own, the next leader logs those that it has.
+To detect divergence, every execution of a slot is checked against the leader's digests in the log (Rule R25). States
+are digested only at **comparison** slots. Digests piggyback on the leader's next batch, or get a dedicated batch if no
+call follows. Followers buffer digests too: if the leader dies before logging its own, the next leader logs its buffer.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from concoord_ray.config import Config
 from concoord_ray.protocol.applied import Applied
 from concoord_ray.protocol.batches import SlotDigests
 
-#: Digests wait this long for a batch of calls. After that, the next tick gives them a batch of their own.
+#: Digests wait this long for a batch of calls. After that, the next tick gives them a dedicated batch.
 _DIGESTS_WAIT_S = 0.005
 #: The size that is allowed for one object's digest in a batch.
 _DIGEST_BYTES = 128
@@ -25,20 +25,20 @@ class UnloggedDigests:
     def __init__(self, config: Config) -> None:
         #: This replica's digests, by slot, in order.
         self.unchecked: dict[int, SlotDigests] = {}
-        #: The ensemble time at which states should be compared, None if no object waits for that; and the first slot
-        #: that does, or else the next slot.
+        #: The ensemble time at which states should be compared, None if no object awaits a comparison; and the first
+        #: slot that awaits one, or else the next slot.
         self.compare_at_ns: int | None = None
         self._uncompared_slot = -1
-        #: For each of the unchecked slots that has compared states, the first slot whose effects that has covered.
+        #: For each unchecked comparison slot, the first slot whose effects that comparison covers.
         self._compared_from: dict[int, int] = {}
-        #: This leadership has proposed the digests below this slot. The others have waited since ``_waiting_since_s``.
+        #: This leadership has proposed the digests below this slot. Later digests wait since ``_waiting_since_s``.
         self._proposed_below = 0
         self._waiting_since_s = inf
-        #: So many objects' digests fit into a frame beside the largest entries.
+        #: The number of objects' digests that fit into a frame beside the largest entries.
         self._max_digests = (config.max_frame_bytes - config.max_payload_bytes) // _DIGEST_BYTES
 
     def executed(self, applied: Applied, now_s: float) -> None:
-        """Keep the executor's new digests, and drop those that it has checked against the log's."""
+        """Buffer the executor's new digests, and drop the digests that it has checked against the leader's."""
         while self.unchecked:
             oldest_slot = next(iter(self.unchecked))
             if oldest_slot >= applied.unchecked_slot:
@@ -55,12 +55,12 @@ class UnloggedDigests:
         self._uncompared_slot = applied.next_slot if applied.compare_at_ns is None else applied.uncompared_slot
 
     def restored(self) -> None:
-        """Forget all digests, because a snapshot replaces the executor's state, and brings its own."""
+        """Discard all digests, because a snapshot replaces the executor's state, and includes its own digests."""
         self.unchecked = {}
         self._compared_from = {}
 
     def open_slots(self) -> list[int]:
-        """Return the slots that are not yet known to have left the leader's state."""
+        """Return the slots after which the local state is not yet known to match the leader's."""
         # A comparison has shown nothing until its digests are checked.
         slots = [*self.unchecked, *self._compared_from.values()]
         return slots if self.compare_at_ns is None else [*slots, self._uncompared_slot]
@@ -71,13 +71,13 @@ class UnloggedDigests:
         self._waiting_since_s = now_s
 
     def have_waited(self, now_s: float) -> bool:
-        """Return whether digests have waited so long for a call that they need a batch of their own."""
+        """Return whether digests have waited so long for a batch of calls that they need a dedicated batch."""
         return now_s - self._waiting_since_s >= _DIGESTS_WAIT_S
 
     def take(self, *, is_alone: bool = False) -> tuple[SlotDigests, ...]:
         """Return the digests to propose next: as many as fit into a frame beside the entries.
 
-        ``is_alone`` says that the batch has no entries. It then takes one slot's digests at least, however many.
+        ``is_alone`` says that the batch has no entries. It then gets at least one slot's digests, whatever their size.
         """
         taken: list[SlotDigests] = []
         room = self._max_digests
@@ -87,7 +87,7 @@ class UnloggedDigests:
             digests = self.unchecked[slot]
             room -= len(digests.by_object) + len(digests.states)
             if room < 0 and (taken or not is_alone):
-                return tuple(taken)  # The rest goes on waiting.
+                return tuple(taken)  # The remainder waits for the next batch.
             taken.append(digests)
             self._proposed_below = slot + 1
         self._waiting_since_s = inf

@@ -1,4 +1,4 @@
-"""Make a leader's executor pause, so that a slower replica can catch up. ``replication.catching_up`` sets the share."""
+"""Throttle a leader's executor, so that a slower replica can catch up. ``replication.catching_up`` sets the share."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ _MOST_EXCESS_S = 0.5
 
 
 class Pace:
-    """Keeps an executor's work to a share of the time."""
+    """Limits an executor's work to a share of the time."""
 
     def __init__(self) -> None:
         #: The share of the time for which the executor may work. At 1 it never pauses.

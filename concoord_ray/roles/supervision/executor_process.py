@@ -1,4 +1,8 @@
-"""Start, fork, watch and kill executor processes (``executor.process``), without blocking the replica's event loop."""
+"""Start, fork, watch and kill executor processes (``executor.process``), without blocking the replica's event loop.
+
+An executor is the child process in which a replica runs all user code. The two talk over a socket pair. The executor
+also publishes what it is running in a shared file, its **marker**, which stays readable after a hang or crash.
+"""
 
 from __future__ import annotations
 
@@ -60,10 +64,11 @@ class _Stat(NamedTuple):
 class ExecutorProcess:
     """One executor process as its replica sees it, with the connection to it.
 
-    The process is started either by ``spawn``, or by calling ``fork`` on another one.
+    The process is started either by ``spawn``, or by calling ``fork`` on another ``ExecutorProcess``.
     """
 
     def __init__(self, receiver: Receiver) -> None:
+        """Create the socket pair and the marker. The process itself is started by ``spawn`` or a parent's ``fork``."""
         #: For a forked process, 0 until the response ``Forked`` has arrived.
         self.pid = 0
         self._receiver = receiver
@@ -102,7 +107,8 @@ class ExecutorProcess:
     def fork(self) -> ExecutorProcess:
         """Ask the executor process, which must be idle, to fork. Return the new process.
 
-        The original process responds with ``Forked``. Then call ``note_forked`` on the new one, or else ``kill``.
+        A fork serves as a rollback standby or takes a snapshot, and gets its socket and marker by descriptor passing.
+        The original process responds with ``Forked``. Then call ``on_forked`` on the new process, or else ``kill``.
         """
         child = ExecutorProcess(self._receiver)
         try:
@@ -116,13 +122,12 @@ class ExecutorProcess:
     def note_forked(self, pid: int) -> None:
         """Record that this process has been forked, and so has received its end of the connection."""
         self.pid = pid
-        self._other_end.close()  # Only now: on macOS, a socket that is closed on its way can arrive dead.
+        self._other_end.close()  # Only now: on macOS, a socket that is closed while in transit can arrive dead.
 
     def send(self, request: ExecutorRequest) -> None:
-        """Send a request to the executor process, which must be idle."""
+        """Send a request to the executor process, which must be idle. What would block is sent in the background."""
         if type(request) is Execute and request.values and not request.reads and len(request.values[-1]) > LARGE_BYTES:
-            # The large value is attached, and so not copied. Without reads, the rest of a job is small enough for one
-            # frame.
+            # Attach the large value to avoid a copy. Without reads, the remainder of a job fits into one frame.
             head = encode_message(msgspec.structs.replace(request, values=request.values[:-1]))
             self._unsent += map(memoryview, cut(Attached(head, request.values[-1]), LARGEST_FRAME_BYTES))
             self._loop.add_writer(self._socket.fileno(), self._write)
@@ -158,9 +163,9 @@ class ExecutorProcess:
         return self._stat().state in (b"S", b"")
 
     def measure_starved_s(self, passed_s: float) -> float:
-        """Return for how much of the time since the last call the process has neither computed nor slept.
+        """Return for how much of the time since the last call the process was runnable or stopped, but got no CPU.
 
-        The kernel's own count of that would not do, since it grows only when the wait is over. 0 except on Linux.
+        The kernel's counter would not do, since it grows only when the wait is over. Always 0 except on Linux.
         """
         state, cpu_s = self._stat()
         used_s = cpu_s - self._cpu_s
@@ -197,7 +202,7 @@ class ExecutorProcess:
             os.close(self._file)
 
     def kill_all(self) -> None:
-        """End a spawned process, and whatever it has started."""
+        """Kill a spawned process and its whole process group."""
         self.kill()
         if self._spawned is not None:
             with self._spawned, contextlib.suppress(ProcessLookupError, PermissionError):  # All have ended.
@@ -205,7 +210,7 @@ class ExecutorProcess:
             self._spawned = None
 
     def _write(self) -> None:
-        """Send as much as the socket takes: first what is unsent, and then the next request of the stream."""
+        """Send as much as the socket accepts: first the unsent data, and then the next request of the stream."""
         if not self._unsent:
             request = next(self._stream, None)
             if request is None:
@@ -220,6 +225,7 @@ class ExecutorProcess:
                 self._unsent[0] = self._unsent[0][sent:]
 
     def _read(self) -> None:
+        """Pass the responses that have arrived to the receiver. End of file means death, and is reported as None."""
         try:
             data = self._socket.recv(READ_BYTES)
         except BlockingIOError:

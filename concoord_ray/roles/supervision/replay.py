@@ -1,9 +1,9 @@
 """Replay saved state into a snapshot: the one way in which a disk, a backup or an archive is restored.
 
-The slots run in an executor process under a replica's own ``Supervisor``, so the rules R20 to R24 hold as they did when
-the slots first ran. There is no leader to judge a fault that the log has no fault record for, such as a missing
-library. So the replay adds that fault record itself, after the last slot: the object is quarantined, and its skipped
-calls are stored until it is resumed or upgraded (Rule R22).
+The slots run in an executor process under the same ``Supervisor`` as in a replica, so the rules R20 to R24 hold as they
+did when the slots first ran. There is no leader to log a **fault record** for a new fault, such as a crash or a missing
+library. So the replay appends that record itself, after the last slot: the object is quarantined, and its skipped calls
+are retained until it is resumed or upgraded (Rule R22).
 """
 
 from __future__ import annotations
@@ -78,13 +78,13 @@ class _Replay:
         self.supervisor.execute(decisions, [])
 
     def tick(self) -> None:
-        """Add a fault record if the executor waits for one. At the end of the log, take the snapshot."""
+        """Append a fault record if the executor is blocked at a fault. At the end of the log, take the snapshot."""
         supervisor = self.supervisor
         supervisor.tick(time.monotonic())
         if supervisor.fault is not None:
             self._append_slot(self._with_kept_calls(supervisor.fault))
         elif self.applied_slot == self._next_slot and not self._is_saving and not self.result.done():
-            # These calls have answered otherwise than the log says that the leader has.
+            # Quarantine the objects whose replayed replies differ from the leader's digests in the log.
             contradictions = [fault for fault in self._anti_entropy.differences if fault.kind is FaultKind.REPLY]
             if contradictions:
                 self._append_slot(*map(self._with_kept_calls, contradictions))
@@ -93,7 +93,7 @@ class _Replay:
                 supervisor.take_snapshot(self._taken, holds_up_calls=True)
 
     def _with_kept_calls(self, fault: FaultRecord) -> FaultRecord:
-        """Complete ``fault`` so that it keeps the calls that it skips, as any saved call may have been answered.
+        """Mark ``fault`` so that the calls that it skips are retained, since any saved call may have been answered.
 
         ``fault`` is returned unchanged if it is after the saved log, or in a constructor that raised on the leader too.
         """

@@ -1,12 +1,12 @@
 """The state to which a replica's executor can be rolled back, and the log that follows that state.
 
-Once a second the executor forks a **standby**: a sleeping copy of itself, which shares its memory copy-on-write. When
-the executor is lost, the standby takes its place and replays the log since its fork. So a rollback needs no snapshot,
-no disk and no other replica.
+The executor is the child process that runs user code. Once a second it forks a **standby**: a sleeping copy of itself,
+which shares its memory copy-on-write. When the executor is lost, the standby replaces it and replays the log since the
+fork. So a rollback needs no snapshot, no disk and no other replica.
 
-A fork has none of a library's threads, and polars waits for them for ever. So a fork that lacks threads never becomes
-the standby. The last one from before the threads stays until the next snapshot, and from then on a rollback starts a
-new process from the last snapshot.
+A fork does not inherit a library's threads, and polars waits for them for ever. So a fork that is missing threads never
+becomes the standby. The last standby from before the threads stays until the next snapshot, and from then on a rollback
+starts a new process from the last snapshot.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from concoord_ray.roles.supervision.executor_process import ExecutorProcess
 #: The standby is replaced at this age, which bounds the time of a replay, or when the log since its fork has this size.
 _STANDBY_AGE_S = 1.0
 _STANDBY_LOG_BYTES = 32 << 20
-#: If no fork can replace it, a snapshot does once the log has that size and the last snapshot's. A slot adds this much.
+#: Without usable forks, a snapshot is due once the log reaches that size and the last snapshot's. Each slot adds this.
 _SLOT_BYTES = 8 << 10
 #: The limits of one job, which is one ``Execute`` request to the executor.
 _JOB_SLOTS = 512
@@ -33,7 +33,7 @@ _JOB_BYTES = 4 << 20
 class RollbackPoint:
     """A standby or a snapshot with the state at ``slot``, and all that is needed to replay the log from there.
 
-    It has neither from the death of a standby until the next fork. At slot 0 a new process will do even then.
+    There is neither from the death of a standby until the next fork. At slot 0 a new process suffices even then.
     """
 
     def __init__(self) -> None:
@@ -45,13 +45,13 @@ class RollbackPoint:
         self.fault_records: list[FaultRecord] = []
         #: Whether the executor is to fork a new standby.
         self.needs_standby = True
-        #: Whether a snapshot is needed, since no fork can be the standby, and there is too much to replay or no state.
+        #: Whether a snapshot is needed, since no fork can be the standby and the rollback point is too old or gone.
         self.wants_snapshot = False
         #: Whether the snapshot that is being taken may become the rollback point. Not if its slots are rolled back.
         self.awaits_snapshot = False
-        #: The objects of ``snapshot`` that have made an attempt to restore it crash or hang.
+        #: The objects of ``snapshot`` that have made a restore crash or hang.
         self._unloadable: list[int] = []
-        #: How far the executor is ahead of its last fork, in time and in bytes of log. An idle one gets no further.
+        #: How far the executor is ahead of its last fork, in time and in bytes of log. Time counts from the first slot.
         self._ahead_s = 0.0
         self._ahead_bytes = 0
 
@@ -65,7 +65,7 @@ class RollbackPoint:
         return islice(self.log, slot - self.slot, None)
 
     def take_job_values(self, first_slot: int, end_slot: int) -> list[bytes]:
-        """Return as many of the values between two slots as fit into a job, and count them towards a new standby."""
+        """Return the values between two slots that fit into one executor request, and add them to the standby's lag."""
         values = []
         size_bytes = 0
         for value in self.log[first_slot - self.slot : min(end_slot, first_slot + _JOB_SLOTS) - self.slot]:
@@ -77,7 +77,7 @@ class RollbackPoint:
         return values
 
     def age(self, passed_s: float) -> bool:
-        """Count the time of a tick. If the standby is now too far behind, set ``needs_standby`` and return True."""
+        """Add a tick's elapsed time. If the standby is now too far behind, set ``needs_standby`` and return True."""
         if not self._ahead_bytes:
             return False
         self._ahead_s += passed_s
@@ -89,7 +89,7 @@ class RollbackPoint:
     # Forks.
 
     def note_fork(self, *, needs_another: bool) -> None:
-        """Note that the executor has forked for a standby. With ``needs_another`` it does so again even if idle."""
+        """Record that the executor has forked for a standby. With ``needs_another`` it forks again even if idle."""
         self.needs_standby = False
         self._ahead_s = 0.0
         self._ahead_bytes = 1 if needs_another else 0
@@ -100,18 +100,18 @@ class RollbackPoint:
         self._ahead_s = 0.0
 
     def do_without_fork(self) -> None:
-        """Keep the old state, since a new fork lacks threads. Ask for a snapshot if that is too far back, or gone."""
+        """Keep the old rollback point, as a fork is missing threads. Request a snapshot if it is too old or gone."""
         log_bytes = sum(map(len, self.log)) + _SLOT_BYTES * len(self.log)
         is_far_back = log_bytes >= max(_STANDBY_LOG_BYTES, len(self.snapshot or b""))
         self.wants_snapshot = is_far_back or not self.has_state
 
     def lose_standby(self) -> None:
-        """Forget the standby, which has died or has become the executor, and ask for another."""
+        """Drop the standby, which has died or has become the executor, and request another."""
         self.standby = None
         self.needs_standby = True
 
     def note_new_executor(self) -> None:
-        """Note that the executor and its standby are gone, and a new process is starting."""
+        """Record that the executor and its standby are gone, and a new process is starting."""
         self.lose_standby()
         self._ahead_s = 0.0
         self._ahead_bytes = 0
@@ -121,7 +121,7 @@ class RollbackPoint:
     def move_to(
         self, slot: int, *, standby: ExecutorProcess | None = None, snapshot: ChunkedBytes | None = None
     ) -> None:
-        """Start rollbacks from a standby or a snapshot that has the state at a later slot, and drop the log below."""
+        """Advance the rollback point to a standby or a snapshot at a later slot, and drop the log below that slot."""
         if self.standby is not None:
             self.standby.kill()
         del self.log[: slot - self.slot]
@@ -133,7 +133,7 @@ class RollbackPoint:
         self._unloadable = []
 
     def begin_anew(self, slot: int, snapshot: ChunkedBytes) -> None:
-        """Start rollbacks from a snapshot that replaces the executor's state, and drop the whole log."""
+        """Reset the rollback point to a snapshot that replaces the executor's state, and drop the whole log."""
         self.slot = slot
         self.snapshot = snapshot
         self.log = []

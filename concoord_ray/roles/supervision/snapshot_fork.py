@@ -1,7 +1,8 @@
-"""Take a snapshot in a fork of the executor, and try again without a group whose pickling crashes or hangs.
+"""Take a snapshot in a fork of the executor, and retry without any group whose pickling crashes or hangs.
 
-As in Redis, calls go on meanwhile, and a ``__getstate__`` cannot harm the state. But a fork has none of a library's
-threads, and polars waits for them for ever. So once a fork has got stuck, the executor takes the snapshots itself.
+A **group** is the unit of pickling: one object, or built-in locks and conditions that share state. As in Redis, calls
+continue meanwhile, and a ``__getstate__`` cannot harm the state. But a fork does not inherit a library's threads, and
+polars waits for them for ever. So once a fork has got stuck, the executor takes the snapshots itself.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from concoord_ray.roles.supervision.watchdog import Watchdog
 
 logger = logging.getLogger(__name__)
 
-#: A fork that lacks threads is stuck if it sleeps, and has made no progress in pickling for this long.
+#: A fork that is missing threads is stuck if it sleeps, and has made no progress in pickling for this long.
 _STUCK_S = 0.3
 
 #: A function that is called with a snapshot, or with an error that no object is to blame for.
@@ -34,14 +35,14 @@ class SnapshotTaker:
     def __init__(self, timeout_s: float) -> None:
         #: The function that gets the snapshot. None while no snapshot is wanted.
         self.on_taken: OnTaken | None = None
-        #: Whether no call is served until it is taken.
+        #: Whether no call is served until the snapshot is taken.
         self.holds_up_calls = False
         #: The process that pickles the state. None between attempts.
         self.process: ExecutorProcess | None = None
         self.watchdog = Watchdog(timeout_s)
         #: The warnings of libraries while the last snapshot was pickled.
         self.warnings: list[str] = []
-        #: Whether the executor's last fork has lacked a library's threads, and whether any has got stuck for that.
+        #: Whether the executor's last fork was missing a library's threads, and whether any fork got stuck as a result.
         self.fork_lacks_threads = False
         self.needs_threads = False
         #: For how long the executor's state has been in doubt, counting from the last snapshot at most.
@@ -65,7 +66,7 @@ class SnapshotTaker:
 
     @property
     def is_waiting_for_threads(self) -> bool:
-        """Whether a fork that lacks threads sleeps in the middle of pickling an object."""
+        """Whether a fork that is missing threads sleeps in the middle of pickling an object."""
         position = self.watchdog.position
         if self.process is None or position is None or not (self._is_fork and self.fork_lacks_threads):
             return False
@@ -101,7 +102,7 @@ class SnapshotTaker:
         return snapshot
 
     def _fail_attempt(self, fault: FaultRecord | None) -> None:
-        """Prepare another attempt, if that may succeed. ``fault`` is None for a death that nobody is blamed for."""
+        """Prepare a retry, if that may succeed. ``fault`` is None for a death that no user code is blamed for."""
         if fault is not None:
             was_left_out = any(earlier.objects == fault.objects for earlier in self._faults)
             if was_left_out or not fault.objects:

@@ -1,12 +1,13 @@
 """Give a replica's executor its work, and roll it back when user code crashes or hangs (Rules R20 to R23).
 
-The executor is a child process that does one thing at a time (``Activity``). When it is lost, a standby takes its place
-(``rollback_point``) and replays the log up to the slot at fault. There it waits for a fault record in the log, or for
-another replica's snapshot. Code that hangs or takes too much memory is killed (``watchdog``), and then treated like
-code that has crashed.
+The executor is a child process that runs all user code, one request at a time (``Activity``). A **job** is a request to
+execute some slots and then some reads. When the executor is lost, its **standby** (a sleeping fork with an earlier
+state, see ``rollback_point``) replaces it and replays the log up to the slot at fault. There it waits for a **fault
+record** (a log entry that skips the call and quarantines its object), or for a peer's snapshot. Code that hangs or uses
+too much memory is killed (``watchdog``), and then treated like code that has crashed.
 
-A state is **in doubt** while it differs from the leader's and the log has not reported that. It gets neither a standby
-nor a snapshot (``snapshot_fork``), since a fault record may yet undo the calls that have differed (Rule R27).
+A state is **in doubt** while it diverges from the leader's and the log has not reported that. It gets neither a standby
+nor a snapshot (``snapshot_fork``), since a fault record may yet undo the calls that have diverged (Rule R27).
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ logger = logging.getLogger(__name__)
 _EXECUTING_REPORT_S = 1.0
 #: At most this much time is added to a method's running time for one tick. If the whole node paused, so did the method.
 _LONGEST_TICK_S = 0.5
-#: After this long a state that is in doubt gets a snapshot all the same, since there may be no leader left.
+#: After this long, a state that is in doubt gets a snapshot anyway, since there may be no leader left.
 _DOUBT_WAIT_S = 1.0
 
 
@@ -67,11 +68,11 @@ class Activity(enum.Enum):
     RESTORING = enum.auto()
     FORKING_STANDBY = enum.auto()
     FORKING_FOR_SNAPSHOT = enum.auto()
-    #: It takes a snapshot itself, because a fork would lack threads.
+    #: It takes a snapshot itself, because a fork would be missing a library's threads.
     SAVING = enum.auto()
 
 
-# These two are on the path of every call, and a global is found faster than a member of an enum.
+# These two are on the path of every call, and a global is looked up faster than an enum member.
 _IDLE = Activity.IDLE
 _EXECUTING = Activity.EXECUTING
 
@@ -98,7 +99,7 @@ class Supervisor:
     """Chooses the requests for one replica's executor, and handles its responses and its death.
 
     A job is one ``Execute`` request to the executor. ``done`` is called after each job, with the results of its slots
-    (None if it had none) and the replies to its reads. A read that has to run again is passed back in place of its
+    (None if it had none) and the replies to its reads. A read that has to run again is passed back instead of its
     reply. The results of a slot are reported once, unless a fault record changes them.
     """
 
@@ -109,12 +110,13 @@ class Supervisor:
         done: Callable[[Applied | None, list[Reply | Reading]], None],
         fail_stop: FailStop,
     ) -> None:
+        """Spawn an executor. ``done`` is called after each job, with the results of its slots and of its reads."""
         #: The fault that waits for a fault record. Until then neither the fault's slot nor any read is executed.
         self.fault: FaultRecord | None = None
         self.status = ExecutorStatus(boot.config.slow_method_s)
         self.pace = Pace()
-        #: Whether further jobs report the replies of their slots. A new leader misses none that it needs: it proposes
-        #: each call that it accepts, so a later job has that call's reply.
+        #: Whether further jobs report the replies of their slots. A new leader misses no reply that it needs: it
+        #: proposes each call that it accepts, so a later job returns that call's reply.
         self.wants_replies = False
         self.rollback = RollbackPoint()
         self._anti_entropy = anti_entropy
@@ -124,7 +126,7 @@ class Supervisor:
         self._watchdog = Watchdog(boot.config.method_timeout_s)
         self._deaths = Deaths()
         self._snapshots = SnapshotTaker(boot.config.method_timeout_s)
-        #: The reads that the executor has not answered, in order. Those of a running job are the first.
+        #: The reads that the executor has not answered, in order. The running job's reads come first.
         self._reads: list[Reading] = []
         self._ticked_at_s = time.monotonic()
         #: The executor's next slot, and the first slot whose results have not been passed to ``done``. During a replay
@@ -168,7 +170,7 @@ class Supervisor:
         return self._executor.memory_use()
 
     def execute(self, decisions: Sequence[Decided], reads: list[Reading]) -> None:
-        """Execute the next decided slots, then reads."""
+        """Queue newly decided slots and then reads for the executor, and apply any fault records in those slots."""
         rollback = self.rollback
         for decided in decisions:
             rollback.log.append(decided.value)
@@ -183,7 +185,10 @@ class Supervisor:
             self._advance()
 
     def restore(self, snapshot: ChunkedBytes) -> None:
-        """Replace the state by a snapshot. The next decision passed to ``execute`` must be for the snapshot's slot."""
+        """Replace the state by a snapshot, in a new process unless the executor is still unused.
+
+        The next decision passed to ``execute`` must be for the snapshot's slot.
+        """
         is_fresh = self._activity is _IDLE and self.rollback.standby is None and self._next_slot == 0
         described = header(snapshot)
         self.rollback.begin_anew(described.next_slot, snapshot)
@@ -206,14 +211,14 @@ class Supervisor:
         self._advance()
 
     def drop_reads(self) -> None:
-        """Forget the reads that have not started, since this replica does not lead any more."""
+        """Discard the reads that have not started, since this replica does not lead any more."""
         n_started = 0 if self._job is None else len(self._job.reads)
         del self._reads[n_started:]
         if self.fault is not None and self.fault.slot == OUTSIDE_LOG:  # It was the fault of a read.
             self.fault = None
 
     def tick(self, now_s: float) -> None:
-        """Stop user code that has run for too long or taken too much memory, renew the standby, and keep the pace."""
+        """Stop user code that runs too long or uses too much memory, refresh the standby, and apply throttling."""
         passed_s = min(now_s - self._ticked_at_s, _LONGEST_TICK_S)
         self._ticked_at_s = now_s
         self._watch_executor(passed_s)
@@ -242,10 +247,10 @@ class Supervisor:
     # Watching the processes.
 
     def _watch_executor(self, passed_s: float) -> None:
-        if self._activity in (Activity.IDLE, Activity.SAVING):  # A snapshot has a watchdog of its own.
+        if self._activity in (Activity.IDLE, Activity.SAVING):  # A snapshot has a dedicated watchdog.
             self._watchdog.reset()
             return
-        # Restoring a snapshot may take any amount of memory: the size of the state is no method's fault.
+        # Restoring a snapshot may use any amount of memory: the size of the state is no method's fault.
         if self._watchdog.must_stop(self._executor, passed_s, limits_memory=not self._needs_restore):
             self._receive(self._executor, None)
 
@@ -258,6 +263,7 @@ class Supervisor:
             self._advance()
 
     def _update_status(self, passed_s: float) -> None:
+        """Sample which user code is running, for the status, the slow log and the detection of a stuck leader."""
         status = self.status
         position = self._watchdog.position
         running_s = self._watchdog.running_s
@@ -272,7 +278,7 @@ class Supervisor:
         status.slow_log.sample(None if self._needs_restore else position, running_s, passed_s, starved_s)
 
     def _slot_to_overtake(self, position: Position) -> int | None:
-        """Return the slot that another replica must have executed to be past the executor's position.
+        """Return the slot that a peer must have executed to be past this stuck executor, and so worth handing over to.
 
         Returns None for a read that is still running, because a change of leader would not help: no other replica runs
         that read now, and it would hold up the next leader too.
@@ -290,7 +296,7 @@ class Supervisor:
     # Requests.
 
     def _advance(self) -> None:
-        """Send the executor its next request, if it is idle."""
+        """If the executor is idle, send its next request: a restore, a standby fork, a snapshot, or else a job."""
         if self._activity is not _IDLE:
             return
         if self._needs_restore:
@@ -337,20 +343,23 @@ class Supervisor:
             self._activity = activity
 
     def _fork_failed(self, reason: str) -> None:
-        """Handle a failed fork: keep the old standby, and fail any pending snapshot. Both are tried again later."""
+        """Handle a failed fork: keep the old standby, and fail any pending snapshot. Both are retried later."""
         text = f"The executor cannot fork: {reason}."
         logger.warning(text)
         self.rollback.postpone_fork()
         self._snapshots.end(SnapshotFailed(text))
 
     def _next_job(self) -> Execute | None:
-        """Return a job with the slots and reads that may run now, or None if there are none."""
+        """Return a job with the slots and reads that may run now, or None if there are none.
+
+        Slots run only up to a pending fault. Reads run only on an up-to-date state without a fault or divergence.
+        """
         rollback = self.rollback
         first_slot = self._next_slot
         log_end = rollback.slot + len(rollback.log)
         if first_slot == log_end and not self._reads:
             return None
-        # A replay is a job of its own, since its results must not be reported again.
+        # A replay after a rollback is a separate job, since its results must not be reported again.
         end_slot = self._reported_slot if first_slot < self._reported_slot else log_end
         if self.fault is not None and self.fault.slot != OUTSIDE_LOG:
             end_slot = min(end_slot, self.fault.slot)
@@ -372,7 +381,7 @@ class Supervisor:
     # Responses.
 
     def _receive(self, process: ExecutorProcess, response: ExecutorResponse | None) -> None:
-        """Handle a response of ``process``. ``response`` is None if that process has died or hangs."""
+        """Dispatch a response of the executor or one of its forks. ``response`` is None if it has died or hangs."""
         if type(response) is Executed:
             self._executed(response)
         elif process is self._snapshots.process:
@@ -388,7 +397,10 @@ class Supervisor:
         self._advance()
 
     def _executed(self, response: Executed) -> None:
-        """Handle the end of a job or of a restore."""
+        """Handle the end of a job or of a restore: pass the results to ``done``, unless they are only a replay's.
+
+        If a call has raised here but not on the leader, roll back and treat that as a fault instead.
+        """
         applied = response.applied
         is_replay = self._next_slot < self._reported_slot
         if applied is not None and applied.events and (fault := self._find_unexpected_error(applied)):
@@ -418,6 +430,7 @@ class Supervisor:
         return finished
 
     def _forked(self, response: Forked) -> None:
+        """Handle the executor's reply to a fork request: the child takes a snapshot, or becomes the new standby."""
         child = self._child
         assert child is not None
         is_for_snapshot = self._activity is Activity.FORKING_FOR_SNAPSHOT
@@ -426,14 +439,14 @@ class Supervisor:
         memory = self.memory_use()
         self.status.is_starting = False
         self.status.usage = response.usage
-        if response.is_trimmed:  # Otherwise freed memory would count, and its return would look like a deletion.
+        if response.is_trimmed:  # Otherwise freed memory would count, and its later release would look like a deletion.
             self.status.used_bytes = 0 if memory is None else memory.used_bytes
         if not response.pid:
             child.kill()
             self._fork_failed("its node is short of memory or of processes")
             return
         child.note_forked(response.pid)
-        lacks_threads = response.has_threads  # They stay behind in the executor.
+        lacks_threads = response.has_threads  # A fork does not inherit a library's threads, and may hang without them.
         self._snapshots.fork_lacks_threads = lacks_threads
         if is_for_snapshot:
             self.rollback.awaits_snapshot = lacks_threads and not self._is_in_doubt
@@ -447,7 +460,10 @@ class Supervisor:
             self.rollback.move_to(self._next_slot, standby=child)
 
     def _receive_snapshot(self, process: ExecutorProcess, response: ExecutorResponse | None) -> None:
-        """Handle a response of the process that takes a snapshot, or None if it has died or hangs."""
+        """Handle a response of the process that takes a snapshot, or None if it has died or hangs.
+
+        A complete snapshot becomes the rollback point if no fork can serve as the standby.
+        """
         snapshot = self._snapshots.receive(process, response)
         if snapshot is not None:
             self.status.sizes = header(snapshot.data).sizes
@@ -461,9 +477,10 @@ class Supervisor:
     # Faults.
 
     def _find_unexpected_error(self, applied: Applied) -> FaultRecord | None:
-        """Find the first call that has raised here but not on the leader, in an object that the log does not report.
+        """Find the first call that raised here but not on the leader, unless the log reports its object as divergent.
 
-        Its caller was told that it has taken effect. It may raise here because a library has changed (Rule R24).
+        That is a fault, because the caller was told that the call succeeded. It may raise here because a library has
+        changed (Rule R24).
         """
         if not self.rollback.has_state:  # The call could not be undone.
             return None
@@ -478,7 +495,7 @@ class Supervisor:
         return map(decode_outline, self.rollback.values_from(slot + 1))
 
     def _died(self) -> None:
-        """Handle an executor that has died, hangs, or takes too much memory."""
+        """Roll back an executor that has died, hangs, or uses too much memory. Retry, unless user code is to blame."""
         fault = self._watchdog.blame(self._executor, may_collect=not self._deaths.has_died_collecting)
         if self._executor.position().is_collecting:
             self._deaths.has_died_collecting = True
@@ -501,10 +518,10 @@ class Supervisor:
         self._roll_back()
 
     def _apply_fault_record(self, record: FaultRecord) -> None:
-        """Make the executor apply ``record`` at ``record.slot``. Roll back if it has already begun that slot.
+        """Make the executor apply a fault record at its earlier ``record.slot``. Roll back if that slot has started.
 
-        If no rollback reaches that slot, the executor will report the record as late, and the replica then needs
-        another's snapshot (Rule R23).
+        If no rollback reaches that slot, the executor will report the record as late, and the replica then needs a
+        peer's snapshot (Rule R23).
         """
         rollback = self.rollback
         if record.slot < rollback.slot:

@@ -1,4 +1,8 @@
-"""Notice user code that hangs or takes too much memory, and decide whether it is to blame for a process's death."""
+"""Detect user code that hangs or uses too much memory, and decide whether it is to blame for an executor's death.
+
+The executor, a child process of the replica, publishes what it is running in a shared **marker** (a ``Position``).
+Blamed code gets a **fault record** in the log, which skips the call and quarantines its object.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ logger = logging.getLogger(__name__)
 #: The minimum timeout while the executor runs no user code. A thread that user code has started may block the process
 #: even then.
 _OWN_TIMEOUT_S = 30.0
-#: The replica gives up if its executor dies this many times in a row without progress, and no user code is to blame.
+#: The replica exits if its executor dies this many times in a row without progress, and no user code is to blame.
 _UNEXPLAINED_DEATHS = 8
 #: The warning that the executor has ended is delayed by this long. When Ray stops a replica, it kills the executor
 #: first, and that needs no warning.
@@ -36,12 +40,12 @@ class Watchdog:
         #: Whether the garbage collector has been running since the first half of the timeout. If so, a hang is in the
         #: collector, and not in the method.
         self._was_collecting = False
-        #: The memory that the code at ``position`` has taken, and the cause for a fault record if that is too much.
+        #: The memory that the code at ``position`` has allocated, and the cause for a fault record if that is too much.
         self._growth: MemoryGrowth | None = None
         self._memory_cause = ""
 
     def must_stop(self, process: ExecutorProcess, passed_s: float, *, limits_memory: bool = True) -> bool:
-        """Return whether a busy process has made no progress within the timeout, or takes too much memory."""
+        """Sample a busy process. Return whether to kill it, as it has exceeded the timeout or uses too much memory."""
         position = process.position()
         has_moved = self.position is None or self.position.step != position.step
         self.position = position
@@ -61,7 +65,7 @@ class Watchdog:
             return
         if has_moved or self._growth is None:
             self._growth = MemoryGrowth(use, is_pickling=position.kind in (FaultKind.PICKLING, FaultKind.CHECK))
-        # If other code has begun during the measurement, the memory may be that code's.
+        # If other code has started during the measurement, the memory may be that code's.
         is_still_running = process.position().step == position.step
         self._memory_cause = self._growth.add(use) if is_still_running else ""
 
@@ -76,8 +80,8 @@ class Watchdog:
         """Return the fault of the user code in a process that has died or must stop, or None to retry its work.
 
         A hang is blamed at once, but a death only if it repeats in the same slot and object. A single death proves
-        nothing, since a busy process that somebody kills is always running some method. Code that has taken too much
-        memory gets a second attempt too, since another process may have taken the rest of the memory for a moment.
+        nothing, since a busy process that is killed externally is always running some method. Code that has used too
+        much memory gets a second attempt too, since another process may have briefly used up the remaining memory.
 
         ``may_collect`` says that the garbage collector may start by itself. A death or hang in the collector is then
         not blamed on the running method, because the garbage may belong to any object.
@@ -102,7 +106,7 @@ class Watchdog:
         return position.fault(memory_cause or process.cause_of_death())
 
     def forgive(self) -> None:
-        """Forget the last death, since the work that it interrupted has now succeeded."""
+        """Discard the last death, since the work that it interrupted has now succeeded."""
         self._last_death = None
 
 
@@ -111,13 +115,13 @@ class Deaths:
 
     def __init__(self) -> None:
         self.count = 0
-        #: Whether one of them was in the garbage collector. If so, jobs have ``Execute.keeps_garbage`` set.
+        #: Whether any death was in the garbage collector. If so, jobs have ``Execute.keeps_garbage`` set.
         self.has_died_collecting = False
         #: When to warn that the executor has ended; None if there is nothing to warn of.
         self._warn_at_s: float | None = None
 
     def add_blamed(self) -> None:
-        """Count a death for which user code is to blame. That explains the earlier ones too."""
+        """Count a death for which user code is to blame. That explains the earlier deaths too."""
         self.count = 1
         self._warn_at_s = None
 
@@ -130,7 +134,7 @@ class Deaths:
             self._warn_at_s = time.monotonic() + _WARN_AFTER_S
 
     def clear(self) -> None:
-        """Begin to count anew, since the executor has made progress."""
+        """Reset the count, since the executor has made progress."""
         self.count = 0
         self.has_died_collecting = False
 

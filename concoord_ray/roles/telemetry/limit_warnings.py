@@ -1,7 +1,7 @@
-"""Warn of the limits at which calls fail, and of the end of a TLS certificate, while there is still time to act.
+"""Warn of the limits at which calls fail, and of the expiry of a TLS certificate, while there is still time to act.
 
-Each member reports the share that is in use of every limit that it knows (``MemberReport.limits``). The status and the
-metrics are both made from these reports.
+Each member reports the utilization of every limit that it knows (``MemberReport.limits``). The status and the metrics
+are both derived from these reports.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from concoord_ray.config import Config
 from concoord_ray.protocol.executor_results import NEAR_LIMIT
 from concoord_ray.roles.messaging.member_directory import MemberReport
 
-#: The share of a certificate's life from which the status warns. The alert rules have the same.
+#: The fraction of a certificate's lifetime from which the status warns. The alert rules use the same value.
 _LIFE_SHARE = 0.9
 
 #: By limit: what can be done instead of raising it.
@@ -33,14 +33,14 @@ _REMEDIES = {
 
 
 def life_used(report: MemberReport) -> float:
-    """Return the share of its life that a member's TLS certificate has behind it; 0 without one."""
+    """Return the elapsed fraction of the lifetime of a member's TLS certificate; 0 without a certificate."""
     now_s = time.time()
     shares = [(now_s - begin_s) / max(1, end_s - begin_s) for begin_s, end_s in report.certificates]
     return max(shares, default=0)
 
 
 def limit_warnings(reports: Collection[MemberReport], config: Config) -> tuple[str, ...]:
-    """Return a warning for each limit that is near, and for each node whose certificate ends soon."""
+    """Return a warning for each limit that is near, and for each node whose certificate expires soon."""
     warnings = []
     for name in _REMEDIES:
         share = max((report.limits.get(name, 0) for report in reports), default=0)

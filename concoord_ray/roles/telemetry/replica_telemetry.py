@@ -1,6 +1,8 @@
 """Observe a replica: measure its metrics, and log its events and slots. Nothing here changes what the replica does.
 
 Every replica executes every slot, so only the leader counts and logs what happens in a slot, to avoid duplicates.
+**Ensemble time** is the replicated monotonic clock, which stands still while no replica runs. An **audit line** records
+who has made a deletion, an upgrade or the like.
 """
 
 from __future__ import annotations
@@ -30,13 +32,13 @@ logger = logging.getLogger(__name__)
 
 #: The maximum number of commands that are listed in the debug message about one slot.
 _NAMED_COMMANDS = 8
-#: The status names at most this many jumps of the clock, each for this long.
+#: The status lists at most this many jumps of the clock, each for this long.
 _NOTED_JUMPS = 4
 _JUMP_NOTED_S = 24 * 3600.0
-#: The status names this many of the latest objects that have ended with unfinished calls, each for this long.
+#: The status lists this many of the latest objects that have ended with unfinished calls, each for this long.
 _NOTED_ENDS = 10
 _END_NOTED_NS = 24 * 3600 * 10**9
-#: A follower keeps this many of the latest ``Audited`` lines.
+#: A follower retains this many of the latest ``Audited`` lines.
 _KEPT_LINES = 1000
 #: Only this many audit lines in an hour are warnings, for one action from one source line of one process. Ray prints
 #: warnings in a driver, and a program may well clear a map or delete an object in a loop.
@@ -78,14 +80,14 @@ class ReplicaMonitor:
         self._last_leader: Member | None = None
         #: Whether this replica leads. Unlike ``Replica.is_leader``, it stays True during phase 1 after a view change.
         self._leads = False
-        #: The last known wall time minus ensemble time, and whether this replica has seen a leader keep ensemble time.
+        #: The last known wall time minus ensemble time, and whether this replica has seen a leader advance the latter.
         self._offset_ns: int | None = None
         self._has_kept_time = False
         self._jumps: tuple[_Jump, ...] = ()
-        #: The notes on those objects, and one more, each with its ensemble time. A follower may have to show them.
+        #: The notices about ended objects, plus one, each with its ensemble time. A follower may have to show them.
         self._ends: deque[tuple[int, str]] = deque(maxlen=_NOTED_ENDS + 1)
-        #: The ``Audited`` lines that an earlier leader was to log, by session and seq. If this replica has
-        #: to answer such a call, that leader may have died too soon.
+        #: The ``Audited`` lines that an earlier leader was to log, by session and seq. If this replica has to answer
+        #: such a call, that leader may have died before logging the line, so it is logged then.
         self._unlogged: dict[tuple[int, int], str] = {}
         #: The hour of ensemble time of the last audit line, and the lines of that hour, by action and caller.
         self._audit_hour = 0
@@ -97,14 +99,17 @@ class ReplicaMonitor:
         return tuple(jump.text for jump in self._jumps)
 
     def describe_ends(self, time_ns: int) -> tuple[str, ...]:
-        """Return the status's notes on the objects that have lately ended with unfinished calls."""
+        """Return the status notices about the objects that have recently ended with unfinished calls."""
         notes = [text for ended_ns, text in self._ends if time_ns - ended_ns < _END_NOTED_NS]
         if len(notes) > _NOTED_ENDS:
             notes[0] = "More objects have ended with unfinished calls than these. The log has each as 'object ended'."
         return tuple(notes)
 
     def sent(self, messages: list[ToClient]) -> None:
-        """Count the replies, by outcome, and the ``Busy`` refusals in messages that are going to clients."""
+        """Count the replies, by outcome, and the ``Busy`` refusals in messages that are going to clients.
+
+        Also log the deferred audit line of an answered call, which the previous leader may not have logged.
+        """
         for _, message in messages:
             if type(message) is Reply:
                 self._replies[message.outcome] += 1
@@ -120,10 +125,10 @@ class ReplicaMonitor:
         if logger.isEnabledFor(logging.DEBUG):
             _log_slots(core.replica, core.applied_slot, applied.next_slot)
         self._waiters = applied.waiters
-        # Only a batch with a new time shows how long a commit takes, or where wall time is.
+        # Only a batch with a new timestamp shows the commit latency, or the offset of wall time.
         is_stamped = applied.time_ns > self._time_ns
         self._time_ns = applied.time_ns
-        # Skip the slots that earlier leaders have proposed: they may be old ones that are replayed after a restart.
+        # Skip the slots that earlier leaders have proposed: they may be old slots that are replayed after a restart.
         is_own = self._leads and applied.next_slot > core.replica.leader.adopted_below
         for event in applied.events:
             match event:
@@ -152,7 +157,8 @@ class ReplicaMonitor:
     def check_clock(self, core: ReplicaCore, now_s: float, wall_ns: int) -> None:
         """Report if the leader's wall clock has jumped since the last call, or differs from the previous leader's.
 
-        The time in which all replicas were stopped is no jump, although ensemble time has not counted it.
+        A jump is a change in the offset of wall time from ensemble time. A period in which all replicas were stopped
+        changes the offset too, but is no jump.
         """
         replica = core.replica
         if self._jumps and now_s - self._jumps[0].noticed_at_s > _JUMP_NOTED_S:
@@ -247,7 +253,7 @@ class ReplicaMonitor:
             del self._unlogged[next(iter(self._unlogged))]
 
     def _log_audit(self, line: str) -> None:
-        """Log an audit line: as a warning, unless its source has had many in this hour."""
+        """Log an audit line as a warning, or at INFO level once its caller has repeated the action often this hour."""
         hour = self._time_ns // _HOUR_NS
         if hour != self._audit_hour:
             self._audit_hour = hour

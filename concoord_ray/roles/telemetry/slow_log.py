@@ -1,8 +1,8 @@
 """The slow log: how busy a replica's executor is, and which methods, objects and callers take its time.
 
 An ensemble executes one call at a time, so a slow method delays the calls of all objects. Calls are not timed, because
-that would slow down each of them. Instead the supervisor reads the executor's marker at every tick, as a sampling
-profiler does. So times are exact to about one tick.
+that would slow down each of them. Instead the supervisor reads the executor's marker (a shared record of the running
+method) at every tick, as a sampling profiler does. So times are exact to about one tick.
 
 Only the time in which a call computes or sleeps makes it slow. A wait for a CPU is no fault of its class.
 """
@@ -20,12 +20,12 @@ from concoord_ray.protocol.user_code_faults import FaultKind
 #: The log covers the last ``_PERIODS`` periods, of which the newest is not yet complete.
 _PERIOD_S = 5.0
 _PERIODS = 6
-#: ``load`` lists at most so many methods, objects and callers. A method must have at least this share of the time.
+#: ``load`` lists at most this many methods, objects and callers. A method must have at least this share of the time.
 _LISTED = 5
 _LEAST_SHARE = 0.01
 #: A method is reported once its slow calls add up to this time. A busy node makes any single call slow now and then.
 _REPORT_FROM_S = 1.0
-#: ``SlowLog.in_the_way`` still names a slow method for this long after the method has returned.
+#: ``SlowLog.blocker`` still names a slow method for this long after the method has returned.
 _IN_THE_WAY_S = 1.0
 
 _STARVED = "a call that gets no CPU on the leader's node"
@@ -82,11 +82,11 @@ class SlowLog:
         self._sampled: dict[tuple[int, int], None] = {}
 
     def sample(self, position: Position | None, running_s: float, passed_s: float, starved_s: float = 0.0) -> None:
-        """Record what the executor is running at one tick.
+        """Record what the executor is running at one tick, and update ``blocker``, which clients are notified of.
 
         ``position`` is the content of its marker, or None if it is idle. ``running_s`` is the time since a tick first
-        saw the executor at ``position``, and ``passed_s`` is the time since the previous tick. For ``starved_s`` of
-        that time the executor has got no CPU.
+        saw the executor at ``position``, and ``elapsed_s`` is the time since the previous tick. For ``starved_s`` of
+        that time the executor got no CPU.
         """
         if self._periods[-1].length_s >= _PERIOD_S:
             self._periods.append(_Period())
@@ -134,7 +134,7 @@ class SlowLog:
         self._periods[-1].sessions |= {number: f"session {number} ({text})" for number, text in sessions.items()}
 
     def load(self) -> ExecutorLoad:
-        """Return how busy the executor has been lately, and what has taken most of its time."""
+        """Aggregate the recent samples for the status: how busy the executor is, and its top methods and callers."""
         length_s = sum(period.length_s for period in self._periods)
         if not length_s:
             return ExecutorLoad()

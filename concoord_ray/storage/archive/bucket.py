@@ -3,8 +3,8 @@
 Every method blocks, and may be called from any thread. ``obstore`` is imported at the first request, because it is
 optional and starts native threads.
 
-A store now and then leaves a request unanswered. So a request is given up after a short silence, and made again on
-another connection, with more patience. The request that was given up may still take effect, at any later time. No limit
+A store occasionally leaves a request unanswered. So a request is abandoned after a short silence, and retried on
+another connection, with a longer timeout. The abandoned request may still take effect, at any later time. No limit
 applies to the total time of a transfer that is making progress.
 """
 
@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 _SCHEMES = ("s3", "gs", "az", "file")
 _FILE = "file://"
-#: Larger objects are transferred in parts of this size, so many at once. Each part has its own timeout.
+#: Larger objects are transferred in parts of this size, this many at once. Each part has its own timeout.
 _PART_BYTES = 8 << 20
 _PARTS_AT_ONCE = 4
 #: For each attempt, how long the store may be silent. A download is silent only while no bytes arrive.
@@ -47,7 +47,7 @@ _AWS_VARIABLES = (
     "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
     "AWS_SKIP_SIGNATURE",
 )
-#: Matches the address at which a cloud's machine learns its role. A client asks there if it has no other credentials.
+#: Matches the address of a cloud's instance metadata service, which a client asks if it has no other credentials.
 _METADATA = re.compile(r"169\.254\.169\.254|metadata\.google\.internal")
 #: The advice for missing credentials, by the scheme of the URL.
 _LOG_IN = {
@@ -100,9 +100,9 @@ def _reason_of(error: Exception) -> str:
 
 
 def _aws_profile() -> dict[str, Any]:
-    """Return the options for a store that has the credentials, the region and the endpoint of a profile in ``~/.aws``.
+    """Return ``obstore`` options with the credentials, region and endpoint of an AWS profile, as resolved by boto3.
 
-    There are none without boto3 or a profile, or if the environment has credentials. Raises ValueError.
+    The result is empty without boto3 or a profile, or if the environment has credentials. Raises ValueError.
     """
     has_profile = any(map(os.environ.get, ("AWS_PROFILE", "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE")))
     has_profile |= os.path.isdir(os.path.expanduser("~/.aws"))  # Unlike ``Path``, this needs no home directory.
@@ -138,7 +138,7 @@ class Bucket:
         return f"{self.url}/{key}"
 
     def get(self, key: str) -> bytes | None:
-        """Return an object's content, or None if there is no such object."""
+        """Return an object's content, or None if there is no such object. Large objects are read in parallel parts."""
 
         def get_small(store: ObjectStore) -> bytes | int:
             """Return the content of a small object, and only the size of a large one."""
@@ -191,9 +191,9 @@ class Bucket:
         self._request("write", key, put, _TIMEOUTS_S if size <= _SMALL_BYTES else _LONG_TIMEOUTS_S)
 
     def create(self, key: str, data: bytes) -> bool:
-        """Write an object unless there is one of that name, and return whether this call has written it.
+        """Put-if-absent: write an object unless the key exists, and return whether this call has written it.
 
-        The result may be False if an earlier attempt has succeeded without an answer, or is still under way.
+        The result may be False if an earlier attempt has succeeded without a response, or is still in flight.
         """
 
         def create(store: ObjectStore) -> bool:
@@ -206,11 +206,11 @@ class Bucket:
             self._sync(key)
             return True
 
-        # The longest timeout would keep an owner silent for minutes. It tries again with a smaller manifest.
+        # The longest timeout would keep an archive's owner silent for minutes. It retries with a smaller manifest.
         return self._request("write", key, create, _TIMEOUTS_S if len(data) <= _SMALL_BYTES else _LONG_TIMEOUTS_S[:2])
 
     def delete(self, keys: Sequence[str]) -> None:
-        """Delete objects, in any order. Those that are gone already are no error."""
+        """Delete objects, in any order. Objects that are already gone are no error."""
         if not keys:
             return
         try:
@@ -222,7 +222,7 @@ class Bucket:
                     self.delete([key])
 
     def _request(self, verb: str, key: str, request: Callable[[ObjectStore], T], timeouts_s: Sequence[float] = ()) -> T:
-        """Return the result of ``request``, which is repeated if it times out. Its errors become ArchiveUnavailable.
+        """Return the result of ``request``, retrying with longer timeouts. Its errors become ArchiveUnavailable.
 
         FileNotFoundError passes through, but only for a missing object or directory.
         """
@@ -250,7 +250,7 @@ class Bucket:
                     f"Cannot {verb} {self.url_of(key)}: there are no credentials, and the cloud has told this machine "
                     f"of no role. {_LOG_IN[self.url.partition(':')[0]]}."
                 )
-            if time.monotonic() - began_s < timeout_s:  # It was no timeout, so more patience would not help.
+            if time.monotonic() - began_s < timeout_s:  # This was no timeout, so a longer timeout would not help.
                 break
         else:
             reason = f"no answer in time ({reason})"
@@ -266,10 +266,11 @@ class Bucket:
         return verb != "list" or self.directory is not None  # A cloud lists an unused prefix as empty.
 
     def _open(self, timeout_s: float) -> ObjectStore:
+        """Create an ``obstore`` client for this URL with the given timeout, which cannot be set per request."""
         from obstore.store import LocalStore, from_url  # noqa: PLC0415
 
         if self.directory is not None:
-            self.directory.stat()  # This tells a missing directory from one that cannot be read.
+            self.directory.stat()  # This distinguishes a missing directory from an unreadable one.
             return LocalStore(self.directory, automatic_cleanup=True)
         profile = _aws_profile() if self.url.startswith("s3:") else {}
         timeout = timedelta(seconds=timeout_s)
@@ -281,7 +282,7 @@ class Bucket:
         endpoint = profile.get("endpoint") or os.environ.get("AWS_ENDPOINT_URL") or os.environ.get("AWS_ENDPOINT", "")
         if endpoint.startswith("http://"):  # As the AWS tools do.
             options["allow_http"] = True
-        # ``obstore`` repeats what fails at once, as with 503. In a long write it also repeats a part that times out.
+        # ``obstore`` retries immediate failures, such as a 503. In a long write it also retries a part that times out.
         retry: Any = {"max_retries": 3, "retry_timeout": timeout * (1.5 if timeout_s in _LONG_TIMEOUTS_S else 1)}
         return from_url(self.url, client_options=options, retry_config=retry, **profile)
 

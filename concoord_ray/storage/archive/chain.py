@@ -1,4 +1,8 @@
-"""Read, extend and shorten the chain of one archive. Every method blocks, and may raise ``ArchiveUnavailable``.
+"""Read, extend and prune the chain of one archive. Every method blocks, and may raise ``ArchiveUnavailable``.
+
+The **chain** is a sequence of numbered **manifests** in object storage, each written by put-if-absent. A manifest holds
+a part of the log and names a snapshot. A **run** (an ensemble from one start to its stop) becomes the archive's owner
+by writing a **claim** manifest, and is **fenced** once another run has done so.
 
 Manifest 1,234,567 is the object ``log/000001/234/000001234567``. So three short listings find the last manifest, in
 whatever order a store lists its objects.
@@ -41,7 +45,7 @@ _FENCED = "fenced"
 _UPDATES = "updates"
 #: The number of manifests that are downloaded at once.
 AT_ONCE = 16
-#: How many further manifests a search tries in place of one that is damaged or missing.
+#: How many further manifests a search tries instead of a damaged or missing manifest.
 _NEIGHBOURS = 4
 
 
@@ -109,16 +113,16 @@ class Chain:
 
     def after(self, known: Manifest) -> Manifest:
         """Return the last manifest, given a recent one. This is one request if ``known`` is still the last."""
-        for _ in range(_NEIGHBOURS):  # A listing takes as many requests.
+        for _ in range(_NEIGHBOURS):  # A listing would take as many requests.
             if (following := self.find(known.number + 1)) is None:
                 return known
             known = following
         return self.last() or known
 
     def end(self, known: Manifest | None = None) -> ChainEnd:
-        """Return the end of a chain that has been claimed.
+        """Return the last manifest of a chain that has been claimed, and whether its snapshot still exists.
 
-        If all manifests have been deleted, the chain goes on after ``known``. Without that, this raises StorageCorrupt.
+        If all manifests were deleted, the chain continues after ``known``. Without that, this raises StorageCorrupt.
         """
         if known is not None and not self.last_number():
             return ChainEnd(known, is_whole=False)
@@ -163,7 +167,7 @@ class Chain:
         return [self.bucket.url_of(f"{_FENCED}/{name}") for name in self.bucket.children(_FENCED)]
 
     def state(self, manifest: Manifest, progress: Callable[[str, int, int], None] = lambda *_: None) -> SavedState:
-        """Download the saved state up to and including ``manifest``. StorageCorrupt names a bad object."""
+        """Download the snapshot and log that restore the state of ``manifest``. StorageCorrupt names a bad object."""
         if manifest.next_slot == NO_STATE:
             raise StorageCorrupt(
                 f"{self} has no state: its owner began from storage=, and ended before it had uploaded a snapshot. "
@@ -198,7 +202,7 @@ class Chain:
         if is_written and previous is not None and self._is_whole(previous):
             return ChainEnd(manifest, is_whole=True)
         end = self.end()
-        # If the archive was deleted and another run has begun it anew, our manifest must not stay in its way (Rule A8).
+        # If the archive was deleted and another run has started a new chain, remove our manifest from it (Rule A8).
         if previous is not None and end == ChainEnd(manifest, is_whole=False) and self._has_begun_anew(previous):
             self.bucket.delete([key_of(manifest.number)])
             return self.end()
@@ -215,9 +219,9 @@ class Chain:
     ) -> bool:
         """Write a run's first manifest after ``previous``, and return whether the run owns the archive now.
 
-        It does not if the old owner has written another manifest since, whose calls this run would lack (Rule A3).
+        It does not if the old owner has written another manifest since, whose calls this run would miss (Rule A3).
 
-        The run begins with the snapshot ``seed``, or from its nodes' disks (``is_restart``), or empty. Safe to repeat.
+        The run starts from the snapshot ``bootstrap``, from its nodes' disks (``is_restart``), or empty. Idempotent.
         Raises ConfigurationError if the store does not have put-if-absent.
         """
         now_ns = time.time_ns()
@@ -250,7 +254,7 @@ class Chain:
         return last.owner.run_id == run.run_id
 
     def _with_uploaded_seed(self, claim: Manifest, seed: bytes) -> Manifest:
-        """Upload the snapshot with which a run begins, and return its claim with the name of that snapshot."""
+        """Upload the snapshot from which a run starts, and return the run's claim with a reference to that snapshot."""
         snapshot = SnapshotRef(
             first_manifest=claim.number,
             slot=header(seed).next_slot,
@@ -274,7 +278,7 @@ class Chain:
         return self.bucket.url_of(key)
 
     def keep(self, snapshot: SnapshotRef, name: str) -> str:
-        """Copy a snapshot to a place where retention does not delete it, and return the copy's URL (Rule A11)."""
+        """Copy a snapshot to a folder that retention does not prune, and return the copy's URL (Rule A11)."""
         key = f"{_UPDATES}/{name}"
         self.bucket.put(key, [self.bucket.get(snapshot.key) or b""])
         return self.bucket.url_of(key)
@@ -296,7 +300,7 @@ class Chain:
                 return
 
     def _create(self, manifest: Manifest) -> bool:
-        """Return True if this call has written a manifest, and False if there is a manifest of that number."""
+        """Put-if-absent a manifest. Return True if this call has written it, and False if its number is taken."""
         key = key_of(manifest.number)
         failure = ArchiveUnavailable(f"Cannot write {self.bucket.url_of(key)}: another write to it is under way.")
         try:
@@ -304,7 +308,7 @@ class Chain:
                 return True
         except ArchiveUnavailable as error:
             failure = error
-        with suppress(ArchiveUnavailable):  # A run that may only read must still learn that it is fenced.
+        with suppress(ArchiveUnavailable):  # A run with only read access must still learn that it is fenced.
             if self.bucket.exists(key):
                 return False
         raise failure

@@ -1,18 +1,18 @@
-"""Let other clusters ask an archive's owner, through the bucket, for its secret or for a hand-over.
+"""Let other clusters (guests) ask an archive's owner, through the bucket, for its secret or for a hand-over.
 
-The secret must not be readable in the bucket. So the guest writes a fresh public key, and the owner answers with the
-secret, encrypted to that key (HPKE, RFC 9180). The request proves that the guest has write access to the archive, which
-already suffices to run code on the members. The answer is in the bucket too, so nobody on the network can impersonate
-the owner. A request names one run, and no later run answers it.
+The ensemble's secret must not be readable in the bucket. So the guest writes a fresh public key, and the owner answers
+with the secret, encrypted to that key (HPKE, RFC 9180). The request proves that the guest has write access to the
+archive, which already suffices to run code on the members. The answer is in the bucket too, so nobody on the network
+can impersonate the owner. A request names one **run** (an ensemble from a start to its stop); no later run answers it.
 
 There is one object for requests and one for answers, so the owner polls with a single read. Guests that ask at the same
-time replace each other's requests, and ask again.
+time overwrite each other's requests, and retry.
 
-A guest whose members are ready leaves an **offer** with their addresses. It is never taken back, since the owner hands
-over only to members that answer. An offer without members says that a cluster is about to start them.
+A guest whose members are ready writes a **join request** with their addresses. It is never withdrawn, since the owner
+hands over only to members that answer. A join request without members says that a cluster is about to start them.
 
-Offers and requests name their cluster's release. The owner ignores those of an earlier release, which could not read
-the archive. Such a cluster gets the secret all the same, so its processes can call.
+All requests name their cluster's release of this package. The owner does not hand over to an earlier release, which
+could not read the archive. Such a cluster still gets the secret, so that its processes can make calls.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class _SealedSecret(msgspec.Struct, frozen=True):
 
 
 def ask_for_hand_over(bucket: Bucket, run_id: str, successor: Successor) -> None:
-    """Ask a run to release the archive to ``successor``. Safe to repeat. Raises ArchiveUnavailable."""
+    """Ask a run to release the archive to ``successor``. Idempotent. Raises ArchiveUnavailable."""
     bucket.put(_REQUEST, [msgspec.msgpack.encode(_OwnerRequest(run_id, successor=successor, release=RELEASE))])
 
 
@@ -68,13 +68,13 @@ def withdraw_request(bucket: Bucket) -> None:
 
 
 def offer(bucket: Bucket, run_id: str, guest: Successor) -> None:
-    """Tell a run that this guest is to take over from it. Safe to repeat. Raises ArchiveUnavailable."""
+    """Notify a run that this guest is ready to take over from it. Idempotent. Raises ArchiveUnavailable."""
     offered = _Offer(guest.cluster, guest.run_id, guest.members, RELEASE)
     bucket.put(f"{_OFFERS}/{run_id}-{guest.cluster}", [msgspec.msgpack.encode(offered)])
 
 
 def find_offers(bucket: Bucket, run_id: str) -> list[Successor]:
-    """Return the offers that a run may accept, and delete those to earlier runs. Raises ArchiveUnavailable."""
+    """Return the guests that a run may hand over to, and delete requests to earlier runs. Raises ArchiveUnavailable."""
     names = bucket.children(_OFFERS)
     bucket.delete([f"{_OFFERS}/{name}" for name in names if not name.startswith(f"{run_id}-")])
     guests = []
@@ -100,7 +100,7 @@ class JoinRequest:
         self._request = msgspec.msgpack.encode(_OwnerRequest(run_id, self._key.public_key().export_key(format="raw")))
 
     def ask(self) -> None:
-        """Write the request. Safe to repeat. Raises ArchiveUnavailable."""
+        """Write the request. Idempotent. Raises ArchiveUnavailable."""
         self._bucket.put(_REQUEST, [self._request])
 
     def secret(self) -> bytes | None:
@@ -130,9 +130,9 @@ class JoinHandler:
         self._handled: bytes | None = None
 
     def answer(self) -> bool:
-        """Read the request. If it is a new one for this run's secret, answer it, and return True.
+        """Poll for a new request. If it asks for this run's secret, answer it and return True.
 
-        Raises ArchiveUnavailable.
+        A request for a hand-over sets ``asked_by`` instead. Raises ArchiveUnavailable.
         """
         encoded = self._bucket.get(_REQUEST)
         if encoded == self._handled:
@@ -145,7 +145,7 @@ class JoinHandler:
         return answer is not None
 
     def _answer_to(self, encoded: bytes) -> _SealedSecret | None:
-        """Return the answer to a request for this run's secret, and None for any other request."""
+        """Return the encrypted secret if the request asks this run for it, else None. Record a hand-over request."""
         try:
             request = msgspec.msgpack.decode(encoded, type=_OwnerRequest)
             if request.run_id != self._run_id:

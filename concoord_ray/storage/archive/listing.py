@@ -1,4 +1,7 @@
-"""Describe what archives hold: which times can be restored, from which snapshots, and who owns them."""
+"""Describe what archives hold: which times can be restored, from which snapshots, and who owns them.
+
+An archive is a chain of numbered **manifests** in object storage, each with a part of the log and a snapshot's name.
+"""
 
 from __future__ import annotations
 
@@ -36,8 +39,8 @@ class Contents(msgspec.Struct, frozen=True):
     #: The periods in between that cannot be restored, because the log could not be uploaded.
     gaps: tuple[tuple[str, str], ...]
     next_slot: int
-    #: Whether the last owner has ended in order. If it has not, ``last_written`` is the time of its last manifest, and
-    #: ``hosts`` are the hosts of its members.
+    #: Whether the last owner has shut down cleanly. If it has not, ``last_written`` is the time of its last manifest,
+    #: and ``hosts`` are the hosts of its members.
     is_released: bool
     last_written: str
     hosts: tuple[str, ...]
@@ -45,12 +48,12 @@ class Contents(msgspec.Struct, frozen=True):
     #: The missing or damaged manifests and snapshots that this listing has found. Of the older ones it checks only a
     #: few.
     faults: tuple[str, ...]
-    #: The URLs of the last states of owners that were replaced while they ran. The archive may lack their last calls.
+    #: The URLs of the last states of owners that were replaced while they ran. The archive may miss their last calls.
     fenced: tuple[str, ...]
 
 
 def list_archives(url: str, name: str | None = None) -> list[Contents]:
-    """Describe the archives of all ensembles under a URL, or that of one. Raises StorageError."""
+    """Describe the archives of all ensembles under a URL, or only that of ``name``. Raises StorageError."""
     names = Bucket(url).children("", only_folders=True) if name is None else [name]
     archives = []
     for ensemble_name in names:
@@ -62,6 +65,7 @@ def list_archives(url: str, name: str | None = None) -> list[Contents]:
 
 
 def _contents(name: str, chain: Chain, last: Manifest) -> Contents:
+    """Describe one archive for a listing: its restorable period and gaps, its snapshots, and any damage found."""
     faults: list[str] = []
 
     def read(number: int) -> Manifest | None:
@@ -75,7 +79,7 @@ def _contents(name: str, chain: Chain, last: Manifest) -> Contents:
     oldest = chain.oldest(last)
     with ThreadPool(AT_ONCE, "concoord-archive") as pool:
         first_manifests = dict(zip(first_numbers, pool.map(read, first_numbers.values()), strict=True))
-    # A gap ends in a snapshot, so only the manifests after snapshots need a look.
+    # A gap in the log ends at a snapshot, so only the first manifest after each snapshot needs to be checked.
     after_gaps = {after.number: after for after in first_manifests.values() if after and after.follows_gap}
     gaps = []
     for number, after in after_gaps.items():

@@ -1,7 +1,8 @@
 """A manifest is one object of an archive's chain. It says which run wrote it, and which state can be restored from it.
 
 A manifest is stored as magic bytes, a map in MessagePack, and a checksum. Unknown fields are ignored, so that a version
-of this package with another protocol can still tell who owns an archive.
+of this package with another protocol can still tell who owns an archive. A **run** is an ensemble from one start to its
+stop.
 """
 
 from __future__ import annotations
@@ -33,9 +34,9 @@ class ManifestKind(str, enum.Enum):
 
     #: The first manifest of a run.
     CLAIM = "claim"
-    #: The next part of the log, if there is any, and a sign of life.
+    #: The next part of the log, if there is any, and a heartbeat.
     LOG = "log"
-    #: The last manifest of a run that has ended in order.
+    #: The last manifest of a run that has shut down cleanly.
     RELEASE = "release"
 
 
@@ -45,7 +46,7 @@ class RunInfo(msgspec.Struct, frozen=True):
     run_id: str
     ensemble: str
     generation: int
-    #: The name of its data directories. Runs that go on from the same disks have the same one.
+    #: The name of its data directories. Runs that continue from the same disks share the name.
     data_name: str
     protocol: int
     python: str
@@ -53,7 +54,7 @@ class RunInfo(msgspec.Struct, frozen=True):
     settings: dict[str, int | float] = {}
     #: A hash of its secret, by which another cluster knows whether its own clients can call this run.
     secret_id: str = ""
-    #: The URL at which it has the archive, by which a copy is recognized.
+    #: The URL under which it accesses the archive, by which a copy is recognized.
     url: str = ""
     #: Its release of this package. An earlier release cannot read what it writes.
     release: str = ""
@@ -66,7 +67,7 @@ class RunInfo(msgspec.Struct, frozen=True):
 
     @property
     def can_hand_over(self) -> bool:
-        """Whether this release can take over from the run while that serves."""
+        """Whether this release of the package can take over from the run while the run is serving."""
         return not is_older(self.release, LAST_RELEASE)
 
     @property
@@ -75,7 +76,7 @@ class RunInfo(msgspec.Struct, frozen=True):
         return self.settings.get("archive_retention_s", _DEFAULTS.archive_retention_s)
 
     def has_other_url(self, url: str) -> bool:
-        """Return whether the run has its archive at another URL. That at ``url`` is then a copy, or else an alias."""
+        """Return whether the run's archive has another URL. The archive at ``url`` is then a copy, or an alias."""
         return self.url not in ("", url)
 
 
@@ -138,8 +139,8 @@ class Manifest(msgspec.Struct, frozen=True):
     owner: RunInfo
     #: When it was written, by the writer's clock.
     wall_ns: int
-    #: The chain up to this manifest has every slot below ``next_slot``. These slots include all calls that were
-    #: answered before the wall time ``as_of_ns``. It goes back if the clock does.
+    #: The chain up to this manifest contains every slot below ``next_slot``. These slots include all calls that were
+    #: answered before the wall time ``as_of_ns``, which goes back if the clock does.
     as_of_ns: int
     next_slot: int
     #: The snapshot with which a restore begins. None if a restore replays the log from slot 0, in manifest 1.
@@ -155,11 +156,11 @@ class Manifest(msgspec.Struct, frozen=True):
     log: bytes = b""
     #: The total time that owners have spent on the chain, by their monotonic clocks.
     age_s: float = 0.0
-    #: The stretch in which the previous manifest has ended, and those that begin in this one.
+    #: The spans of continuous wall time (``timeline``): the previous manifest's last, and those that begin here.
     stretches: tuple[Stretch, ...] = ()
-    #: The id of the run that has written manifest 1. It tells this chain from one that was begun after its deletion.
+    #: The id of the run that wrote manifest 1. It distinguishes this chain from a chain started after its deletion.
     founder: str = ""
-    #: In a release: the cluster that is to claim next. Others leave the archive to it for a time.
+    #: In a release: the cluster that is to claim next. Other clusters leave the archive to it for a time.
     successor: Successor | None = None
 
     @property
@@ -175,8 +176,7 @@ class Manifest(msgspec.Struct, frozen=True):
     def is_stale(self, watched_s: float) -> bool:
         """Return whether the owner counts as dead after ``watched_s`` without a newer manifest.
 
-        The manifest's wall time plays no part: with a wrong clock on either side, a living owner would lose its
-        archive.
+        The manifest's wall time is ignored: with a wrong clock on either side, a live owner would lose its archive.
         """
         return watched_s >= self.owner.config.archive_takeover_s
 

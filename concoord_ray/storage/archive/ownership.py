@@ -1,33 +1,37 @@
-"""Decide what a cluster does next about its archive. This does no I/O: ``handover.controller`` takes the steps.
+"""The state machine by which clusters decide who owns an archive. ``handover.controller`` performs its steps.
 
-A cluster's **ownership state** belongs to its current run, and only goes forward::
+Several Ray clusters may share an ensemble's archive, a chain of numbered **manifests** in object storage. One cluster's
+**run** (its ensemble from one start to its stop) is the **owner**, which serves calls, from its **claim** manifest to
+its **release** manifest. Any other cluster is a **client** that calls the owner, or a **guest** that also has members
+ready to take over. A cluster is **drained** when it is about to end. **Holders** are processes that hold locks or the
+like. A cluster's **ownership state** belongs to its current run, and only moves forward::
 
     CLIENT        GUEST ──▶ CLAIMING ──▶ OWNER ──▶ RELEASING
 
-Every other change is a ``Begin``: the run is replaced by a new one. That is how a cluster starts, recovers,
+Every other change is a ``Begin``: the run is replaced by a new run. That is how a cluster starts, recovers,
 replaces an owner that has vanished, and stays on as a client after it has handed over. Its processes keep their
 sessions if the new run has the same ensemble id and secret.
 
 A user's ``init``, ``take_over`` or ``shutdown`` only changes the cluster's desired state, and waits.
 
 ``next_step`` is a pure function of the cluster's stored ``OwnershipRecord`` and of the ``Facts`` that it observes. So a
-process that crashes between two steps, or during one, goes on by calling it again. The facts may be out of date, which
+process that crashes between two steps, or during a step, resumes by calling it again. The facts may be stale, which
 is harmless because a claim is a put-if-absent (Rule A3). ``tests/storage/archive/test_ownership.py`` searches all
 states of three clusters for a breach of these rules:
 
 - S1. A claim follows a release, or a manifest whose owner has been silent and does not answer. Only a recovery may
-  depose a living run, and only its own cluster's.
+  depose a live run, and only its own cluster's.
 - S2. Each claim has a higher generation than the one before.
 - S3. The ensemble keeps its id, and so its sessions, only if the next run has every call that was acknowledged.
 - S4. Members that have served are removed only when their state is in the bucket.
 - S5. A cluster that may not own the archive never claims it.
-- S6. A cluster that has been a guest keeps old states at least as long as the owner before it.
+- S6. A cluster that has been a guest retains old states at least as long as the previous owner.
 - S7. The clients of a cluster keep their ensemble id and secret through every hand-over between clusters that it knows.
-- S8. Once nothing fails any more, one cluster owns the archive if any may. The others call its members, and those
-  that may take over offer their own.
+- S8. Once nothing fails any more, one cluster owns the archive if any may. The other clusters call its members, and
+  those that may take over submit join requests.
 - S9. A cluster whose processes may hold anything does not end while another cluster serves their sessions, or while
   the archive is reserved for one that will.
-- S10. Only a shutdown takes from a cluster the right to take over. A ``take_over`` that has failed asks no longer.
+- S10. Only a shutdown revokes a cluster's right to take over. A failed ``take_over`` withdraws its request.
 - S11. ``init`` returns only in a cluster that serves or calls an owner, and ``take_over`` only in one that serves.
 - S12. A drain returns only when the cluster cannot own the archive any more.
 """
@@ -87,7 +91,7 @@ class Source(str, enum.Enum):
 class Secret(enum.Enum):
     """The origin of a new run's secret."""
 
-    #: From the run that it replaces, so the cluster's clients go on. For ``Source.DISKS``, from the disks.
+    #: Inherited from the replaced run, so the cluster's clients continue. For ``Source.DISKS``, from the disks.
     KEPT = enum.auto()
     #: From the archive's owner (``archive.join_requests``).
     ASKED = enum.auto()
@@ -97,7 +101,7 @@ class Secret(enum.Enum):
 class Reason(str, enum.Enum):
     """The reason why a cluster waits."""
 
-    #: All is as it should be: this cluster serves, or calls the one that does.
+    #: The steady state: this cluster serves, or calls the cluster that does.
     SETTLED = "settled"
     #: The last owner's members do not answer, and it is not yet known to be silent.
     SILENCE = "silence"
@@ -107,7 +111,7 @@ class Reason(str, enum.Enum):
     VACANCY = "vacancy"
     #: This run's leader has to bring the archive up to date first.
     WRITER = "writer"
-    #: Somebody still holds a lock, a permit or a job.
+    #: Some process still holds a lock, a permit or a job.
     HOLDERS = "holders"
 
 
@@ -124,7 +128,7 @@ class EndReason(enum.Enum):
 
 
 class Writing(enum.Enum):
-    """Whether a run's own leader is writing to the archive."""
+    """Whether the local run's leader is writing to the archive."""
 
     WORKING = enum.auto()
     #: There is no leader, or it cannot write, or it is busy with a release.
@@ -146,7 +150,7 @@ class RemoteOwner(msgspec.Struct, frozen=True):
 
 
 class OwnershipRecord(msgspec.Struct, frozen=True):
-    """A cluster's record of its own ownership state and desired state."""
+    """A cluster's stored record of its ownership state and desired state."""
 
     #: The id of its first run, by which other clusters know it.
     cluster: str
@@ -181,7 +185,7 @@ class OwnershipRecord(msgspec.Struct, frozen=True):
 
     @property
     def has_members(self) -> bool:
-        """Whether the cluster has members of its own, which serve or wait."""
+        """Whether the cluster has local members, which serve or wait."""
         return self.state is not OwnershipState.CLIENT
 
     @property
@@ -190,7 +194,7 @@ class OwnershipRecord(msgspec.Struct, frozen=True):
         return self.is_outside and self.desired is DesiredState.LEAVE
 
     def is_leaving(self, waits_for: str) -> bool:
-        """Return whether a shutdown is under way, and does not only wait for the cluster's holders."""
+        """Return whether a shutdown is in progress, and is not merely waiting for the cluster's holders."""
         return self.desired is DesiredState.LEAVE and waits_for != Reason.HOLDERS
 
     def as_owner(self) -> OwnershipRecord:
@@ -200,7 +204,7 @@ class OwnershipRecord(msgspec.Struct, frozen=True):
 
 
 class Facts(Protocol):
-    """The facts that a cluster can find out. Most take a request, so ``next_step`` reads only those it needs."""
+    """The facts that a cluster can observe. Most cost a request, so ``next_step`` reads only those that it needs."""
 
     @property
     def last(self) -> Manifest | None:
@@ -232,7 +236,7 @@ class Facts(Protocol):
 
     @property
     def writing(self) -> Writing:
-        """The report of this cluster's own leader."""
+        """The report of this cluster's leader."""
 
     @property
     def has_asked(self) -> bool:
@@ -259,12 +263,12 @@ class Wait(msgspec.Struct, frozen=True):
     """Change nothing, and observe again."""
 
     reason: Reason
-    #: Whether the cluster meanwhile offers its waiting members to the owner, as successors.
+    #: Whether the cluster meanwhile submits a join request, which lists its waiting members as the owner's successors.
     offers: bool = False
 
 
 class Begin(msgspec.Struct, frozen=True):
-    """Replace the cluster's run, if it has one, by a new run, and remove the old one's members."""
+    """Replace the cluster's run, if it has one, by a new run, and remove the old run's members."""
 
     state: OwnershipState
     #: The new run's ensemble id; empty for a new id.
@@ -272,18 +276,18 @@ class Begin(msgspec.Struct, frozen=True):
     secret: Secret
     #: Its generation is above this one, which is -1 if there is none to follow.
     above_generation: int = -1
-    #: Its ``archive_retention_s`` is at least this.
+    #: The minimum for its ``archive_retention_s``.
     least_retention_s: float = 0.0
     source: Source = Source.ARCHIVE
 
     @property
     def has_members(self) -> bool:
-        """Whether the new run has members of its own."""
+        """Whether the new run has local members."""
         return self.state is not OwnershipState.CLIENT
 
     @property
     def needs_manifest(self) -> bool:
-        """Whether the step uses the last manifest. A cluster that only gives up its members needs no bucket."""
+        """Whether the step uses the last manifest. A cluster that only removes its members needs no bucket."""
         return self.has_members or self.secret is not Secret.KEPT
 
 
@@ -316,7 +320,7 @@ class Release(msgspec.Struct, frozen=True):
 
 
 class End(msgspec.Struct, frozen=True):
-    """Remove the cluster's run, and tell its clients. A cluster without a run refuses to begin one."""
+    """Remove the cluster's run, and notify its clients. A cluster without a run refuses to begin one."""
 
     reason: EndReason = EndReason.SHUTDOWN
 
@@ -386,9 +390,9 @@ def desired_after_request(record: OwnershipRecord, waits_for: str, desired: Desi
 
 
 def desired_after_failure(record: OwnershipRecord, desired: DesiredState | None, earlier: DesiredState) -> DesiredState:
-    """Return the desired state after a request has failed. ``earlier`` is the one before that request.
+    """Return the desired state after a request has failed. ``earlier`` is the desired state before that request.
 
-    A ``take_over`` must not take effect at some later time. A shutdown can be taken back until the release begins.
+    A failed ``take_over`` must not take effect later. A shutdown can be rolled back until the release begins.
     """
     if record.desired is desired is DesiredState.OWN:
         return DesiredState.CALL if earlier is DesiredState.CALL and record.is_outside else DesiredState.STAND_BY
@@ -413,7 +417,7 @@ def may_finish_claim(record: OwnershipRecord, *, has_view: bool) -> bool:
 
 
 def holds_up_drain(record: OwnershipRecord, *, is_drained: bool) -> bool:
-    """Return whether a drain has to wait, because the cluster is giving up the archive or has yet to."""
+    """Return whether a drain has to wait, because the cluster is releasing the archive or still has members."""
     return record.state is OwnershipState.RELEASING or (is_drained and record.has_members)
 
 
@@ -425,7 +429,7 @@ def _may_own(record: OwnershipRecord, seen: Facts) -> bool:
 
 
 def _as_client(record: OwnershipRecord) -> Begin:
-    """Return the step that gives up the cluster's members. Its clients go on, with the same id and secret."""
+    """Return the step that removes the cluster's members. Its clients continue, with the same id and secret."""
     assert record.run is not None
     return Begin(OwnershipState.CLIENT, record.run.ensemble, Secret.KEPT)
 
@@ -444,13 +448,13 @@ def _is_ready_guest(record: OwnershipRecord, owner: RunInfo) -> bool:
 
 
 def _is_reserved(record: OwnershipRecord, seen: Facts, release: Manifest) -> bool:
-    """Return whether a released archive is still to be left to another cluster."""
+    """Return whether a released archive is still reserved for another cluster."""
     is_for_other = release.successor is not None and release.successor.cluster != record.cluster
     return is_for_other and (not seen.is_silent or seen.successor_is_busy)
 
 
 def _await_successor(record: OwnershipRecord, release: Manifest) -> Follow | Wait:
-    """Have the clients connect to the successor's members already, so that they are served as soon as one leads."""
+    """Connect the clients to the successor's members early, so that they are served as soon as it has a leader."""
     successor = release.successor
     if successor is not None and successor.run_id and _shares_clients(record, release.owner):
         return _following(record, successor.run_id, successor.members) or Wait(Reason.SUCCESSOR)
@@ -458,7 +462,7 @@ def _await_successor(record: OwnershipRecord, release: Manifest) -> Follow | Wai
 
 
 def _following(record: OwnershipRecord, run_id: str, members: tuple[Contact, ...]) -> Follow | None:
-    """Return the step that points the clients at these members, or None if there is nothing new to tell them."""
+    """Return the step that points the clients at these members, or None if the clients already know them."""
     owner = RemoteOwner.of(run_id, members)
     known = record.remote_owner
     is_known = known is not None and known.run_id == run_id and owner.registries in ((), known.registries)
@@ -470,7 +474,7 @@ def _is_own(record: OwnershipRecord, manifest: Manifest | None) -> bool:
 
 
 def _as_owner(record: OwnershipRecord, seen: Facts) -> Step:
-    """Decide for a cluster whose members serve."""
+    """Choose the owner's next step: keep serving, or release the archive for a hand-over, drain or shutdown."""
     if seen.writing is Writing.OVER:
         return _as_client(record)
     if seen.writing is Writing.BLOCKED:  # A release would stop the calls, and could not be written.
@@ -485,7 +489,7 @@ def _as_owner(record: OwnershipRecord, seen: Facts) -> Step:
 
 
 def _while_releasing(record: OwnershipRecord, seen: Facts) -> Step:
-    """Decide for a cluster that is releasing. Its members stay until their state is in the bucket (Rule S4)."""
+    """Choose the next step during a release. The members stay until their state is in the bucket (Rule S4)."""
     last = seen.last
     if last is not None:
         if not _is_own(record, last):  # Another run has claimed the archive.
@@ -494,13 +498,13 @@ def _while_releasing(record: OwnershipRecord, seen: Facts) -> Step:
         elif last.kind is ManifestKind.RELEASE:
             return _await_successor(record, last) if _is_reserved(record, seen, last) else _as_client(record)
         else:
-            # Even if the writer has finished: it has done so since ``last`` was read, and may have named a successor.
+            # Even if the writer has finished: it did so after ``last`` was read, and may have named a successor.
             return Release(record.successor)
     return _as_client(record) if seen.writing is Writing.OVER else Release(record.successor)
 
 
 def _while_claiming(record: OwnershipRecord, seen: Facts) -> Step:
-    """Decide for a cluster that has begun to claim, and may have been interrupted or overtaken since."""
+    """Choose the next step of a cluster that has started to claim, and may have been interrupted or overtaken since."""
     last = seen.last
     if _is_own(record, last):
         return ClaimAfter(record.after_manifest, is_written=True)
@@ -512,7 +516,10 @@ def _while_claiming(record: OwnershipRecord, seen: Facts) -> Step:
 
 
 def _before_recovery(record: OwnershipRecord, seen: Facts) -> Step:
-    """Decide for a recovery that has no run yet. It may depose a living run only of its own cluster (Rule S1)."""
+    """Choose the next step of a ``recover()`` that has no run yet: claim the archive, wait, or refuse.
+
+    A recovery may depose a live run only of its own cluster (Rule S1).
+    """
     if seen.is_drained:
         return End(EndReason.DRAINED)
     last = seen.last
@@ -529,7 +536,7 @@ def _before_recovery(record: OwnershipRecord, seen: Facts) -> Step:
 
 
 def _from_outside(record: OwnershipRecord, seen: Facts) -> Step:
-    """Decide for a client, a guest, or a cluster that has no run yet."""
+    """Choose the next step of a non-owner: a client, a guest, or a cluster that has no run yet."""
     if record.is_outside and record.desired is not DesiredState.OWN and seen.has_asked:
         return WithdrawRequest()
     if record.desired is DesiredState.LEAVE and record.remote_owner is not None and not seen.holds_here:
@@ -544,7 +551,7 @@ def _from_outside(record: OwnershipRecord, seen: Facts) -> Step:
 
 
 def _without_owner(record: OwnershipRecord, seen: Facts) -> Step:
-    """Decide for a cluster that finds the archive empty or released, or its owner gone."""
+    """Choose the next step if the archive is empty or released, or its owner is gone: claim it, if that is allowed."""
     last = seen.last
     if last is not None and last.kind is ManifestKind.RELEASE and _is_reserved(record, seen, last):
         return _await_successor(record, last)
@@ -558,7 +565,7 @@ def _without_owner(record: OwnershipRecord, seen: Facts) -> Step:
 
 
 def _take_empty(record: OwnershipRecord, seen: Facts) -> Step:
-    if record.run is not None:  # An archive that is deleted under a guest is written again by its owner.
+    if record.run is not None:  # If an archive is deleted under a guest, its owner rewrites it.
         return Wait(Reason.SILENCE)
     if seen.has_disks:
         return Begin(OwnershipState.CLAIMING, "", Secret.KEPT, above_generation=0, source=Source.DISKS)
@@ -566,7 +573,7 @@ def _take_empty(record: OwnershipRecord, seen: Facts) -> Step:
 
 
 def _take_released(record: OwnershipRecord, release: Manifest) -> Step:
-    """Go on after an owner that has ended in order. No call is missing, so the ensemble keeps its id (Rule S3)."""
+    """Succeed an owner that has shut down cleanly. No call is missing, so the ensemble keeps its id (Rule S3)."""
     owner = release.owner
     if _is_ready_guest(record, owner):
         return ClaimAfter(release.number)
@@ -575,7 +582,7 @@ def _take_released(record: OwnershipRecord, release: Manifest) -> Step:
 
 
 def _take_abandoned(record: OwnershipRecord, seen: Facts, last: Manifest) -> Step:
-    """Go on after an owner that has vanished. The archive may lack its last calls, which its disks would have."""
+    """Succeed an owner that has vanished. The archive may be missing its last calls, which its disks would have."""
     if record.run is None and seen.has_disks:
         generation = last.owner.generation
         return Begin(OwnershipState.CLAIMING, "", Secret.KEPT, above_generation=generation, source=Source.DISKS)
@@ -583,7 +590,7 @@ def _take_abandoned(record: OwnershipRecord, seen: Facts, last: Manifest) -> Ste
 
 
 def _begin_claiming(record: OwnershipRecord, owner: RunInfo, ensemble: str, secret: Secret) -> Begin:
-    """Return the step that starts from the archive. A former guest keeps old states as long as ``owner`` (Rule S6)."""
+    """Return the step that starts from the archive. An ex-guest retains old states as long as ``owner`` (Rule S6)."""
     retention_s = 0.0 if record.run is None else owner.retention_s
     return Begin(
         OwnershipState.CLAIMING, ensemble, secret, above_generation=owner.generation, least_retention_s=retention_s
@@ -591,7 +598,11 @@ def _begin_claiming(record: OwnershipRecord, owner: RunInfo, ensemble: str, secr
 
 
 def _beside_owner(record: OwnershipRecord, seen: Facts, last: Manifest) -> Step:
-    """Decide for a cluster that finds the archive owned by another cluster's run, which may be alive."""
+    """Choose the next step while another cluster's run owns the archive and may be alive.
+
+    Join the owner and point the local clients at it. If this cluster may take over, also keep guest members ready, and
+    request a hand-over if the user has called ``take_over``.
+    """
     owner = last.owner
     # An earlier release could not read what the owner writes (Rule A11).
     may_succeed = _may_own(record, seen) and not is_older(RELEASE, owner.release)
@@ -610,14 +621,14 @@ def _beside_owner(record: OwnershipRecord, seen: Facts, last: Manifest) -> Step:
 
 
 def _join(record: OwnershipRecord, seen: Facts, owner: RunInfo, state: OwnershipState) -> Step:
-    """Decide for a cluster that lacks the owner's secret. ``state`` is what it may become: a guest or a client."""
+    """Choose the next step of a cluster without the owner's secret, to join as ``state``: a guest or a client."""
     if record.desired is DesiredState.LEAVE:
         return End()
     if not seen.owner_answers:
         return Wait(Reason.SILENCE)
     if seen.can_call_owner:
         return _begin_beside(owner, state, Secret.ASKED)
-    # The versions differ, so its clients cannot call the owner. It can only take over.
+    # The versions differ, so this cluster's clients cannot call the owner. It can only take over.
     wants_hand_over = state is OwnershipState.GUEST and record.desired is DesiredState.OWN
     if not (wants_hand_over and owner.can_hand_over):
         return End(EndReason.OTHER_OWNER)

@@ -1,6 +1,8 @@
-"""Find the state that an archive has for a wall time. ``timeline`` has the rules; this does the I/O.
+"""Point-in-time recovery: find the state that an archive has for a wall time. ``timeline`` has the pure logic.
 
-Clocks get set, so a time is refused unless the log has exactly one state for it (Rule A9).
+An archive is a chain of numbered **manifests**, each with a part of the log. Clocks get set, so the log is divided into
+**spans** (``Stretch``) without a clock jump or a stop. A time is refused unless the log has exactly one state for it
+(Rule A9). A **cut** identifies a state by the slot at which its log ends.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ _OnProgress = Callable[[str, int, int], None]
 
 
 class _Cut(NamedTuple):
-    """A state in the archive: that of ``manifest``, plus the slots below ``next_slot`` in the next one's log."""
+    """A state in the archive: that of ``manifest``, plus the slots below ``next_slot`` in the next manifest's log."""
 
     manifest: Manifest
     segments: list[Segment]
@@ -65,7 +67,7 @@ class _Search:
         return cut
 
     def _stretches(self) -> list[Stretch]:
-        """Collect the stretches from the last manifest backwards. That takes one request for each stretch."""
+        """Collect the spans from the last manifest backwards, jumping to each span's start: one request per span."""
         stretches: list[Stretch] = []
         number = self._last
         while number >= self._first:
@@ -83,7 +85,7 @@ class _Search:
         return stretches
 
     def _cut(self, index: int) -> _Cut:
-        """Return the state at the wall time, within the stretch that has this index."""
+        """Return the state at the wall time, within the span that has this index. Raises if that is in a log gap."""
         stretch, *later = self._timeline.stretches[index : index + 2]
         next_stretch = later[0] if later else None
         manifest, following = self._manifests_around(stretch, next_stretch)
@@ -98,7 +100,7 @@ class _Search:
         if not segments:
             return _Cut(manifest, [], manifest.next_slot)
 
-        # The state ends with that log, or with the stretch, or before the stretch's first slot that is too late.
+        # The state ends with that log, or with the span, or before the span's first slot that is too late.
         ends = [segments[-1].next_slot]
         if next_stretch is not None and next_stretch.first_manifest == following.number:
             ends.append(next_stretch.first_slot)
@@ -108,9 +110,9 @@ class _Search:
         return _Cut(manifest, segments + self._log_after(following), min(ends))
 
     def _manifests_around(self, stretch: Stretch, next_stretch: Stretch | None) -> tuple[Manifest, Manifest | None]:
-        """Return the stretch's last manifest that ends by the wall time, and the one after it, if there is one.
+        """Find by bisection the span's last manifest that ends by the wall time. Return it and the next, if any.
 
-        If the stretch has no such manifest, the first of the two is the one before the stretch.
+        If the span has no such manifest, the first of the two is the manifest before the span.
         """
         chain = self._chain
         low = max(self._first, stretch.first_manifest)
@@ -130,14 +132,14 @@ class _Search:
         return manifest, following
 
     def _log_after(self, manifest: Manifest) -> list[Segment]:
-        """Return the log in the next manifest, if that can be read and continues this one's."""
+        """Return the log in the next manifest, if that can be read and continues the log of ``manifest``."""
         after = self._find(manifest.number + 1) if manifest.number < self._last else None
         if after is None or after.kind is ManifestKind.CLAIM or after.follows_gap:
             return []
         return after.segments(str(self._chain))
 
     def _is_early(self, manifest: Manifest) -> bool:
-        """Return whether a manifest ends no later than the wall time, by the clock of the stretch in which it ends."""
+        """Return whether a manifest ends no later than the wall time, by the clock of the span in which it ends."""
         return not manifest.stretches or manifest.stretches[-1].end_ns <= self._wall_ns
 
     def _find(self, number: int) -> Manifest | None:

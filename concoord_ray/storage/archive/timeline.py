@@ -1,12 +1,13 @@
-"""Map wall times to the parts of an archive's log. Nothing here does I/O.
+"""Map wall times to the parts of an archive's log, for point-in-time recovery. Nothing here does I/O.
 
-Wall time does not order the log, because clocks get set. So the log is divided into **stretches**. Within a stretch the
-wall clock has kept step with ensemble time. A jump of the clock (``protocol.clocks``) begins the next stretch, and so
-does a stop of the ensemble. A clock that is a day ahead for 2 s gives three stretches::
+Wall time does not order the log, because clocks get set. So the log is divided into **spans** (``Stretch``). Within a
+span the wall clock has kept step with **ensemble time**, the replicated monotonic clock. A jump of the wall clock
+(``protocol.clocks``) starts the next span, and so does a **stop**: a period in which the ensemble did not run. A clock
+that is a day ahead for 2 s gives three spans::
 
     Mon 09:00:00 to 12:00:00      Tue 12:00:00 to 12:00:02      Mon 12:00:02 to now
 
-Monday 13:00 is in one stretch, and can be restored. Monday 12:00:01 is in none, and Tuesday 12:00:01 will be in two.
+Monday 13:00 is in one span, and can be restored. Monday 12:00:01 is in none, and Tuesday 12:00:01 will be in two.
 Both are refused.
 """
 
@@ -23,16 +24,16 @@ from concoord_ray.protocol.clocks import SKEW_NS
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.log_segments import Segment
 
-#: A clock that has jumped away and back within this time was wrong meanwhile. One that stays for longer counts as a
-#: clock in its own right, so that a leader whose clock is off by seconds does not make days impossible to restore.
+#: A clock that has jumped away and back within this time was wrong meanwhile. A setting that lasts longer counts as
+#: valid, so that a leader whose clock is off by seconds does not make days impossible to restore.
 _MISTAKE_NS = 3600 * 10**9
 _MILLISECOND_NS = 10**6
 
 
 class Stretch(msgspec.Struct):
-    """A part of the log in which wall time has neither jumped nor gone on without the ensemble."""
+    """A span of the log in which the wall clock has not jumped, and the ensemble has not stopped."""
 
-    #: The manifest in which the stretch begins, and its first slot.
+    #: The manifest in which the span begins, and its first slot.
     first_manifest: int = msgspec.field(name="first_link")
     first_slot: int
     #: Its first and last wall time.
@@ -40,11 +41,11 @@ class Stretch(msgspec.Struct):
     end_ns: int
     #: Wall time minus ensemble time, at the last reading. None if that reading had no ensemble time.
     offset_ns: int | None
-    #: The jump with which the stretch begins. It is 0 after a stop, because no monotonic clock has measured the stop.
+    #: The jump with which the span begins. It is 0 after a stop, because no monotonic clock has measured the stop.
     jump_ns: int = 0
 
     def is_same(self, other: Stretch) -> bool:
-        """Return whether both are the same stretch, which a later manifest may have prolonged."""
+        """Return whether both are the same span, which a later manifest may have extended."""
         start = self.first_manifest, self.first_slot, self.begin_ns
         return start == (other.first_manifest, other.first_slot, other.begin_ns)
 
@@ -66,10 +67,10 @@ def readings_in(segment: Segment) -> list[ClockReading]:
 def continued(
     before: Sequence[Stretch], manifest: int, readings: Iterable[ClockReading], *, may_have_stopped: bool = False
 ) -> tuple[Stretch, ...]:
-    """Return the last stretch of ``before`` as these readings prolong it, and the stretches that they begin.
+    """Return the last span of ``before``, extended by these clock readings, and the new spans that they start.
 
-    ``manifest`` is the number of the manifest that has the readings. With ``may_have_stopped``, wall time that has run
-    ahead of ensemble time is put down to a stop, and not to a jump.
+    ``manifest`` is the number of the archive object that contains the readings. With ``may_have_stopped``, wall time
+    that has run ahead of ensemble time is attributed to a stop, and not to a jump.
     """
     stretches = [copy(stretch) for stretch in before[-1:]]
     for slot, wall_ns, time_ns in readings:
@@ -84,7 +85,7 @@ def continued(
             last.end_ns = max(last.end_ns, wall_ns)
             last.offset_ns = offset_ns
             continue
-        if last.offset_ns is not None:  # Without ensemble time, a jump cannot be told from time that has passed.
+        if last.offset_ns is not None:  # Without ensemble time, a jump is indistinguishable from elapsed time.
             last.end_ns, new.begin_ns = _edges_of_jump(last.end_ns, wall_ns, jump_ns)
             is_stop = may_have_stopped and jump_ns > 0
             new.jump_ns = 0 if is_stop else jump_ns
@@ -93,14 +94,14 @@ def continued(
 
 
 def _edges_of_jump(before_ns: int, after_ns: int, jump_ns: int) -> tuple[int, int]:
-    """Return the end of the stretch before a jump, and the beginning of the next, from the readings around it.
+    """Return the end of the span before a jump, and the beginning of the next span, from the readings around the jump.
 
-    The jump was at some moment between the two readings. No slot is from that period, so both stretches get it.
+    The jump was at some moment between the two readings. No slot is from that period, so both spans include it.
     """
     end_ns = after_ns - jump_ns
     begin_ns = before_ns + jump_ns
     # If wall time has not gone back, ensemble time may have leapt instead, as it does on a leader that still replays
-    # its log. Then neither stretch may reach beyond the other's reading.
+    # its log. Then neither span may reach beyond the other's reading.
     if after_ns >= before_ns - SKEW_NS:
         end_ns = min(end_ns, after_ns)
         begin_ns = max(begin_ns, before_ns)
@@ -108,17 +109,17 @@ def _edges_of_jump(before_ns: int, after_ns: int, jump_ns: int) -> tuple[int, in
 
 
 class Timeline:
-    """The stretches of an archive, in the order of the log."""
+    """The spans of an archive, in the order of the log."""
 
     def __init__(self, stretches: Sequence[Stretch]) -> None:
         self.stretches = stretches
-        #: The indexes of the stretches whose clock is not known to have been wrong.
+        #: The indexes of the spans whose clock is not known to have been wrong.
         self._trusted = set(range(len(stretches))) - _mistakes(stretches)
 
     def stretches_with(self, wall_ns: int) -> list[int]:
-        """Return the indexes of the stretches that have a wall time. It is ambiguous unless they agree on the state.
+        """Return the indexes of the spans that contain a wall time, which is ambiguous unless they agree on the state.
 
-        The time of a stop, and all time after the archive's end, belongs to the stretch before it. The result is empty
+        The time of a stop, and all time after the archive's end, belongs to the span before it. The result is empty
         if only a wrong clock has shown the time, or if a jump has skipped it.
         """
         stretches = self.stretches
@@ -150,8 +151,11 @@ class Timeline:
 
 
 def _mistakes(stretches: Sequence[Stretch]) -> set[int]:
-    """Return the indexes of the short runs of stretches in which the clock had left the setting that it has now."""
-    # How far the clock was set away from that of the first stretch.
+    """Return the indexes of the spans in which the clock was wrong: it briefly left its final setting and returned.
+
+    A wall time that only such spans contain must not be restored, since the state there is from another moment.
+    """
+    # How far each span's clock was set away from that of the first span.
     settings = list(accumulate(stretch.jump_ns for stretch in stretches))
     mistakes: set[int] = set()
     last_right = None

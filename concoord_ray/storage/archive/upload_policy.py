@@ -1,6 +1,10 @@
 """Decide what a leader writes to the archive, and when. This does no I/O: ``persistence.archiver`` makes the requests.
 
-The writer keeps no log of its own. It reads the replica's log, and tells the replica which slots not to drop yet
+The archive is a **chain** of numbered **manifests** in object storage, each with the next part of the log and the name
+of a snapshot. One **run** (the ensemble from one start to its stop) owns it. An ending run enters its **last view**,
+uploads its final state, and writes a **release** manifest, after which another cluster may take over.
+
+The writer has no separate log. It reads the replica's log, and tells the replica which slots not to drop yet
 (``needed_slot``). So the writer adds no work to a call, and the next leader can continue from its own copy of the log.
 """
 
@@ -28,10 +32,10 @@ from concoord_ray.storage.archive.manifest import (
 )
 from concoord_ray.storage.archive.timeline import ClockReading, readings_in
 
-#: The time between manifests while the log grows, and before a request that has failed is repeated.
+#: The time between manifests while the log grows, and before a failed request is retried.
 _INTERVAL_S = 1.0
-#: After a snapshot that was asked for, this many manifests do not wait for that interval. A driver that exits still
-#: logs an acknowledgement, a flush and the end of its session, and waits until the archive has them.
+#: After a requested snapshot, this many manifests do not wait for that interval. A driver that exits still logs an
+#: acknowledgement, a flush and the end of its session, and waits until the archive contains them.
 _PROMPT_MANIFESTS = 3
 _UPLOAD_RETRY_S = 3.0
 #: The waits after consecutive failed uploads, as multiples of ``_UPLOAD_RETRY_S``. They grow because the leader takes a
@@ -39,7 +43,7 @@ _UPLOAD_RETRY_S = 3.0
 _UPLOAD_BACKOFF = (1, 1, 1, 2, 4, 8, 20)
 #: The minimum time between two snapshots, if the second is due only because the log has grown.
 _SNAPSHOT_INTERVAL_S = 10.0
-#: A manifest has about this much of the log at most. If more is waiting, the next manifest follows at once.
+#: A manifest holds about this much of the log at most. If more is waiting, the next manifest follows at once.
 _MANIFEST_BYTES = 16 << 20
 #: Replaces ``_MANIFEST_BYTES`` after a failure. Building a full manifest for each attempt would delay calls during an
 #: outage.
@@ -47,13 +51,13 @@ _RETRY_BYTES = 64 << 10
 #: For a small state, a snapshot is due after this many slots or this many manifests, even if they are nearly empty.
 _SLOTS = 16384
 _MANIFESTS = 512
-#: The log that is kept for the archive is at most ``max_log_bytes`` divided by this number.
+#: The log that is retained for the archive is at most ``max_log_bytes`` divided by this number.
 _PART_OF_FULL_LOG = 4
 #: The owner writes at least this many manifests within ``archive_takeover_s``, so that it never counts as silent.
 _SIGNS_OF_LIFE = 3
-#: The time between two checks that all that a restore needs is there, if no ``flush`` asks for one.
+#: The time between two checks that everything that a restore needs exists, if no ``flush`` asks for a check.
 _CHECK_INTERVAL_S = 30.0
-#: Callers stop waiting for a hand-over once so many uploads in a row have failed.
+#: Callers stop waiting for a hand-over once this many uploads in a row have failed.
 _AWAITED_UPLOADS = 3
 
 
@@ -70,7 +74,8 @@ class NextSnapshot:
     """The next snapshot for the archive, from the moment at which it is due until a manifest names it."""
 
     def __init__(self) -> None:
-        #: None unless a snapshot is under way. Until that is taken, its slot is the least that it must have.
+        #: None unless a snapshot is in progress. Until the snapshot is taken, its slot is the minimum that it must
+        #: have.
         self.ref: SnapshotRef | None = None
         #: How many uploads in a row have failed.
         self.failed_uploads = 0
@@ -83,7 +88,7 @@ class NextSnapshot:
         return self._stage in (_Stage.TAKING, _Stage.UPLOADING)
 
     def may_begin(self, now_s: float, *, is_ending: bool) -> bool:
-        """Return whether none is under way, and the wait after a failure is over. An ending run does not back off."""
+        """Return whether no snapshot is in progress, and the backoff is over. An ending run's backoff does not grow."""
         failures = 1 if is_ending else max(1, self.failed_uploads)
         factor = _UPLOAD_BACKOFF[min(failures, len(_UPLOAD_BACKOFF)) - 1]
         return self._stage is _Stage.NONE and now_s >= self._failed_at_s + _UPLOAD_RETRY_S * factor
@@ -106,7 +111,7 @@ class NextSnapshot:
         return self.ref
 
     def end_upload(self, now_s: float, *, has_failed: bool) -> None:
-        """Record the end of an upload. After a failure the snapshot is given up, and another one is taken later."""
+        """Record the end of an upload. After a failure the snapshot is abandoned, and another is taken later."""
         if has_failed:
             self.failed_uploads += 1
             self._failed_at_s = now_s
@@ -121,7 +126,7 @@ class NextSnapshot:
         return self.ref if is_ready else None
 
     def drop_if_superseded(self, last: Manifest | None) -> None:
-        """Forget the uploaded snapshot once the last manifest names it, or names a newer one from another leader."""
+        """Discard the uploaded snapshot once the last manifest names it, or a newer snapshot from another leader."""
         named = None if last is None else last.snapshot
         if self._stage is not _Stage.UPLOADED or self.ref is None or named is None:
             return
@@ -129,7 +134,7 @@ class NextSnapshot:
             self._forget()
 
     def abandon(self) -> None:
-        """Forget the snapshot, unless it is being uploaded: the end of that upload is still to be recorded."""
+        """Discard the snapshot, unless it is being uploaded: the end of that upload is still to be recorded."""
         if self._stage is not _Stage.UPLOADING:
             self._forget()
 
@@ -139,7 +144,7 @@ class NextSnapshot:
 
 
 class _LogSize:
-    """Measures the log from one slot on. It is asked after every step, so it counts each slot only once."""
+    """Measures the log from one slot on. It is called after every step, so it counts each slot only once."""
 
     def __init__(self) -> None:
         self._first_slot = 0
@@ -163,20 +168,20 @@ class ChainWriter:
     def __init__(self, run: RunInfo, config: Config) -> None:
         #: The last manifest that this leader knows of; None until it has read the end of the chain.
         self.last: Manifest | None = None
-        #: A snapshot is due until the archive has one that has reached this slot.
+        #: A snapshot is due until the archive has a snapshot that has reached this slot.
         self.wanted_slot = 0
         #: Whether this leadership has written a manifest.
         self.has_written = False
         #: Whether the run had stopped serving before this writer found that it was over.
         self.has_stopped = False
-        #: Whether the run is to end in order.
+        #: Whether the run is to shut down cleanly.
         self.is_asked_to_end = False
         #: When the last successful write began, of those that found no release and no other owner, and did not follow
         #: several failed uploads. None if there was no such write.
         self.progress_at_s: float | None = None
         #: The cluster that the release is to name.
         self.hands_over_to: Successor | None = None
-        #: All that a restore of this slot needs was there, at a moment after the archive had got the slot.
+        #: Everything that a restore of this slot needs was verified to exist, after the slot had been archived.
         self.checked_slot = NO_STATE
         #: A ``flush`` waits until ``checked_slot`` has reached this slot, so a check is due until then.
         self.flushed_slot = 0
@@ -198,8 +203,8 @@ class ChainWriter:
         self._unarchived_log = _LogSize()
         #: The moment of this process's monotonic clock at which the chain had the age 0. None until it is needed.
         self._born_at_s: float | None = None
-        #: Whether all replicas may have been stopped since the chain's last reading of the clocks. It is True until
-        #: this process has seen a leader write one.
+        #: Whether all replicas may have been stopped since the chain's last clock reading. It is True until this
+        #: process has seen a leader write a reading.
         self.may_have_stopped = True
 
     # Ownership.
@@ -214,8 +219,8 @@ class ChainWriter:
         """Whether this run's release is in the archive.
 
         If another run has taken over, the release is inferred: a run with the same ensemble id but other disks can
-        only have started from a release. If this run was still serving, that was the release of a run on a copy of its
-        disks.
+        only have started from a release. But if this run was still serving, that release was written by another run,
+        which had started from a copy of this run's disks.
         """
         if (other := self.successor) is not None:
             return (
@@ -241,7 +246,7 @@ class ChainWriter:
         return self.last is None or self.last.first_manifest > self._missing_manifest
 
     def follow(self, applied_slot: int) -> None:
-        """Forget the end of the chain, because another replica may lead and write."""
+        """Discard the known end of the chain, because another replica may lead and write."""
         self.flushed_slot = applied_slot  # A follower may have skipped a flush, by taking a snapshot from a peer.
         if not self.is_over:
             self.last = None
@@ -254,8 +259,8 @@ class ChainWriter:
     def may_end(self, replica: Replica, now_s: float) -> bool:
         """Return whether a leader that was asked to end the run stops serving after its next manifest.
 
-        It goes on serving for as long as the last snapshot would have to wait: for another snapshot, for a change of
-        view, or for a bucket that takes no manifest. Callers would only wait longer otherwise.
+        The leader continues to serve for as long as the final snapshot would have to wait: for another snapshot, for a
+        view change, or for a bucket that accepts no manifest. Stopping earlier would only make callers wait longer.
         """
         is_free = not self.next_snapshot.is_busy and not replica.is_ending
         return self.is_asked_to_end and is_free and replica.may_change_view(now_s)
@@ -267,7 +272,7 @@ class ChainWriter:
         return self.last is None and now_s - self._written_at_s >= _INTERVAL_S
 
     def is_manifest_due(self, replica: Replica, now_s: float) -> bool:
-        """Return whether to write a manifest now."""
+        """Return whether a manifest is due: as a retry, a heartbeat or a release, or for new slots or a snapshot."""
         since_s = now_s - self._written_at_s
         if self.last is None or self.is_over:
             return False
@@ -278,7 +283,7 @@ class ChainWriter:
             return True
         applied_slot = replica.progress.applied_slot
         has_snapshot = self.next_snapshot.to_name(applied_slot) is not None
-        if has_snapshot and (replica.is_ending or self.wanted_slot):  # Somebody waits for it.
+        if has_snapshot and (replica.is_ending or self.wanted_slot):  # A caller is waiting for the snapshot.
             return True
         has_slots = self._continues(replica.learner) and applied_slot > self.last.next_slot
         return (has_slots or has_snapshot) and (since_s >= _INTERVAL_S or self._has_more or self._n_prompt > 0)
@@ -296,8 +301,9 @@ class ChainWriter:
     ) -> tuple[Manifest, Segment | None]:
         """Return the next manifest to write, and the segment of the log that goes into it, if any.
 
-        The segment has only executed slots, since no client has had a reply from a later slot. ``time_ns`` is the
-        ensemble time that goes with ``wall_ns``.
+        The segment has only executed slots, since no client has had a reply from a later slot. The manifest also gets
+        clock readings, for point-in-time recovery: ``time_ns`` is the replicated (ensemble) time at ``wall_ns``. It
+        becomes the release if it names a snapshot of the run's final state.
         """
         last = self.last
         assert last is not None
@@ -308,7 +314,7 @@ class ChainWriter:
         readings = []
         can_read_log = self._continues(replica.learner)
         if not can_read_log and snapshot is not None and snapshot.slot >= last.next_slot:
-            # The log is gone, here or in the bucket. The chain goes on from the snapshot, perhaps with a gap (Rule A7).
+            # The log is gone, here or in the bucket. Continue from the snapshot, perhaps with a gap (Rule A7).
             manifest = replace(manifest, next_slot=snapshot.slot, follows_gap=snapshot.slot > last.next_slot)
             readings.append(ClockReading(snapshot.slot, snapshot.wall_ns))
             can_read_log = snapshot.slot >= replica.learner.first_slot
@@ -316,7 +322,7 @@ class ChainWriter:
         segment = Segment(self._run.ensemble, manifest.next_slot, values)
 
         readings += readings_in(segment)
-        # The present time is a reading only if no slot with an older stamp is still to come.
+        # The current time is a reading only if no slot with an older stamp is still to come.
         if can_read_log and segment.next_slot >= max(applied_slot, replica.leader.next_slot):
             readings.append(ClockReading(segment.next_slot, wall_ns, time_ns))
         if self.has_written and (last.as_of_ns == last.wall_ns or last.next_slot > replica.leader.adopted_below):
@@ -340,7 +346,7 @@ class ChainWriter:
         return manifest, segment if values else None
 
     def _executed_values(self, replica: Replica, first_slot: int) -> tuple[bytes, ...]:
-        """Return the values of the executed slots from ``first_slot`` on, as many as one manifest takes."""
+        """Return the values of the executed slots from ``first_slot`` on, as many as fit into one manifest."""
         page = replica.learner.page(first_slot, _RETRY_BYTES if self._has_failed else _MANIFEST_BYTES)
         return tuple(decided.value for decided in page if decided.slot < replica.progress.applied_slot)
 
@@ -350,7 +356,10 @@ class ChainWriter:
         return sum(map(len, values)) + len(values) * (least_bytes // _SLOTS) + least_bytes // _MANIFESTS
 
     def record_end(self, last: Manifest, *, is_whole: bool, was_writing: bool) -> None:
-        """Record the end of the chain, as found by reading it or by an attempt to write a manifest."""
+        """Record the chain's last manifest, as found by a read or an attempted write, and update the progress.
+
+        ``is_intact`` says that its snapshot still exists. If not, the chain has to continue from a new snapshot.
+        """
         self.last = last
         self._has_failed = False
         if not is_whole:
@@ -374,16 +383,16 @@ class ChainWriter:
         return max(last.age_s, now_s - self._born_at_s)
 
     def _continues(self, log: Learner) -> bool:
-        """Return whether the chain can go on with this replica's log, without a new snapshot."""
+        """Return whether the chain can continue with this replica's log, without a new snapshot."""
         return self.last is not None and self.is_whole and self.last.next_slot >= log.first_slot
 
     def _may_release(self, replica: Replica) -> bool:
         return self.last is not None and self.is_whole and _has_all(replica, self.last)
 
-    # Checks. Somebody may delete a part of the archive, which the owner then writes again (Rule A8).
+    # Checks. A part of the archive may be deleted externally, and the owner then rewrites it (Rule A8).
 
     def is_check_due(self, now_s: float) -> bool:
-        """Return whether to check now that all that a restore of the last manifest needs is there."""
+        """Return whether to check now that everything that a restore of the last manifest needs exists."""
         since_s = now_s - self._checked_at_s
         if self.next_slot == NO_STATE or not self.has_written:
             return False
@@ -403,7 +412,7 @@ class ChainWriter:
     # Snapshots.
 
     def begin_snapshot(self, replica: Replica, now_s: float) -> None:
-        """Ask for a snapshot if one is due."""
+        """Request a snapshot for the archive, if one is due and this replica has caught up with the archive."""
         last = self.last
         if last is None or self.is_over or self._has_failed:
             return
@@ -425,6 +434,7 @@ class ChainWriter:
             self.next_snapshot.begin(ref)
 
     def _is_snapshot_due(self, replica: Replica, last: Manifest, now_s: float) -> bool:
+        """Return whether the archive needs a snapshot: to release, to bridge a gap, to bound the log, or on request."""
         applied_slot = replica.progress.applied_slot
         if replica.is_ending:  # Only a snapshot of the final state is of use now.
             return replica.view.is_last and applied_slot >= replica.view.first_slot and not self._may_release(replica)
@@ -446,7 +456,7 @@ class ChainWriter:
     # The replica's log.
 
     def needed_slot(self, log: Learner) -> int:
-        """Return the first slot that the replica must keep in its log for the archive.
+        """Return the first slot that the replica must retain in its log, because it is not archived yet.
 
         Returns ``NEVER`` if the archive needs no slots, or too many: a full log would stop the calls, which must never
         wait for the archive (Rule A7).
@@ -464,11 +474,11 @@ class ChainWriter:
         return slot if is_affordable else NEVER
 
     def is_behind(self, replica: Replica) -> bool:
-        """Return whether the archive may lack a slot that the replica has executed."""
+        """Return whether a slot that the replica has executed may be missing from the archive."""
         return not self.is_released and self.next_slot < replica.progress.reached_slot
 
     def missing_since_ns(self, log: Learner) -> int | None:
-        """Return the ensemble time of the oldest slot that the archive lacks; None if that is unknown."""
+        """Return the ensemble time of the oldest slot that is missing from the archive; None if that is unknown."""
         if self.last is None or not self._continues(log):
             return None
         value = log.value_of(self.last.next_slot)

@@ -24,8 +24,8 @@ class DataIdentity(msgspec.Struct, frozen=True, array_like=True, tag_field="type
 class EnsembleMetadata(msgspec.Struct, frozen=True, array_like=True, tag_field="type", tag=102):
     """Everything that is needed to restart the ensemble from disk, after Ray's records of it are gone.
 
-    An acceptor writes it before it answers anybody, so a majority of the acceptors has it if anything was acknowledged.
-    It writes it again if a restart has changed the settings.
+    An acceptor writes it before it sends any reply, so a majority of the acceptors has it if anything was acknowledged.
+    The acceptor rewrites it if a restart has changed the settings.
     """
 
     name: str
@@ -48,7 +48,7 @@ class EnsembleMetadata(msgspec.Struct, frozen=True, array_like=True, tag_field="
         return f"<metadata of {self.name!r} ({self.ensemble}), generation {self.generation}>"  # Without the secret.
 
 
-#: Only an acceptor with ``storage=`` writes the last two.
+#: Only an acceptor with ``storage=`` writes the last two types.
 Stored = Union[Record, DataIdentity, EnsembleMetadata]
 
 
@@ -57,20 +57,20 @@ class Reach(NamedTuple):
 
     #: The last epoch that the acceptor has joined, -1 if it never took part.
     epoch: int
-    #: The end of its log. Somebody may have copied ``acceptor-0`` to ``acceptor-0.1``. Both then have one incarnation
-    #: and often one epoch, but the copy lacks the later promises.
+    #: The end of its log. An operator may have copied ``acceptor-0`` to ``acceptor-0.1``. Both then have the same
+    #: incarnation and often the same epoch, but the copy is missing the later promises.
     position: int
 
     @classmethod
     def of(cls, epoch: int, end: int) -> Reach:
-        """Return the reach of a log. Those that never took part all reach equally far, since they promise nothing."""
+        """Return the reach of a log. All logs that never joined an epoch are equal, since they contain no promises."""
         return cls(epoch, end if epoch >= 0 else 0)
 
 
 class AcceptorState:
-    """The records that still count: the newest vote for each slot, the highest promise, and nothing truncated.
+    """The live records: the newest vote for each slot, the highest promise, and nothing truncated.
 
-    A record may be added again, as the head of a segment repeats it.
+    Adding a record is idempotent, since the head of a segment repeats earlier records.
     """
 
     def __init__(self, records: Iterable[Stored] = ()) -> None:
@@ -91,7 +91,7 @@ class AcceptorState:
         return max(self.joined, default=-1)
 
     def add(self, record: Stored) -> None:
-        """Add the next record."""
+        """Fold the next record of the log into the state, which retains only the records that are still live."""
         if isinstance(record, Accepted):
             # A vote is a promise too, which still holds when the vote is truncated.
             self._promise(record.epoch, record.pvalue.ballot)

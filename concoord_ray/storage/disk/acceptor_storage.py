@@ -1,12 +1,16 @@
 """An acceptor's data directory with ``storage=``: a synced ``vote_log``, and a watermark that says where it ends.
 
+The log is a write-ahead log of **frames** (one per append) in segment files, each of which starts with a **head** that
+repeats the promises. The **watermark** is a separate file with the acknowledged end position and the member's identity,
+which includes its **incarnation**: a random id that changes whenever the acceptor starts without data.
+
 Invariants:
 
 - records are on disk when ``append`` returns, and either come back from ``load`` or are reported as lost;
 - the records of one ``append`` are stored all or none;
 - **damaged data are never used**: they raise ``StorageCorrupt``. The log detects damage in a head, and a damaged or
   missing earlier segment. The ``watermark`` detects a damaged or lost frame in the last segment, and the log of another
-  incarnation. After a power failure the watermark may be old, and a damaged frame beyond it is known by the frames
+  incarnation. After a power failure the watermark may be old, and a damaged frame beyond it is detected by the frames
   that follow. Only damage to the very last frame then looks like a torn append;
 - after the first error nothing is written any more, since a later sync may succeed without the data (Rule P2).
 """
@@ -48,7 +52,7 @@ from concoord_ray.storage.disk.watermark import (
 
 #: A truncation begins a new segment, and so deletes old ones, if the log is larger than this.
 _GROWTH_BYTES = 1 << 20
-#: How many of the directories that ``set_aside`` has renamed are kept. Older ones are deleted.
+#: The number of directories renamed by ``stash_directory`` that are retained. Older ones are deleted.
 _KEPT_ASIDE = 8
 
 
@@ -63,7 +67,7 @@ class DurableStorage:
 
         Raises ``StorageBusy`` if another process has locked the directory, ``StorageError`` if some of the data are
         another member's, and ``StorageFailed`` if the machine is at fault. Raises ``StorageCorrupt`` if the data are
-        damaged or belong to two incarnations; the caller can then call ``set_aside`` and start without them.
+        damaged or belong to two incarnations; the caller can then call ``stash_directory`` and start without them.
         Raises ``StaleCopy`` as ``refuse_stale_copy`` does.
         """
         asked = DataIdentity(ensemble, role, index, incarnation)
@@ -89,7 +93,7 @@ class DurableStorage:
             self._log = opened.enter_context(closing(VoteLog(directory, is_synced=True)))
             self._log.resume(contents)
             sync_directory(directory)  # An earlier process may have died before the name of a segment was durable.
-            # The frames beyond the watermark may never have been synced, and are answered from now on.
+            # The frames beyond the watermark may never have been synced, and replies will rely on them from now on.
             self._log.write_again(mark.position, contents.end)
             #: Whether the next commit syncs the watermark. Otherwise, after a power failure, it might still point into
             #: the segment before, and would not reveal the loss of the whole last one.
@@ -111,7 +115,7 @@ class DurableStorage:
     def is_intact(self) -> bool:
         """Whether all files are still at their paths. Writing to removed files succeeds, but saves nothing.
 
-        Any thread may ask. The answer may be wrong while another begins a segment.
+        Thread-safe, but the result may be wrong while another thread starts a segment.
         """
         if self._is_closed:
             return True
@@ -121,7 +125,7 @@ class DurableStorage:
         """After files were removed, write all records into a new directory beside this one, and return its path.
 
         Raises ``StorageError`` on failure, and this storage then works as before. It also raises if the directory was
-        moved and not deleted: there would be two copies, and the older one would lack later promises (Rule P2).
+        moved and not deleted: there would be two copies, and the older would miss later promises (Rule P2).
         """
         directory = self.directory
         if not self._lock.is_in_place() and (not self._lock.is_removed() or is_locked(directory)):
@@ -130,16 +134,16 @@ class DurableStorage:
         shutil.rmtree(copy, ignore_errors=True)
         with machine_faults(copy):
             make_directory(copy)
-            # A restart takes the copy that reaches furthest for the newest. Beginning at 0 again would let a stale copy
-            # of the directory win, and the acceptor would forget promises.
+            # A restart picks the copy with the highest end position. Starting at 0 again would let a stale copy of the
+            # directory win, and the acceptor would forget promises.
             _write_directory(copy, self._identity, self._state, self._end)
         return copy
 
     def replaced_by(self, copy: Path) -> DurableStorage:
-        """Close this storage, put the result of ``write_copy`` in its place, and open that. Raises ``StorageError``.
+        """Close this storage, replace its directory by the result of ``write_copy``, and open that.
 
         The copy gets the directory's name only when it is complete. If the process dies before that, the next process
-        starts as a new acceptor.
+        starts as a new acceptor. Raises ``StorageError``.
         """
         self.close()
         with machine_faults(self.directory):
@@ -183,7 +187,8 @@ class DurableStorage:
         for record in records:
             self._state.add(record)
         is_truncated = any(type(record) is Truncated for record in records)
-        # In a directory that was removed or replaced, a new file would fail or not be ours. ``write_copy`` repairs it.
+        # In a directory that was removed or replaced, a new file would fail or not be ours. ``write_copy`` repairs
+        # that.
         if is_truncated and self._log.size_bytes > _GROWTH_BYTES and self.is_intact:
             self._log.begin_segment(end, self._state.stored())
             self._is_segment_new = True
@@ -208,7 +213,7 @@ class Votes(msgspec.Struct, frozen=True):
     """The summary of an acceptor's data from which a restart is planned."""
 
     incarnation: int
-    #: It grows with each commit. If there are two copies of the data, the one with the lower number is out of date.
+    #: Increases with each commit. Of two copies of the data, the copy with the lower number is stale.
     commit: int
     metadata: EnsembleMetadata | None
     #: The views that the acceptor has joined. Empty if no view ever included it.
@@ -220,9 +225,9 @@ class Votes(msgspec.Struct, frozen=True):
     next_slot: int = 0
     #: The format of the data, which says which release has last opened them.
     format: int = 0
-    #: If that was an earlier release: ``OlderLog.needed_below`` of its votes.
+    #: If an earlier release last opened them: ``OlderLog.needed_below`` of the votes.
     needed_below: int = 0
-    #: The format of the release that has read the data. For its own data, ``needed_below`` stays 0.
+    #: The format of the release that has read the data. For data in that same format, ``needed_below`` stays 0.
     reader_format: int = 0
 
     @property
@@ -232,7 +237,7 @@ class Votes(msgspec.Struct, frozen=True):
 
 
 def read_votes(directory: Path) -> Votes | None:
-    """Read a summary of the acceptor's data in a directory. Returns None if nothing was ever stored there.
+    """Summarize an acceptor's data, for planning a restart from disk. Returns None if nothing was ever stored there.
 
     Changes nothing and takes no lock. Damaged or stale data raise the same errors as in ``DurableStorage``. These
     may also be raised if an acceptor is writing at the same time.
@@ -270,7 +275,7 @@ def read_votes(directory: Path) -> Votes | None:
 def set_aside(directory: Path, label: str = "corrupt") -> Path:
     """Rename a directory whose data must not be used any more to ``NAME.LABEL-N``, and return its new path.
 
-    Only the last few renamed directories are kept, so that repeated damage does not fill the disk. Raises
+    The last few renamed directories are retained, but no more, so that repeated damage does not fill the disk. Raises
     ``StorageError`` if a process has locked the directory, ``StorageFailed`` if the directory cannot be renamed.
     """
     prefix = f"{directory.name}.{label}-"
@@ -282,7 +287,7 @@ def set_aside(directory: Path, label: str = "corrupt") -> Path:
             aside = directory.with_name(f"{prefix}{max(numbers, default=0) + 1}")
             directory.rename(aside)
             sync_directory(directory.parent)
-            for number in numbers[: 1 - _KEPT_ASIDE]:  # The new one counts too.
+            for number in numbers[: 1 - _KEPT_ASIDE]:  # The directory just renamed counts too.
                 shutil.rmtree(directory.with_name(f"{prefix}{number}"), ignore_errors=True)
         finally:
             lock.release()
@@ -290,11 +295,10 @@ def set_aside(directory: Path, label: str = "corrupt") -> Path:
 
 
 def retire_data(root: Path, role: Role, indices: Collection[int]) -> None:
-    """Rename the data directories of members that have left, as ``set_aside`` does. Skip locked directories.
+    """Rename the data directories of members that have left, as ``stash_directory`` does. Skip locked directories.
 
-    ``role`` and ``indices`` select the members, and ``root`` contains their directories.
-
-    Every move of a member leaves such a directory, so only the last few are kept. Raises ``StorageError``.
+    ``role`` and ``indices`` select the members, and ``root`` contains their directories. Every move of a member leaves
+    such a directory, so only the last few are retained. Raises ``StorageError``.
     """
     with machine_faults(root):
         for directory in sorted(root.glob(f"{role}-*")):
@@ -326,7 +330,7 @@ def _create(directory: Path, identity: DataIdentity) -> WatermarkRecord:
 
 
 def _write_directory(directory: Path, identity: DataIdentity, state: AcceptorState, position: int) -> None:
-    """Write a log with this state and its watermark. They count only once the last step has raised the watermark."""
+    """Write a log with this state, and its watermark. They are valid only once the last step raises the watermark."""
     Watermark.create(directory, identity)
     with closing(VoteLog(directory, is_synced=True)) as log:
         log.rewrite(identity.incarnation, position, state.stored())
@@ -336,10 +340,10 @@ def _write_directory(directory: Path, identity: DataIdentity, state: AcceptorSta
 
 
 def _refuse_other_data(directory: Path) -> None:
-    """Raise ``StorageCorrupt`` if the directory has an intact log that does not match the watermark beside it.
+    """Before creating a new log, raise ``StorageCorrupt`` if there is an intact log that does not match its watermark.
 
-    A crash during creation leaves either a matching log or a broken one, and both may be removed. Any other log has
-    data that some member may need.
+    A crash during creation leaves either a matching log or a broken log, and both may be removed. Any other log
+    contains data that some member may need.
     """
     mark = read_watermark(directory)
     if mark is not None:
@@ -364,7 +368,8 @@ def _read_sound_log(directory: Path) -> LogContents:
 def _known_end(incarnation: int, directory: Path) -> int | None:
     """Return a position that an incarnation's log in a directory has reached; None if it has no data there.
 
-    The data may be damaged, or in use. So each of the watermark and the log counts if it can be read.
+    This serves to detect stale copies of a directory. The data may be damaged or in use, so the result is the higher of
+    the watermark and the log's end, as far as each can be read.
     """
     ends = []
     with suppress(StorageCorrupt, OtherFormat):
@@ -408,7 +413,7 @@ def _refuse_strangers(directory: Path, asked: DataIdentity, *stored: DataIdentit
 
 
 def _check_mark(directory: Path, identity: DataIdentity | None, end: int, mark: WatermarkRecord) -> None:
-    """Raise ``StorageCorrupt`` unless a log has the identity in its watermark, and reaches at least as far.
+    """Raise ``StorageCorrupt`` unless a log matches the identity in its watermark, and reaches its position.
 
     ``identity`` and ``end`` are read from the log. If the log and the watermark belong to different incarnations of one
     member, some acknowledged data are lost.

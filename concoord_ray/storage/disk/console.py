@@ -2,8 +2,8 @@
 
 Ray points both at files in its temporary directory. If that disk stalled, a log line would stop the member's event
 loop, and a library that writes in a method would get its object quarantined. If it were full, that write would raise on
-one replica only. So the output goes into a bounded queue, and a thread writes it. What does not fit, or cannot be
-written, is dropped, and a later line says how much.
+one replica only. So the output goes into a bounded queue, and a thread writes it. Output that does not fit, or cannot
+be written, is dropped, and a later line says how much.
 
 The descriptors 1 and 2 themselves stay as they are, so that the report of a crash still reaches Ray's files.
 """
@@ -42,7 +42,7 @@ class QueuedConsole:
         self._changed = threading.Condition()
 
     def take_over(self) -> None:
-        """Send ``sys.stdout``, ``sys.stderr`` and the log handlers that use them through the queue, for good."""
+        """Permanently redirect ``sys.stdout``, ``sys.stderr`` and the log handlers that use them into the queue."""
         self._is_active = True
         threading.Thread(target=self._run, name="concoord-console", daemon=True).start()
         old_stdout = sys.stdout
@@ -59,9 +59,9 @@ class QueuedConsole:
 
     @contextlib.contextmanager
     def pipe_to(self, descriptor: int) -> Iterator[int | None]:
-        """Return a descriptor for a child that starts in the block, whose output is passed on to ``descriptor``.
+        """Yield a pipe for a child process that starts in the block. Its output is queued for ``descriptor``.
 
-        Without ``take_over`` this is None, so that the child inherits the descriptor.
+        Without ``install`` this yields None, so that the child inherits the descriptor.
         """
         if not self._is_active:
             yield None
@@ -99,6 +99,7 @@ class QueuedConsole:
                 self.write(descriptor, data)
 
     def _run(self) -> None:
+        """On the writer thread, drain the queue for ever, and report dropped output once writes succeed again."""
         while True:
             with self._changed:
                 self._changed.wait_for(lambda: self._queue)

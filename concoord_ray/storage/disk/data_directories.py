@@ -1,12 +1,12 @@
-"""A member's data directories, each of which one process at a time locks.
+"""A member's data directories, each of which is locked by one process at a time.
 
 Ray may restart a member whose old process is still running and has its directory locked. That matters where nodes share
 a file system, or one machine has several Ray nodes. The new process then starts empty, in a directory with the next
 free suffix (``acceptor-0.2``, ``acceptor-0.3``, ...). It checks regularly whether a locked directory has become free.
 So a member may have several directories. It uses the unlocked directory with the most recent data.
 
-Somebody may also copy ``acceptor-0`` to a name such as ``acceptor-0.1``. That copy has the acceptor's incarnation, but
-lacks its later promises. So it is never opened beside its original (``refuse_stale_copy``).
+An operator may also copy ``acceptor-0`` to a name such as ``acceptor-0.1``. That copy has the acceptor's incarnation
+(its identity in Paxos), but not its later promises. So it is never opened beside its original (``refuse_stale_copy``).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _LOOK_AGAIN_S = 0.1
 def is_locked(directory: Path) -> bool:
     """Return whether a process has locked the directory; False if there is no such directory. Changes nothing.
 
-    The test takes a shared lock for a moment. A process that tries to lock the directory just then will try again.
+    The test takes a shared lock for a moment. A process that tries to lock the directory just then will retry.
     """
     try:
         descriptor = os.open(directory / LOCK_NAME, os.O_RDONLY)
@@ -51,7 +51,7 @@ def is_locked(directory: Path) -> bool:
 
 
 def describe_holder(directory: Path) -> str:
-    """Return the words for the process that has locked a directory, and for the program that has started its Ray."""
+    """Describe the process that has locked a directory, and the program that started its Ray, for error messages."""
     text = "another process"
     with suppress(OSError, ValueError):  # The process may have ended, or be on another machine.
         pid = int((directory / LOCK_NAME).read_bytes())
@@ -85,6 +85,7 @@ class DirectoryLock:
             raise
 
     def _acquire(self, path: Path) -> None:
+        """Take the ``flock`` without blocking, and record this pid in the file for other processes' error messages."""
         try:
             # flock, not lockf: a lockf lock belongs to the whole process, and ends when any descriptor of the file is
             # closed.
@@ -122,7 +123,7 @@ class Opened(Protocol):
 
     @property
     def reach(self) -> Any:
-        """How recent the data are, as a value with an order: an acceptor's ``Reach``, or the slot of a snapshot."""
+        """How recent the data are, as a comparable value: an acceptor's ``Reach``, or the slot of a snapshot."""
 
     def close(self) -> None:
         """Close the data, and unlock their directory."""
@@ -156,7 +157,7 @@ def directories_of(directory: Path) -> list[DataDirectory]:
 
 
 def locked_by_others(mine: Path) -> list[Path]:
-    """Return the member's directories that other processes have locked. This process has locked ``mine``."""
+    """Return the member's directories that other processes have locked. This process has locked ``current``."""
     return [path for _, path in directories_of(mine.with_suffix("")) if path != mine and is_locked(path)]
 
 
@@ -165,17 +166,18 @@ class StaleCopy(StorageBusy):
 
 
 def refuse_stale_copy(mine: Path, end: int, end_in: Callable[[Path], int | None]) -> None:
-    """Raise ``StaleCopy`` unless an acceptor may go on from ``mine``, which it has locked and not written to.
+    """Raise ``StaleCopy`` unless an acceptor may resume from ``current``, which it has locked and not written to.
 
-    Its log there ends at ``end``. ``end_in`` returns where the same incarnation's ends in another directory, or None.
-    A directory that was set aside as damaged counts too, since its promises were made all the same (Rule P2).
+    It may not if another directory of the same incarnation is in use or has a longer log. The local log ends at
+    ``end``. ``end_in`` returns the incarnation's end in another directory, or None. A directory that was stashed as
+    corrupt counts too, since its promises were made nonetheless (Rule P2).
     """
     first = mine.with_suffix("")
     others = [path for _, path in directories_of(first)] + sorted(first.parent.glob(f"{first.name}.*corrupt-*"))
     for other in others:
         if other == mine or not other.is_dir():
             continue
-        is_in_use = is_locked(other)  # Before the log is read, which may grow until its process ends.
+        is_in_use = is_locked(other)  # Test this before reading the log, which may grow until its process ends.
         other_end = end_in(other)
         if other_end is not None and (is_in_use or other_end > end):
             raise StaleCopy(
@@ -185,10 +187,10 @@ def refuse_stale_copy(mine: Path, end: int, end_in: Callable[[Path], int | None]
 
 
 def open_furthest(directory: Path, opener: Callable[[Path], T], patience_s: float = _PATIENCE_S) -> T:
-    """Call ``opener`` on a member's unlocked data directories, and return the result with the highest ``reach``.
+    """Call ``opener`` on a member's unlocked data directories, and return the most recent data (highest ``reach``).
 
-    If other processes keep all the directories locked for ``patience_s``, create and open a new directory. But if
-    a stale copy is free, raise its ``StaleCopy``.
+    If other processes keep all the directories locked for ``timeout_s``, create and open a new directory. But if a
+    stale copy is unlocked, raise its ``StaleCopy``.
 
     If ``opener`` raises ``StorageBusy`` for an existing directory, that directory is skipped. Other errors propagate.
     """
@@ -208,10 +210,10 @@ def open_furthest(directory: Path, opener: Callable[[Path], T], patience_s: floa
 
 
 def _open_free(candidates: list[DataDirectory], opener: Callable[[Path], T]) -> tuple[T | None, StaleCopy | None]:
-    """Open the unlocked candidate with the highest ``reach``, if any. Also return the error of a stale copy."""
+    """Open the unlocked candidate with the most recent data, if any. Also return the error of any stale copy."""
     best: T | None = None
     stale = None
-    with ExitStack() as opened:  # It holds the best so far, and closes that after an error.
+    with ExitStack() as opened:  # Holds the best candidate so far, and closes it after an error.
         for _, directory in reversed(candidates):  # With equal ``reach``, the later directory wins.
             try:
                 data = opener(directory)

@@ -1,7 +1,7 @@
 """The decided log in a replica's directory. This log and the snapshots beside it are enough to restore the ensemble.
 
 A file ``log-SLOT`` is a sequence of segments (``protocol.log_segments``) that begins at that slot. A new file begins
-when the process starts, after each snapshot, after a gap, and when the last is large. Consensus does not depend on
+when the process starts, after each snapshot, after a gap, and when the last file is large. Consensus does not depend on
 these files: they are read only when too few acceptors are left.
 """
 
@@ -45,9 +45,9 @@ class LogFiles:
         return self._path is None or os.path.exists(self._path)
 
     def resume(self, snapshot_slot: int) -> int:
-        """Return the first slot from ``snapshot_slot`` on that the log files lack.
+        """At startup, return the first slot from ``snapshot_slot`` on that is missing from the log files.
 
-        Files that begin at that slot or later are deleted.
+        Files that begin at that slot or later do not continue the log, and are deleted.
         """
         with machine_faults(self._directory):
             segments = _segments(self._directory, snapshot_slot)
@@ -79,12 +79,12 @@ class LogFiles:
         self._is_synced = True
 
     def end_file(self) -> None:
-        """Sync the present file. The next segment begins another."""
+        """Sync the current file. The next segment starts a new file."""
         self.sync()
         self._path = None
 
     def drop_below(self, slot: int) -> None:
-        """Delete the files that have only slots below ``slot``. End the current file, so a later call can delete it."""
+        """Delete the files with only slots below ``slot``. End the current file, so that a later call can delete it."""
         self.end_file()
         with machine_faults(self._directory):
             for path, following in pairwise(_oldest_first(self._directory)):
@@ -93,7 +93,7 @@ class LogFiles:
 
 
 def read_saved(directory: Path) -> SavedState | None:
-    """Return the newest sound snapshot in a replica's directory, with the log after it up to the first gap or damage.
+    """Return the newest valid snapshot in a replica's directory, with the log after it up to the first gap or damage.
 
     Returns None if there is neither a snapshot nor a log from slot 0. The replica may be running. Raises
     ``StorageError`` if the files cannot be read, or are of another format.
@@ -112,7 +112,7 @@ def read_saved(directory: Path) -> SavedState | None:
 
 
 def _segments(directory: Path, slot: int) -> Iterator[Segment]:
-    """Yield the segments that continue the log from a slot on. A file counts up to its first damaged segment."""
+    """Yield the segments that continue the log from ``slot`` on, up to a gap. A file is read up to its first damage."""
     paths = _oldest_first(directory)
     for path, following in zip_longest(paths, paths[1:]):
         if following is not None and slot_of(following) <= slot:  # This file has only earlier slots.

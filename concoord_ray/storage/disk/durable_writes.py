@@ -34,7 +34,7 @@ def sync(descriptor: int) -> None:
 
 
 def sync_data(descriptor: int) -> None:
-    """Like ``sync``, but the time of the last change may stay behind. That saves a write unless the file has grown."""
+    """Like ``sync``, but the modification time may not be flushed. That saves a write unless the file has grown."""
     if sys.platform == "darwin":
         sync(descriptor)
     else:

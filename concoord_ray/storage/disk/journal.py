@@ -1,22 +1,24 @@
 """An acceptor's records without ``storage=``: the newest in shared memory, and the older ones in an unsynced log.
 
-The event loop never touches the disk, which may stall. It copies each frame into the **tail**, a ring in shared memory
-that outlives the process, and a thread copies the frames to the ``vote_log`` before the ring overwrites them::
+The event loop never touches the disk, which may stall. It copies each **frame** (the records of one append) into the
+**tail**, a ring buffer in shared memory that outlives the process. A thread copies the frames to the ``vote_log``, one
+**job** at a time, before the ring overwrites them::
 
     position   0                        written           end
     file       [ head  ][ frames .............][ reserved space ...... ]
     tail                            [ frames ..............]
 
-**An acceptor never comes back as itself with fewer promises** (Rules P2 and P3). Before an answer leaves, the tail has
-the position at which that answer's records end. The next process goes on as the same acceptor only if the file and the
-tail together have every frame up to that position. If the disk has fallen behind by more than the ring holds, there is
-a gap, and that process starts as a new acceptor. So nothing has to be written to a bad disk to say that it is bad.
+**An acceptor never resumes its identity (incarnation) with fewer promises** (Rules P2 and P3). Before a reply is sent,
+the tail records the position at which that reply's records end. The next process resumes as the same acceptor only if
+the file and the tail together contain every frame up to that position. If the disk has fallen behind by more than the
+ring holds, there is a **gap**, and that process starts as a new acceptor. So nothing has to be written to a bad disk to
+say that it is bad.
 
-When the ring is full, the loop waits for the disk for about half a second. Then it goes on with a ``fault``, and with a
-much larger ring if shared memory has room. The frames also stay in this process until the disk takes them, which closes
-any gap.
+When the ring is full, the loop waits for the disk for about half a second. Then it continues with a ``fault``, and with
+a much larger ring if shared memory has space. The frames also stay in this process's **backlog** until the disk accepts
+them, which closes any gap.
 
-A log with a gap is set aside, and never deleted to make room. If all members die during a fault, its votes may be all
+A log with a gap is renamed, and never deleted to free space. If all members die during a fault, its votes may be all
 that is left of the calls before the fault, and a recovery reads them (``read_all_votes``).
 """
 
@@ -57,12 +59,13 @@ from concoord_ray.storage.disk.vote_log import (
 
 logger = logging.getLogger(__name__)
 
-#: A segment that is set aside gets this suffix, followed by the next incarnation.
+#: A stashed segment of an incomplete log gets this suffix, followed by the next incarnation.
 _ASIDE = ".before-"
-#: The longest wait for the disk, well below an election timeout; and the speed by which large values prolong it.
+#: The longest wait for the disk, well below an election timeout; and the write speed assumed to extend it for large
+#: values.
 _PATIENCE_S = 0.5
 _SLOW_BYTES_PER_S = 128 << 20
-#: The longest pause before a failed rewrite is repeated, and the longest wait for the files to be closed.
+#: The longest pause before a failed rewrite is retried, and the longest wait for the files to be closed.
 _RETRY_S = 1.0
 _CLOSE_S = 5.0
 _LEAST_RING_BYTES = 1 << 20
@@ -85,9 +88,9 @@ class Limits(NamedTuple):
 
 
 def ring_bytes_in(shared_memory: str) -> int:
-    """Return the size for a ring: 1 MB in the 64 MB of a container's default, and up to 8 MB where there is room.
+    """Return the size for a ring: 1 MB in a container's default 64 MB of shared memory, and up to 8 MB if it is larger.
 
-    Each quarter of the ring takes a job of the thread, which costs about as much as a call.
+    Each quarter of the ring needs a job on the thread, which costs about as much as a call.
     """
     try:
         total_bytes = shutil.disk_usage(shared_memory).total
@@ -107,7 +110,7 @@ class _FileJob(NamedTuple):
 
 
 class Journal:
-    """An acceptor's records. Use it from one thread; it has another of its own for the disk."""
+    """An acceptor's records. Use it from one thread; it has a dedicated thread for the disk."""
 
     def __init__(self, directory: Path, shared_memory: str, limits: Limits, *, incarnation: int) -> None:
         """Open the journal, or begin one with the fresh ``incarnation``. This blocks.
@@ -122,7 +125,7 @@ class Journal:
         self._thread: futures.Executor = ThreadPool(1, "concoord-journal")
         self._job: _FileJob | None = None
         self._tail = Tail(_find_tail(directory, shared_memory), incarnation, limits.ring_bytes)
-        #: The file has all frames before ``_written``. The job and then the backlog have the others, up to ``_end``.
+        #: The file contains all frames before ``_written``. The job and then the backlog hold the rest, up to ``_end``.
         self._written = 0
         self._end = 0
         self._backlog: list[bytes] = []
@@ -160,7 +163,11 @@ class Journal:
         return records
 
     def append(self, records: Sequence[Record], everything: Callable[[], Iterable[Record]]) -> None:
-        """Write records, all or none. ``everything`` returns the acceptor's whole state, these records included."""
+        """Write records atomically to the tail, so that they survive this process, and queue them for the disk.
+
+        ``all_records`` returns the acceptor's full state, these records included. It is needed to compact the log after
+        a truncation, or to rewrite the log if the backlog has grown too large during a gap.
+        """
         start, rest, end = frame_of(records, self._end)
         self._end = end
         self._backlog += start, rest
@@ -174,7 +181,7 @@ class Journal:
         self._tail.add(start, rest, end)
 
     def tick(self, everything: Callable[[], Iterable[Record]]) -> None:
-        """Write the backlog, check the files, and repeat what has failed. Call it a few times a second."""
+        """Write the backlog, check the files, and retry failed jobs. Call it a few times a second."""
         self._collect(0.0)
         self._temp_dir.notice_stall()
         if self._backlog or self._needs_rewrite or time.monotonic() >= self._check_at_s:
@@ -190,7 +197,7 @@ class Journal:
                 closing.result(_CLOSE_S)
 
     def _begin(self) -> None:
-        """Write the empty log and the tail of a new incarnation. If the disk fails, go on in memory."""
+        """Write the empty log and the tail of a new incarnation. If the disk fails, continue in memory."""
         try:
             self._file.rewrite(self._tail.incarnation, 0, ())
             self._begin_tail()
@@ -199,7 +206,7 @@ class Journal:
             self._needs_rewrite = True
 
     def _begin_tail(self) -> None:
-        """Write the first tail. If shared memory has no room for it, it stays beside the journal for good."""
+        """Create the tail's file. If shared memory has no space, fall back permanently to the journal's directory."""
         try:
             self._tail.keep()
         except OSError as error:
@@ -213,7 +220,7 @@ class Journal:
             self._tail.keep()
 
     def _resume(self, shared_memory: str) -> bool:
-        """Go on from the files. Return False if there are none, or if they lack anything."""
+        """Resume a previous process's incarnation from its log and tail. Return False if absent or incomplete."""
         with machine_faults(self.directory):
             try:
                 contents = read_journal(self.directory, self._tail.path)
@@ -233,15 +240,18 @@ class Journal:
         self._backlog = [contents.unwritten]
         self._end = self._written + len(contents.unwritten)
         self._plan_segment()
-        self._tail.move_to(self._end)  # Records that were never answered may be answered from now on.
+        self._tail.move_to(self._end)  # Replies may rely on these records from now on, even if none did before.
         return True
 
     def _has_gap(self) -> bool:
-        """Return whether the ring has overwritten frames that the file may lack."""
+        """Return whether the ring has overwritten frames that may be missing from the file."""
         return self._tail.end - self._written > self._tail.size_bytes
 
     def _make_room(self, everything: Callable[[], Iterable[Record]]) -> None:
-        """Keep the thread busy. If the newest frame would open a gap, wait for the thread."""
+        """Keep the thread draining the ring. If the newest frame would overwrite unwritten frames, wait for the thread.
+
+        If the wait times out, set ``fault`` and enlarge the ring: the acceptor must not stall for long.
+        """
         if self._collect(0.0) or not self._temp_dir.fault:  # After an error, the next attempt waits for a tick.
             self._start_job(everything)
         if self._has_gap():  # Waiting is only worth it while the journal is still complete.
@@ -256,7 +266,7 @@ class Journal:
                 return
 
     def _enlarge_ring(self) -> None:
-        """Put off the gap that the newest frame would open. Without room in shared memory, it opens now."""
+        """Postpone the gap that the newest frame would open. Without space in shared memory, the gap opens now."""
         tail = self._tail
         is_in_shared_memory = tail.path.parent != self.directory
         if is_in_shared_memory and tail.size_bytes <= self._limits.ring_bytes:
@@ -266,7 +276,7 @@ class Journal:
                     tail.resize(size_bytes, self._written)
 
     def _start_job(self, everything: Callable[[], Iterable[Record]]) -> None:
-        """Give the thread its next job, unless it has one."""
+        """Start the thread's next job, unless one is running: rewrite the log, compact it, or append the backlog."""
         now_s = time.monotonic()
         if self._job is not None or (self._needs_rewrite and now_s < self._rewrite_at_s):
             return
@@ -285,7 +295,7 @@ class Journal:
         self._check_at_s = now_s + self._limits.check_interval_s
 
     def _collect(self, timeout_s: float) -> bool:
-        """Take the result of the job, if it ends in time. Return whether it is worth starting another at once."""
+        """Handle the job's result, if it ends within the timeout. Return whether to start another job at once."""
         job = self._job
         if job is None:
             return False
@@ -302,9 +312,9 @@ class Journal:
         return self._failed(job, error)
 
     def _failed(self, job: _FileJob, error: Exception) -> bool:
-        """Arrange for a failed job to be repeated. Return whether the next job is another kind, and so may succeed."""
+        """Arrange to retry a failed job. Return whether the next job is of another kind, and so may succeed at once."""
         self._backlog = job.pieces + self._backlog
-        if self._file.log.is_open and job.begins_segment:  # The old file goes on, and may have space reserved.
+        if self._file.log.is_open and job.begins_segment:  # The old file stays usable, and may have space reserved.
             return True
         self._temp_dir.failed(error)
         if not self._file.log.is_open:  # Its files were removed, or a rewrite has failed.
@@ -314,11 +324,11 @@ class Journal:
         return self._needs_rewrite and not job.begins_segment
 
     def _plan_segment(self) -> None:
-        """Note the position at which the log will be too large. Call it only while the thread has no job."""
+        """Compute the position at which the log will need compaction. Call it only while the thread has no job."""
         self._compact_at = self._written + self._limits.growth_bytes - self._file.log.size_bytes
 
     def _succeeded(self, job: _FileJob) -> None:
-        """Note what a job has written, shrink an enlarged ring, and end the fault unless there is still a gap."""
+        """Record what a job has written, shrink an enlarged ring, and clear the fault unless there is still a gap."""
         self._written = job.end
         if job.begins_segment:
             self._plan_segment()
@@ -356,10 +366,11 @@ class _JournalFile:
             self._reserve()
 
     def compact(self, position: int, pieces: Sequence[bytes], end: int, state: Sequence[Record]) -> None:
-        """Write frames, and begin a segment unless it could not reserve its space. ``state`` is that at ``end``."""
+        """Write frames, then start a segment with ``state``, the state at ``end``, if its space can be reserved."""
         self.append(position, pieces)
         with self._temp_dir.timed():
-            for aside in self._temp_dir.path.glob(f"{SEGMENT_PREFIX}*{_ASIDE}*"):  # The ensemble has gone on without.
+            # The ensemble has continued without these stashed votes.
+            for aside in self._temp_dir.path.glob(f"{SEGMENT_PREFIX}*{_ASIDE}*"):
                 aside.unlink()
             self._temp_dir.require_room(self._reserved_bytes)
             self.log.begin_segment(end, state)
@@ -385,7 +396,7 @@ class _JournalFile:
         self._temp_dir.close()
 
     def _reserve(self) -> None:
-        """Reserve space after the end, but never the last of the disk. Without it, writes may still succeed."""
+        """Preallocate space after the end, unless that would fill the disk. Without it, writes may still succeed."""
         with contextlib.suppress(OSError):
             self._temp_dir.require_room(self._reserved_bytes)
             self.log.reserve(self._reserved_bytes)
@@ -396,14 +407,14 @@ class JournalContents(NamedTuple):
 
     tail: Tail
     log: LogContents
-    #: The frames after the end of the log, which only the tail has.
+    #: The frames after the end of the log, which only the tail contains.
     unwritten: bytes
-    #: The records of both.
+    #: The records of the log and the tail together.
     records: list[Record]
 
 
 def _find_tail(directory: Path, shared_memory: str) -> Path:
-    """Return the path of a journal's tail. It is in the directory if a process has found no room in shared memory."""
+    """Return the path of a journal's tail. It is in the directory if a process found no space in shared memory."""
     inside = tail_of(directory, "")
     return inside if os.path.lexists(inside) else tail_of(directory, shared_memory)
 
@@ -418,7 +429,7 @@ def _known_end(incarnation: int, shared_memory: str, directory: Path) -> int | N
 
 
 def read_journal(directory: Path, tail_path: Path) -> JournalContents | None:
-    """Read a journal, and change nothing. Returns None if there is none. Raises ValueError if it lacks anything."""
+    """Read a journal's log and tail without changing them. Returns None if absent; raises ValueError if incomplete."""
     log = read_log(directory)
     if log is None:
         return None

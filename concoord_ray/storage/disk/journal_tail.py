@@ -1,4 +1,8 @@
-"""The newest records of an acceptor's ``journal``: a ring in shared memory, which outlives the process."""
+"""The newest records of an acceptor's ``journal``: a ring buffer in shared memory, which outlives the process.
+
+This **tail** lets a restarted acceptor recover the frames (appends) that had not reached the disk. A position counts
+the bytes of all frames. The header holds the end position and the acceptor's **incarnation** (its random identity).
+"""
 
 from __future__ import annotations
 
@@ -20,10 +24,10 @@ _END = 1
 
 
 class Tail:
-    """The position of the journal's end, and a ring with the newest frames. Writing them takes no system call."""
+    """The position of the journal's end, and a ring with the newest frames. Writing them needs no system call."""
 
     def __init__(self, path: Path, incarnation: int, size_bytes: int) -> None:
-        """Begin an empty tail in private memory. ``keep`` moves it to ``path``."""
+        """Create an empty tail in private memory. ``persist`` moves it to ``path``."""
         self.path = path
         self._use(memoryview(bytearray(_HEADER.pack(incarnation, 0) + bytes(size_bytes))), None)
 
@@ -70,23 +74,23 @@ class Tail:
         self._numbers[_END] = self.end = end  # Last, so that a frame that fits is there before the end covers it.
 
     def move_to(self, end: int) -> None:
-        """Set the end, after frames that the file or the ring has already."""
+        """Set the end position, after frames that the file or the ring already contains."""
         self._numbers[_END] = self.end = end
 
     def read_from(self, position: int) -> bytes:
-        """Return the whole ring, beginning at the place of ``position``."""
+        """Return the whole ring, rotated to begin at ``position``."""
         start = position % self.size_bytes
         return b"".join((self._ring[start:], self._ring[:start]))
 
     def keep(self) -> None:
-        """Write the tail to its path unless it is there, and show ``temp_storage.sweep`` that it is in use."""
+        """Write the tail to its path if it is missing there, or else touch it, so ``temp_storage.sweep`` spares it."""
         if self._file is not None and is_at(self._file, self.path):
             os.utime(self.path)
         else:
             self._replace_by(self._memory)
 
     def resize(self, size_bytes: int, position: int) -> None:
-        """Move the frames from ``position`` on to a ring of another size. After an ``OSError`` the old ring goes on."""
+        """Move the frames from ``position`` on to a ring of another size. After an ``OSError`` the old ring stays."""
         other = Tail(self.path, self.incarnation, size_bytes)
         position = min(position, self.end)
         other.move_to(position)
@@ -98,5 +102,5 @@ class Tail:
             write_at(descriptor, 0, (content,))  # This allocates all pages, so that no later store can fail.
             memory = memoryview(mmap.mmap(descriptor, 0))
             file = os.fstat(descriptor)
-        self._numbers[_INCARNATION] = 0  # The old tail may only have been moved. No process must ever go on from it.
+        self._numbers[_INCARNATION] = 0  # The old file may only have been moved. No process must ever resume from it.
         self._use(memory, file)

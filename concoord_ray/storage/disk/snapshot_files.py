@@ -1,11 +1,12 @@
-"""The snapshots in a replica's directory with ``storage=``: their names, which are kept, and which one a start uses.
+"""The snapshots in a replica's directory with ``storage=``: their names, their retention, and which one a start uses.
 
 A damaged file is renamed to ``*.corrupt``, and the previous snapshot is tried. That older snapshot is just as valid,
 and only leaves more of the log to execute.
 
-A **seed** is the snapshot that an ensemble is to begin with, written before its first view is decided. That start may
-fail, so a seed alone does not show that the ensemble ever ran. Once the view is decided, the replica renames the seed
-to an ordinary snapshot. A disk scan counts a seed if any node has the ensemble's metadata.
+A **bootstrap snapshot** (a file ``seed-SLOT``) is the state that a recovered ensemble is to start from, written before
+its first view is decided. That start may fail, so the file alone does not show that the ensemble ever ran. Once the
+view is decided, the replica renames it to an ordinary snapshot. A disk scan counts a bootstrap snapshot if any node has
+the ensemble's metadata.
 """
 
 from __future__ import annotations
@@ -37,12 +38,12 @@ HAS_BEGUN = "executing"
 _KINDS = "snapshot", "seed", "spare"
 _NAME = re.compile(rf"(?:{'|'.join(_KINDS)})-\d{{20}}")
 _SEED = "seed-"
-#: The suffix that damaged or wrong snapshot files are renamed with, and how many such files are kept.
+#: The suffix that damaged or wrong snapshot files are renamed with, and how many such files are retained.
 _ASIDE = ".corrupt"
 _KEPT_ASIDE = 4
-#: How many sound snapshot files are kept: the newest, and one to fall back on if that gets damaged.
+#: How many valid snapshot files are retained: the newest, and a fallback in case that gets damaged.
 _KEPT = 2
-#: The snapshot before the newest is not kept if it is larger by this many bytes, and by an eighth.
+#: The snapshot before the newest is not retained if it is larger by this many bytes, and by an eighth.
 _WASTED_BYTES = 4 << 20
 
 
@@ -52,7 +53,7 @@ def verify_snapshot(path: Path, until_s: float) -> None:
 
 
 def newest_first(directory: Path) -> list[Path]:
-    """Return the snapshot files and seed files in a replica's directory, newest first, without checking them."""
+    """Return the snapshot files in a replica's directory, bootstrap included, newest first, without checking them."""
     by_name = sorted(path for path in directory.iterdir() if _NAME.fullmatch(path.name))
     return sorted(by_name, key=slot_of, reverse=True)  # So a snapshot comes before its spare copy.
 
@@ -68,7 +69,7 @@ def slot_of(path: Path) -> int:
 
 
 def is_seed(path: Path) -> bool:
-    """Return whether the file is a seed: the snapshot that a recovered ensemble is to start from."""
+    """Return whether the file is a bootstrap snapshot, which a recovered ensemble is to start from."""
     return path.name.startswith(_SEED)
 
 
@@ -99,7 +100,7 @@ class SnapshotFiles:
             for kind in _KINDS:
                 for partial in list(directory.glob(f"{kind}-*.tmp")):
                     partial.unlink()
-            sync_directory(directory)  # An earlier process may have died before it did.
+            sync_directory(directory)  # An earlier process may have died before syncing the directory.
             opened.pop_all()
 
     @property
@@ -109,7 +110,7 @@ class SnapshotFiles:
 
     @property
     def oldest_slot(self) -> int:
-        """The slot of the oldest snapshot, or 0 while there are fewer than ``_KEPT`` snapshots.
+        """The slot of the oldest snapshot, or 0 while there are fewer than ``_N_RETAINED`` snapshots.
 
         The log below this slot is no longer needed.
         """
@@ -127,8 +128,8 @@ class SnapshotFiles:
         return last is None or os.path.exists(last) or last is not self._last
 
     def lock_again(self) -> None:
-        """Make and lock the directory again after files were removed. Raises ``StorageFailed`` or ``StorageBusy``."""
-        self._last = None  # It may be among the removed files, and ``is_intact`` must not report its loss again.
+        """Recreate and lock the directory after files were removed. Raises ``StorageFailed`` or ``StorageBusy``."""
+        self._last = None  # That file may be among those removed, and ``is_intact`` must not report its loss again.
         with machine_faults(self.directory):
             if not self._lock.is_in_place():
                 make_directory(self.directory)
@@ -138,10 +139,10 @@ class SnapshotFiles:
             (self.directory / HAS_BEGUN).touch()
 
     def write(self, slot: int, data: bytes | ChunkedBytes) -> Path:
-        """Write the snapshot at ``slot`` durably, and delete all but the newest ``_KEPT``. Raises ``StorageFailed``.
+        """Write the snapshot at ``slot`` durably, and delete all but the newest two. Raises ``StorageFailed``.
 
-        If the state has shrunk, a spare copy of this snapshot replaces the one before. An idle ensemble takes no
-        further snapshot, so the large file would otherwise keep its space for good.
+        If the state has shrunk, a spare copy of this snapshot replaces the previous snapshot as the fallback. An idle
+        ensemble takes no further snapshot, so the large file would otherwise occupy its space for ever.
         """
         path = snapshot_path(self.directory, slot)
         write_file(path, data, ensemble=self._ensemble, slot=slot)
@@ -156,11 +157,11 @@ class SnapshotFiles:
         return path
 
     def write_seed(self, slot: int, data: bytes) -> None:
-        """Write the snapshot that the ensemble is to begin with, durably. Raises ``StorageFailed``."""
+        """Durably write the snapshot that the ensemble is to start from. Raises ``StorageFailed``."""
         write_file(self.directory / f"{_SEED}{slot:020}", data, ensemble=self._ensemble, slot=slot)
 
     def adopt_seed(self) -> None:
-        """Rename the file from ``write_seed`` to an ordinary snapshot file. Raises ``StorageFailed``.
+        """Rename the file from ``write_bootstrap`` to an ordinary snapshot file. Raises ``StorageFailed``.
 
         Call this once the ensemble's first view is decided.
         """
@@ -172,10 +173,10 @@ class SnapshotFiles:
     def begin(self, known: tuple[int, bytes] | None = None) -> tuple[int, bytes] | None:
         """Record that the first view is decided, and return the slot and content of the snapshot to start from.
 
-        ``known`` is the newest snapshot, if the caller has just written it as the seed and still has it in memory.
+        ``known`` is the bootstrap snapshot, if the caller has just written it and still has it in memory.
         """
         self.adopt_seed()
-        # If all acceptors lose their data, this file keeps the next start from beginning an empty ensemble.
+        # If all acceptors lose their data, this marker file prevents the next start from creating an empty ensemble.
         with machine_faults(self.directory):
             (self.directory / HAS_BEGUN).touch()
         if known is None:
@@ -204,7 +205,7 @@ class SnapshotFiles:
         return None
 
     def preserve_newest(self, prefix: str) -> None:
-        """Copy the newest snapshot, if there is one, to a file that is never removed."""
+        """Copy the newest snapshot, if any, to ``PREFIX-SLOT``, which is never deleted. Used before a quarantine."""
         with machine_faults(self.directory):
             paths = newest_first(self.directory)
             if not paths:
@@ -220,7 +221,7 @@ class SnapshotFiles:
         self._lock.release()
 
     def _set_aside(self, path: Path) -> Path:
-        """Rename a damaged file, so that an operator can examine it. Only a few stay, or they could fill the disk."""
+        """Rename a damaged file, so that an operator can inspect it. Only a few stay, or they could fill the disk."""
         aside = path.with_name(path.name + _ASIDE)
         with machine_faults(path):
             path.rename(aside)
@@ -230,7 +231,7 @@ class SnapshotFiles:
         return aside
 
     def _refuse_strangers(self, path: Path, header: FileHeader) -> None:
-        """Raise StorageError for a sound file that this replica must not use. Skipping it would hide the mistake."""
+        """Raise StorageError for a valid file of another ensemble or Python. Skipping it would hide the mistake."""
         if header.ensemble != self._ensemble:
             raise StorageError(
                 f"{path} is of ensemble {header.ensemble!r}, not of {self._ensemble!r}. "

@@ -1,6 +1,6 @@
-"""The format of a snapshot file. A replica starts from such a file, and a backup is one too.
+"""The format of a snapshot file. A replica starts from such a file, and a backup has the same format.
 
-The file is written atomically, and is used only if every byte is as written. Its header has a checksum of its own.
+The file is written atomically, and is used only if its checksums match. Its header has a separate checksum.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from concoord_ray.storage.disk.durable_writes import machine_faults, replace_fil
 
 #: The first bytes of snapshot files and watermarks.
 MAGIC = b"CONCOORD"
-#: Earlier releases must refuse these files: they would execute an acceptor's log by their own rules.
+#: Earlier releases must refuse these files, since they would execute an acceptor's log by their older rules.
 FILE_FORMAT = RULES_VERSION
 #: A snapshot file begins with the magic, the format, and the length of the header. Next come a checksum, which covers
 #: this preamble and the header, and then the header.
@@ -65,7 +65,7 @@ _decode = msgspec.msgpack.Decoder(FileHeader).decode
 def write_file(path: Path, data: bytes | ChunkedBytes, *, ensemble: str, slot: int, version: int = 0) -> None:
     """Write ``data``, the snapshot of ``ensemble`` at ``slot``, as a snapshot file. It replaces any file at ``path``.
 
-    ``version`` chooses an earlier format. Raises ``StorageFailed``. Another attempt writes a new file, so it may work.
+    ``version`` chooses an earlier format. Raises ``StorageFailed``. A retry writes a new file, so it may succeed.
     """
     with machine_faults(path):
         replace_file(path, blocks_of(file_pieces(data, ensemble=ensemble, slot=slot, version=version)))

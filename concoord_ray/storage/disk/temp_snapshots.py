@@ -1,4 +1,7 @@
-"""A replica's snapshot without ``storage=``: one unsynced file in its ``temp_storage`` directory."""
+"""A replica's snapshot without ``storage=``: one unsynced file in its ``temp_storage`` directory.
+
+A disk error only sets the directory's ``fault``. The replica continues from memory, and rewrites the snapshot later.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +69,7 @@ class TempSnapshots:
     write_seed = write
 
     def needs_repair(self) -> bool:
-        """Return whether the last snapshot is missing, and there is room to write it again. Call it regularly."""
+        """Return whether the last snapshot is missing, and there is space to rewrite it. Call it regularly."""
         temp_dir = self.temp_dir
         with temp_dir.timed():
             if self._last is None:
@@ -83,7 +86,7 @@ class TempSnapshots:
         self.temp_dir.close()
 
     def _has_room(self, size_bytes: int) -> bool:
-        """Return whether the directory can be used again, and its disk has room for so many bytes."""
+        """Return whether the directory can be used again, and its disk has ``size_bytes`` free."""
         try:
             self.temp_dir.lock()
             self.temp_dir.require_room(size_bytes)

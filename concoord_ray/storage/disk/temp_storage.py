@@ -2,13 +2,14 @@
 
 Ray's memory monitor kills all members of a node at once. Whatever a process has written is in the kernel by then, so
 the next process finds it without any fsync. The data must not outlive the kernel, though: after a power failure any
-part of them may be missing. Therefore the path contains Ray's id of the node. A node that is started again has a new
+part of them may be missing. Therefore the path contains Ray's id of the node. A node that is restarted has a new
 id, and its members begin without data (Rule P3).
 
-**A full, stalled or removed directory never stops a member.** The member goes on with what it has in memory, reports a
-``fault``, and writes what is missing when it can. If its process dies before that, the member may have lost its data.
+**A full, stalled or removed directory never stops a member.** The member continues from memory, reports a ``fault``,
+and writes the missing data when it can. If its process dies before that, the member may have lost its data.
 
-This module has the directories. ``temp_snapshots`` has a replica's data in them, and ``journal`` an acceptor's.
+This module manages the directories. ``temp_snapshots`` stores a replica's data in them, and ``journal`` an acceptor's,
+whose newest records are in a **tail** file in shared memory.
 """
 
 from __future__ import annotations
@@ -30,13 +31,13 @@ from concoord_ray.storage.disk.durable_writes import machine_faults
 
 logger = logging.getLogger(__name__)
 
-#: Space is reserved, and files are rewritten, only if this much would remain. Otherwise we would keep the disk full.
+#: Space is reserved, and files are rewritten, only if this much would remain. Otherwise the disk would stay full.
 _SPARE_BYTES = 1 << 20
 #: A disk counts as stalled if an operation takes this long.
 _STALLED_S = 2.0
 _SHARED_MEMORY = "/dev/shm"
 _TAIL_PREFIX = "concoord-tail-"
-#: An acceptor touches its tail every few seconds. A tail that nobody has touched for this long is deleted.
+#: An acceptor touches its tail every few seconds. A tail that has not been touched for this long is deleted.
 _ABANDONED_S = 3600.0
 
 
@@ -58,7 +59,7 @@ def tail_of(directory: Path, shared_memory: str) -> Path:
 
 
 def delete(directory: Path, shared_memory: str) -> None:
-    """Delete a directory with members' data, and their tails. Errors are ignored: others may be deleting it too."""
+    """Delete a directory with members' data, and their tails. Errors are ignored, since members may do so at once."""
     tails = [tail_of(Path(folder), shared_memory) for folder, _, _ in os.walk(directory)]
     shutil.rmtree(directory, ignore_errors=True)
     for tail in tails:
@@ -74,7 +75,7 @@ def sweep(session: Path, dead_nodes: Collection[str], shared_memory: str) -> Non
     """
     for temp_dir in session.parent.glob("session_2*/concoord-*"):  # Not the link ``session_latest``.
         node_id = temp_dir.name.rpartition("-")[2]
-        if temp_dir != temp_dir_of(temp_dir.parent, node_id):  # It is another machine's, whose raylet cannot be probed.
+        if temp_dir != temp_dir_of(temp_dir.parent, node_id):  # Another machine's, whose raylet cannot be probed.
             continue
         with contextlib.suppress(OSError):  # It is another user's, or another member has just deleted it.
             has_ended = node_id in dead_nodes or not _has_raylet(temp_dir.parent)
@@ -87,7 +88,7 @@ def sweep(session: Path, dead_nodes: Collection[str], shared_memory: str) -> Non
 def _delete_abandoned_tails(shared_memory: Path) -> None:
     for tail in shared_memory.glob(f"{_TAIL_PREFIX}*"):
         with contextlib.suppress(OSError):
-            if time.time() - tail.stat().st_mtime > _ABANDONED_S:  # Somebody else has deleted its directory.
+            if time.time() - tail.stat().st_mtime > _ABANDONED_S:  # Its directory was deleted externally.
                 tail.unlink()
 
 
@@ -104,7 +105,7 @@ def _has_raylet(session: Path) -> bool:
 class TempDirectory:
     """One member's directory, ``TEMP_DIR/RUN/MEMBER``, which this process has locked unless there is a ``fault``.
 
-    One thread at a time may use the disk. Another may call ``notice_stall`` and ``failed``, which do not.
+    One thread at a time may use the disk. Another thread may call ``check_stall`` and ``failed``, which do no I/O.
     """
 
     def __init__(self, path: Path) -> None:
@@ -121,7 +122,7 @@ class TempDirectory:
         try:
             self.lock()
         except StorageFailed as error:
-            if self._has_data():  # The error may pass, and the ensemble may need these data.
+            if self._has_data():  # The error may be transient, and the ensemble may need these data.
                 raise
             self.failed(error)
 
@@ -154,13 +155,13 @@ class TempDirectory:
             self._lock = None
 
     def require_room(self, size_bytes: int) -> None:
-        """Raise ``OSError`` unless the disk has room for so many bytes."""
+        """Raise ``OSError`` unless the disk has ``size_bytes`` free, plus a safety margin."""
         if shutil.disk_usage(self.path).free <= size_bytes + _SPARE_BYTES:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     @contextlib.contextmanager
     def timed(self) -> Iterator[None]:
-        """Run an operation on the disk, which ``notice_stall`` watches."""
+        """Time a disk operation, so that ``check_stall`` can detect that it hangs."""
         self._busy_since_s = time.monotonic()
         try:
             yield
@@ -180,7 +181,7 @@ class TempDirectory:
             self.failed(TimeoutError("the disk does not answer"))
 
     def failed(self, error: BaseException, path: Path | None = None) -> None:
-        """Set ``fault``, and log a warning if there was none. ``path`` names another place of the error."""
+        """Set ``fault``, and log a warning if there was none. ``path`` is the failed file, if not this directory."""
         if not self.fault:
             logger.warning("%s has its data only in memory, until it can write them: %s", self.path.name, error)
         cause = error.__cause__ or error  # A ``StorageFailed`` wraps the ``OSError``.

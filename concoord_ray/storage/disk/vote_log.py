@@ -1,16 +1,17 @@
-"""The files in which an acceptor keeps its records: an append-only log in segments, as etcd's WAL is.
+"""The files in which an acceptor stores its records: a segmented write-ahead log, like etcd's WAL.
 
-A **frame** has the records of one append, so these are read all or none. A **position** counts the bytes of all frames
-that an incarnation has ever appended. A **segment** is a file, named after the position at which it begins::
+A **frame** holds the records of one append, so these are read all or none. A **position** counts the bytes of all
+frames that an **incarnation** (the acceptor since it last started without data) has ever appended. A **segment** is a
+file, named after the position at which it begins::
 
     votes-0000   [ head ][ frame ][ frame ][ frame ]
     votes-0700   [ head ][ frame ][ frame ][ zeros ...... ]
 
-The head repeats what the acceptor has joined, promised and truncated, so an earlier segment is needed only for its
-votes. It is deleted once these are truncated, and a large vote is never written again.
+The **head** repeats what the acceptor has joined, promised and truncated, so an earlier segment is needed only for its
+votes. That segment is deleted once its votes are truncated, and a large vote is never rewritten.
 
-A log cannot tell a lost end from an append that never finished. So its user keeps the position of the end elsewhere:
-``acceptor_storage`` in a watermark, and ``journal`` in shared memory. These two also decide what an error means.
+A log cannot distinguish a lost end from an append that never finished. So its user stores the end position elsewhere:
+``acceptor_storage`` in a watermark, and ``journal`` in shared memory. These two modules also decide what errors mean.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from concoord_ray.storage.disk.durable_writes import sync, sync_data, sync_direc
 SEGMENT_PREFIX = "votes-"
 _SEGMENT_NAME = re.compile(rf"{SEGMENT_PREFIX}\d{{20}}")
 #: The header of a frame: the length of its content, the position of its end, and a CRC of the content. The position
-#: tells a frame from an older one at the same place.
+#: distinguishes a frame from an older frame at the same offset.
 _FRAME = struct.Struct(">QQI")
 HEADER_BYTES = _FRAME.size
 #: Matches wherever a frame may begin: a length below a terabyte, the rest of a header, and a list in MessagePack.
@@ -43,8 +44,8 @@ _LIKE_A_FRAME = re.compile(rb"\0(?=\0\0.{17}[\x90-\x9f\xdc\xdd])", re.DOTALL)
 _RECORDS_AT_ONCE = 256
 #: An upper bound for the size of a vote without its value.
 _VOTE_BYTES = 64
-#: Votes that have no more than this together are copied into a new head. Otherwise the last few votes of an ensemble at
-#: rest would keep a large segment for ever.
+#: Votes up to this total size are copied into a new head. Otherwise the last few votes of an idle ensemble would pin a
+#: large segment for ever.
 _COPIED_BYTES = 1 << 20
 #: A synced log writes this many zeros ahead. Most syncs then leave the file's size and blocks alone, and need no
 #: commit of the file system's own journal.
@@ -60,7 +61,7 @@ class _Start(NamedTuple):
 
     incarnation: int
     position: int
-    #: The highest slot of a vote that only earlier segments have; -1 if there is none.
+    #: The highest slot of a vote that only earlier segments contain; -1 if there is none.
     earlier_slot: int
 
 
@@ -88,7 +89,7 @@ def _encode_in_two(records: Sequence[Stored]) -> tuple[bytes, bytes]:
 
 
 def frames_in(data: memoryview, position: int) -> Iterator[memoryview]:
-    """Yield the content of each frame, up to the first that is cut or damaged. ``data`` begin at ``position``."""
+    """Yield each frame's content, up to the first truncated or damaged frame. ``data`` begin at ``position``."""
     offset = 0
     while offset + HEADER_BYTES <= len(data):
         length, end, checksum = _FRAME.unpack_from(data, offset)
@@ -132,7 +133,7 @@ class LogContents(NamedTuple):
     #: The segments that are needed, the oldest first.
     segments: list[SegmentFile]
     state: AcceptorState
-    #: The position at which the last whole frame ends.
+    #: The position at which the last complete frame ends.
     end: int
 
     @property
@@ -147,7 +148,7 @@ def segment_paths(directory: Path) -> list[Path]:
 
 
 def read_segment(path: Path) -> tuple[SegmentFile, list[Stored], int]:
-    """Return a segment, its records, and the position at which its whole frames end. Raises ValueError or OSError."""
+    """Return a segment, its records, and the end position of its complete frames. Raises ValueError or OSError."""
     data = memoryview(path.read_bytes())
     head = []
     for frame in frames_in(data, 0):
@@ -164,10 +165,10 @@ def read_segment(path: Path) -> tuple[SegmentFile, list[Stored], int]:
 
 
 def read_log(directory: Path) -> LogContents | None:
-    """Read a log, and change nothing. Return None if there is none.
+    """Read a log without changing it, from the newest segment back to the oldest one needed. Return None if absent.
 
-    The log ends before the first frame of its last segment that is cut or damaged. Raises ValueError if a head is
-    damaged, or an earlier segment with a vote that still counts is damaged or missing. Raises ``OSError``.
+    The log ends before the first frame of its last segment that is truncated or damaged. Raises ValueError if a head is
+    damaged, or an earlier segment with a live vote is damaged or missing. Raises ``OSError``.
     """
     paths = segment_paths(directory)
     if not paths:
@@ -190,15 +191,16 @@ def read_log(directory: Path) -> LogContents | None:
 
 
 def end_of_later_frames(contents: LogContents) -> int | None:
-    """Return where the frames end that follow the bad one at a log's end; None if none does. Raises ``OSError``.
+    """Look for frames beyond the bad frame at a log's end. Return their end position, or None if there are none.
 
-    A synced log begins a frame only when the last one is durable. So it has no such frame after a torn one.
+    This distinguishes corruption from a torn append. A synced log starts a frame only when the previous frame is
+    durable, so no frame can follow a torn one. Raises ``OSError``.
     """
     last = contents.segments[-1]
     with last.path.open("rb") as file:
         file.seek(last.offset_of(contents.end))
         rest = file.read()
-    # If the bad frame's header is sound, its content is not searched: a vote's value may look like anything.
+    # If the bad frame's header is valid, its content is not searched: a vote's value may look like anything.
     offset = _end_by_header(rest, 0, contents.end) or 0
     for candidate in _LIKE_A_FRAME.finditer(rest, offset, len(rest.rstrip(b"\0"))):
         position = contents.end + candidate.start()
@@ -209,7 +211,7 @@ def end_of_later_frames(contents: LogContents) -> int | None:
 
 
 def _end_by_header(data: bytes, offset: int, position: int) -> int | None:
-    """Return the offset at which a frame ends, if ``offset`` has its header. ``data`` begin at ``position``."""
+    """Return the offset at which a frame ends, if its header is at ``offset``. ``data`` begin at ``position``."""
     if offset + HEADER_BYTES > len(data):
         return None
     length, end, _ = _FRAME.unpack_from(data, offset)
@@ -254,16 +256,16 @@ class VoteLog:
         return is_at(self._file, last.path) and all(os.path.exists(segment.path) for segment in earlier)
 
     def resume(self, contents: LogContents) -> None:
-        """Go on after the last whole frame that an earlier process has written."""
+        """Continue after the last complete frame that an earlier process has written."""
         self._open(contents.segments, contents.end)
         if self._is_synced:
             # Part of a torn frame could otherwise be completed by part of the next torn frame.
             os.ftruncate(self._descriptor, self._frames_end)
 
     def write_again(self, position: int, end: int) -> None:
-        """Write the frames between two positions once more, as far as they are in the last segment.
+        """Rewrite the frames between two positions, as far as they are in the last segment.
 
-        After a failed sync the kernel still returns them from its cache, but will never write them to the disk.
+        After a failed sync the kernel still returns them from its page cache, but will never write them to the disk.
         """
         last = self._segments[-1]
         position = max(position, last.start.position)
@@ -272,7 +274,7 @@ class VoteLog:
             self.append(position, [file.read(end - position)])
 
     def append(self, position: int, pieces: Sequence[bytes]) -> None:
-        """Write frames that begin at ``position``. Unless a sync has failed, it is safe to repeat that."""
+        """Write frames that begin at ``position``. This is safe to retry, unless a sync has failed."""
         frames_end = write_at(self._descriptor, self._segments[-1].offset_of(position), pieces)
         self.size_bytes += frames_end - self._frames_end
         self._frames_end = frames_end
@@ -282,15 +284,15 @@ class VoteLog:
             sync_data(self._descriptor)
 
     def reserve(self, size_bytes: int) -> None:
-        """Reserve space after the end, for a moment in which the disk is full. macOS cannot."""
+        """Preallocate space after the end, in case the disk fills up briefly. Does nothing on macOS."""
         if hasattr(os, "posix_fallocate"):
             os.posix_fallocate(self._descriptor, self._frames_end, size_bytes)
 
     def begin_segment(self, position: int, state: Sequence[Stored]) -> None:
-        """Begin a segment after the frames just appended, and delete those whose votes are all truncated.
+        """Compact the log: start a new segment at ``position``, and delete the segments whose votes are all truncated.
 
-        ``state`` has the records that count at that position. If the new file cannot be written, the old one stays
-        open.
+        ``state`` holds the live records at that position. Their votes are copied into the new head only if they are
+        small. If the new file cannot be written, the old file stays open.
         """
         start = self._segments[-1].start._replace(position=position)
         if size_of_votes(state) <= _COPIED_BYTES:
@@ -304,13 +306,13 @@ class VoteLog:
             if not needed[0].needs_earlier(truncated_below):
                 break
             needed.insert(0, segment)
-        with contextlib.suppress(OSError):  # It only gives back the space after the end.
+        with contextlib.suppress(OSError):  # This only releases the preallocated space after the end.
             os.ftruncate(self._descriptor, self._frames_end)
         self._open(needed, position)
         self._delete_others()
 
     def rewrite(self, incarnation: int, position: int, state: Sequence[Stored]) -> None:
-        """Replace the log by one segment with the whole state. The old ones stay until the new one is complete."""
+        """Replace the log by one segment with the full state. The old segments stay until the new one is complete."""
         self._open([self._write_head(_Start(incarnation, position, earlier_slot=-1), state)], position)
         self._delete_others()
 
@@ -341,11 +343,11 @@ class VoteLog:
         self.size_bytes = end - segments[0].start.position + sum(segment.head_bytes for segment in segments)
 
     def _delete_others(self) -> None:
-        """Delete the segments that are not needed, and what a crash has left of unfinished ones."""
+        """Delete the segments that are not needed, and the temporary files that a crash has left."""
         needed = {segment.path for segment in self._segments}
         for path in (*segment_paths(self._directory), *self._directory.glob(f"{SEGMENT_PREFIX}*.tmp")):
             if path not in needed:
-                with contextlib.suppress(OSError):  # The new segment counts already. The next one tries again.
+                with contextlib.suppress(OSError):  # The new segment is valid already. The next compaction retries.
                     path.unlink()
 
 
@@ -379,7 +381,7 @@ def write_at(descriptor: int, offset: int, pieces: Iterable[bytes | memoryview])
 
 @contextlib.contextmanager
 def replacing(path: Path) -> Iterator[int]:
-    """Open a new private file, which takes the place of ``path`` if the block succeeds."""
+    """Open a new private file, which atomically replaces ``path`` if the block succeeds."""
     temporary = path.with_suffix(".tmp")
     temporary.unlink(missing_ok=True)
     descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)

@@ -1,4 +1,4 @@
-"""The file that says how far an acceptor's synced log must reach, and whose log it must be."""
+"""The watermark: a file beside an acceptor's synced log that says how far the log must reach, and whose it must be."""
 
 from __future__ import annotations
 
@@ -59,14 +59,14 @@ def read_watermark(directory: Path) -> WatermarkRecord | None:
 class Watermark:
     """A small file beside the log, with the position of its end and the member's identity.
 
-    A log that is cut short looks intact but is out of date. Only a separate file can reveal that. The watermark is
+    A log that is cut short looks intact but is stale. Only a separate file can reveal that. The watermark is
     overwritten after each commit, so it is never ahead of what is durable. It is mostly written **without an fsync**,
     which would double the cost of a commit. So it is exact after the death of the process, and some seconds old after a
-    power failure. Even then the loss of a whole segment is detected, because the first commit in each syncs the
+    power failure. Even then the loss of a whole segment is detected, because the first commit in each segment syncs the
     watermark. The position 0 means that nothing was acknowledged yet.
 
     The position alone would not reveal an intact log of another member or incarnation, which may be longer. So the
-    watermark also has its log's identity. It is created before the log, so that the two agree whenever a process dies.
+    watermark also holds its log's identity. It is created before the log, so the two agree whenever a process dies.
     """
 
     def __init__(self, directory: Path, identity: DataIdentity) -> None:
