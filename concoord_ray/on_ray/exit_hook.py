@@ -1,7 +1,8 @@
 """Bring the saved state up to date at exit and in ``ray.shutdown``, in every driver that has imported this package.
 
-The driver need not have used the package: its tasks may have started the ensemble. And it may import Ray only later. So
-the hook is installed as soon as both are imported, and loads the rest of the package only when it is needed.
+The driver need not have used the package itself, since its tasks may have started the ensemble. It may also import Ray
+after this package. So an import hook installs the exit hook as soon as both are imported. The rest of the package is
+loaded lazily.
 """
 
 from __future__ import annotations
@@ -16,12 +17,12 @@ from typing import Any
 
 from concoord_ray.interpreter.exit_steps import ExitStep, at_exit, before_all_hooks, run_steps
 
-#: At exit, Ray gives the last lines of its tasks this long to reach the driver.
+#: At exit, how long to wait for the last output of tasks to reach the driver, as Ray's own hook does.
 _LAST_LINES_S = 0.5
 
 
 def install() -> None:
-    """Install the hook now if Ray is imported, and otherwise when it is."""
+    """Install the exit hook now if Ray is already imported, and otherwise when Ray is imported."""
     if sys.modules.get("ray") is not None:
         _hook_into_ray()
     else:
@@ -31,7 +32,7 @@ def install() -> None:
 
 
 def _after_fork() -> None:
-    """Have ``multiprocessing`` register our hook again. It is about to drop all hooks, and runs only later ones."""
+    """Register our exit hook again in a ``multiprocessing`` child, which clears all hooks that it has inherited."""
     if (util := sys.modules.get("multiprocessing.util")) is not None:
         util.register_after_fork(run_steps, _register_unless_connected)
 
@@ -40,18 +41,19 @@ def _register_unless_connected(hook: Any) -> None:
     if "ray" in sys.modules:
         from concoord_ray.on_ray.ray_private.worker import worker_id  # noqa: PLC0415
 
-        if worker_id():  # The steps would end the parent's Ray.
+        if worker_id():  # The exit steps would shut down the parent's Ray.
             return
     atexit.register(hook)
 
 
 class _RayFinder:
-    """Asks the other finders for Ray, since tracing agents hook into imports too, and wraps their loader."""
+    """An import hook that wraps Ray's loader. It delegates to the other finders, since tracers hook imports too."""
 
-    #: Other finders ask all finders in turn too, and so come back to this one.
+    #: Guards against recursion: other finders also delegate to all finders, including this one.
     _is_asking = False
 
     def find_spec(self, name: str, *_: Any) -> ModuleSpec | None:
+        """Return Ray's module spec, with a loader that installs the exit hook. Return None for any other module."""
         if name != "ray" or self._is_asking or name in sys.modules:  # A reload needs no second hook.
             return None
         self._is_asking = True
@@ -66,7 +68,7 @@ class _RayFinder:
 
 
 class _HookingLoader:
-    """Stands for another finder's loader, which may be shared or a proxy, and so must not be changed."""
+    """Wraps another finder's loader, which may be shared or a proxy, and so must not be patched in place."""
 
     def __init__(self, loader: Any) -> None:
         self._loader = loader
@@ -77,7 +79,7 @@ class _HookingLoader:
     def exec_module(self, module: Any) -> None:
         module.__loader__ = module.__spec__.loader = self._loader
         self._loader.exec_module(module)
-        # Ray may be imported as late as by ``concoord.init``. Its hook would then end it before the program's hooks.
+        # ``atexit`` is LIFO, so if Ray is imported late, its hook would shut Ray down before the program's hooks run.
         atexit.unregister(module.shutdown)
         at_exit[ExitStep.SHUT_DOWN_RAY] = _shut_down_ray
         _hook_into_ray()

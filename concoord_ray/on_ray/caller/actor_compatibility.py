@@ -1,4 +1,4 @@
-"""Check the options and methods of a class that was written as a Ray actor, and give its callers Ray's errors.
+"""Validate the options and methods of a class that was written as a Ray actor, and raise Ray's errors to its callers.
 
 ``docs/from-ray.md`` has a table of Ray's features and what to write instead.
 """
@@ -17,14 +17,14 @@ from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject,
 from concoord_ray.protocol.commands import FURTHER_REF, MethodFlag
 from concoord_ray.runtime.class_members import find_definition, is_shipped, once_if_shipped
 
-#: Ray's options that are accepted with any value. An object needs only the two that ``concurrency_limit`` reads.
+#: Ray's options that are accepted with any value. Only the two that ``concurrency_limit`` reads have an effect.
 _NEEDLESS = frozenset(
     """concurrency_group concurrency_groups enable_task_events max_concurrency max_restarts
     max_task_retries _labels""".split()  # noqa: SIM905
 )
 _NO_RESOURCES = "objects share the replicas' processes, and reserve nothing. Keep heavy work in a Ray actor"
 _NO_NODE = "an object is on every replica. Choose the replicas' nodes by concoord.init(ENSEMBLE, label_selector=...)"
-#: Ray's options for an actor's own process, which a class may have. They have no effect; each has advice.
+#: Ray's options that configure an actor's process. On a class they are ignored. Each maps to advice for the user.
 _OF_A_PROCESS = {
     **dict.fromkeys(("num_cpus", "memory", "object_store_memory"), _NO_RESOURCES),
     **dict.fromkeys(("resources", "label_selector", "fallback_strategy", "scheduling_strategy"), _NO_NODE),
@@ -50,10 +50,10 @@ _NO_GROUPS = (
     "no limit applies to its calls, not even max_concurrency, so any other call may run while one awaits. Remove "
     "concurrency_groups to keep max_concurrency, or limit a group's methods with an asyncio.Semaphore"
 )
-#: No object can have this many calls.
+#: Effectively unlimited: no object can have this many calls.
 _ANY_NUMBER = 1 << 31
 
-#: The ignored options that this process has warned of, by class.
+#: By class, the ignored options about which this process has already warned.
 _warned: WeakKeyDictionary[type, set[str]] = WeakKeyDictionary()
 
 #: Attributes of Ray's handles, each with advice on what to write instead.
@@ -68,22 +68,22 @@ class ObjectDeleted(NoSuchObject, ray.exceptions.ActorDiedError):
     """The error for a call of a deleted object."""
 
     def __init__(self, message: str) -> None:
-        # Without an id, a library may take this for the death of its own actor, which has only passed the error on.
+        # Without an id, a library could mistake this for the death of its own actor, which only propagated the error.
         ray.exceptions.RayActorError.__init__(self, ray.ActorID.nil().hex(), message)
 
 
 class NameTaken(ObjectExists, ray.exceptions.ActorAlreadyExistsError):
-    """The error for a name that another object has."""
+    """The error for a name that another object already uses."""
 
 
-#: For each of these errors, the subclass that the ``except`` clauses of an actor's callers catch.
+#: Maps each public error to a subclass that is also Ray's error, so that ``except`` clauses written for actors work.
 LIKE_RAYS: dict[type[ConcoordError], type[ConcoordError]] = {NoSuchObject: ObjectDeleted, ObjectExists: NameTaken}
-for _public, _kind in LIKE_RAYS.items():  # Logs and metrics that go by an error's name get the public one.
+for _public, _kind in LIKE_RAYS.items():  # Logs and metrics that use the error's class name show the public name.
     _kind.__name__ = _public.__name__
 
 
 def with_num_returns(flags: int, num_returns: Any) -> int:
-    """Return a method's flags with a value of Ray's option ``num_returns``. None leaves them as they are."""
+    """Return a method's flags with Ray's option ``num_returns`` encoded in them. None leaves the flags unchanged."""
     if not _is_count(num_returns):
         return flags
     further_refs: int = num_returns - 1
@@ -101,7 +101,7 @@ def option_of_method(cls: type, name: str, option: str) -> Any:
 
 
 def check_options(where: str, options: Mapping[str, Any], own: Iterable[str] = ()) -> None:
-    """Raise ConfigurationError for options of Ray that cannot work here, and TypeError for unknown ones."""
+    """Raise ConfigurationError for unsupported Ray options, and TypeError for unknown options not in ``extra``."""
     refused = []
     for name, value in options.items():
         if name in _NEEDLESS or name in own or (name == "num_returns" and _is_count(value)):
@@ -122,11 +122,11 @@ def _asks_for_something(option: str, value: Any) -> bool:
 
 
 def check_class_options(cls: type, options: Mapping[str, Any], own: Iterable[str], *, has_groups: bool) -> str:
-    """Do ``check_options`` for a class, but accept the options for an actor's own process.
+    """Validate a class's Ray options like ``check_options``, but ignore those that configure an actor's process.
 
-    ``has_groups`` says that the class has ``concurrency_groups`` and methods that await, so that the groups matter.
-
-    Returns a warning about those of them that this class has not been warned of, or else "".
+    Return a warning about the ignored options, or "" if this process has already warned about them for this class.
+    ``has_groups`` means that the class has both ``concurrency_groups`` and methods that await, so that ignoring the
+    groups matters.
     """
     check_options(cls.__name__, {name: value for name, value in options.items() if name not in _OF_A_PROCESS}, own)
     ignored = [name for name, value in options.items() if name in _OF_A_PROCESS and _asks_for_something(name, value)]
@@ -141,7 +141,7 @@ def check_class_options(cls: type, options: Mapping[str, Any], own: Iterable[str
 
 
 def concurrency_limit(cls: type, options: Mapping[str, Any]) -> int | None:
-    """Return the most calls that may be under way: 0 for no limit, and None if the options do not say.
+    """Return the maximum number of concurrent calls: 0 for no limit, and None if the options do not set it.
 
     Raises ConfigurationError for a ``max_concurrency`` that Ray would refuse.
     """
@@ -154,9 +154,9 @@ def concurrency_limit(cls: type, options: Mapping[str, Any]) -> int | None:
 
 
 def with_call_order(cls: type, methods: dict[str, int], options: Mapping[str, Any]) -> dict[str, int]:
-    """Return the flags of a class's methods with ``allow_out_of_order_execution``, if it is given or implied."""
+    """Return the methods' flags with the ordering that ``allow_out_of_order_execution`` sets, or Ray would imply."""
     is_allowed = options.get("allow_out_of_order_execution")
-    if is_allowed is None and concurrency_limit(cls, options) == 1:  # That is how a plain actor is ported.
+    if is_allowed is None and concurrency_limit(cls, options) == 1:  # Synchronous actors are ported with this limit.
         is_allowed = False
     if is_allowed is None:
         if not _has_async_methods(cls) and (options.get("max_concurrency") or 1) <= 1:
@@ -175,7 +175,7 @@ def _has_async_methods(cls: type) -> bool:
 def check_methods(cls: type, methods: Iterable[str], is_own: Callable[[Any], bool]) -> None:
     """Raise ConfigurationError if a class has methods that only a Ray actor can have.
 
-    ``is_own`` tells the user's classes from a library's.
+    ``is_user_defined`` returns whether a class is the user's, as opposed to a library's.
     """
     if inspect.iscoroutinefunction(find_definition(cls.__mro__, "__init__")[1]):
         raise ConfigurationError(f"{cls.__name__}.__init__ cannot be async. Write def __init__(...).")
@@ -189,7 +189,7 @@ def check_methods(cls: type, methods: Iterable[str], is_own: Callable[[Any], boo
         where = f"{cls.__name__}.{name}"
         function = getattr(member, "__func__", member)
         yields = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
-        # A library's generator is read to its end, since it cannot be rewritten. The user's may be meant as a stream.
+        # A library's generator cannot be rewritten, so its items are collected. A user's may be meant as a stream.
         if yields and name not in ("__iter__", "__reversed__") and is_own(owner):
             raise ConfigurationError(
                 f"{where} is a generator, and a call has one result. Return a list instead, and write: for item in "

@@ -1,24 +1,24 @@
-"""``await sem.acquire.remote()``: take the result from this process's session, and cancel the call with the await.
+"""Cancellation-safe ``ObjectRef``s: cancelling ``await sem.acquire.remote()`` cancels the call and undoes its grant.
 
-Ray tells nobody that the await of an ordinary ref was cancelled, so the permit would go to a caller that is gone. The
-ref of an acquire is therefore of a subclass, whose await is ours.
+Ray does not report that the await of an ordinary ref was cancelled, so the grant (a lock, a permit or a queue's item)
+would go to a caller that is gone. An acquire therefore returns a subclass with a custom ``__await__``, which reads the
+result directly from this process's client.
 
-A ref can have other readers: another task that awaits it, a ``ray.get``, or a call that was given the ref. A grant may
-be undone only if none of them can have seen it, and Ray does not tell who has. So the result is **published**, which
-means that the ref gets it, only when no await is left that could be cancelled:
+A ref can have other readers: another task that awaits it, a ``ray.get``, or a call that was passed the ref. A grant may
+be undone only if no reader can have seen it, and Ray does not report reads. So the result is **published** (set as the
+ref's value) only when no await remains that could be cancelled:
 
-- If no task awaits the ref when the reply arrives, or is about to, the result is published at once.
-- Otherwise it is published when one of those tasks has woken up and taken it.
-- If one of them is cancelled before that, the call is cancelled, and every reader gets TaskCancelledError.
+- If no asyncio task awaits the ref when the reply arrives, or is about to, the result is published at once.
+- Otherwise it is published when one of the awaiting tasks has woken up and consumed it.
+- If an awaiting task is cancelled before that, the call is cancelled, and every reader gets TaskCancelledError.
 
-No timer ends that wait: a blocked event loop may have a timeout pending, and would then lose the item. The price is
-that a loop hangs if it blocks in ``ray.get`` of a ref that one of its tasks awaits. A warning says so.
+This wait has no timeout: a blocked event loop may have a cancellation pending, and would then lose the item. The cost
+is that a loop deadlocks, with a warning, if it blocks in ``ray.get`` on a ref that one of its tasks awaits.
 
-A grant that has come before ``.remote()`` returns follows the same rules, but needs no task of the gateway
-(``GrantRef``).
+An acquire that is granted before ``.remote()`` returns follows the same rules, but its ref (``GrantRef``) needs no task
+on the gateway, the per-node actor that normally supplies refs.
 
-The ref of a release has the same await, only because that is faster. A release is never cancelled.
-Speed is also the only reason for ``AnsweredRef``.
+The ref of a release, which is never cancelled, uses the same ``__await__`` only for speed. So does ``AnsweredRef``.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ from concoord_ray.protocol.net.loop_logs import loop_safe_logger
 
 logger = loop_safe_logger(__name__)
 
-#: A warning is logged if a task has not woken up this long after its result has come.
+#: A warning is logged if an awaiting task has not woken up this long after its result arrived.
 _WARN_AFTER_S = 3.0
 #: ``.remote()`` returns its ref within this time, unless it was interrupted.
 _HANDED_OUT_WITHIN_S = 3.0
-#: A ref that is made on an event loop is not published for this time. Its maker has yet to say whether it awaits it.
+#: A ref created on an event loop is not published for this long, to give the calling code time to await it.
 _NEW_FOR_S = 0.002
 _CANCELLED = (
     "An await of this ref was cancelled, as by asyncio.wait_for, and that has cancelled its call. To await the ref "
@@ -70,7 +70,7 @@ _TOO_LATE_TO_UNDO = (
 
 
 class _Decision:
-    """A yes or a no that the first thread to ask decides. It has no lock, since the client's loop must never wait."""
+    """A write-once boolean: the first proposal wins. It is lock-free, since the client's loop must never block."""
 
     __slots__ = ("_answers",)
 
@@ -83,51 +83,55 @@ class _Decision:
         return bool(self._answers)
 
     def propose(self, *, answer: bool) -> bool:
-        """Decide for ``answer`` unless there is a decision already, and return the decision."""
+        """Set the decision to ``answer`` unless it is already made, and return the decision."""
         return self._answers.setdefault(None, answer)
 
 
 class AwaitedResult:
-    """The result of one call, on its way to the tasks that await the call's ref, and from there to the ref itself."""
+    """Delivers one call's result first to the asyncio tasks that await its ref, and then publishes it to the ref."""
 
     def __init__(self, client: Client, call: PendingCall) -> None:
         self._client = client
         self.call = call
-        #: A call that is never sent. It ends with what the ref's readers get, so the ref has to follow this one.
+        #: A placeholder call that is never sent. The ref resolves to its outcome, so completing it publishes a result.
         self.published = PendingCall(call.command)
-        #: No means that a cancelled await has come first.
+        #: Decided as False if an await was cancelled first.
         self._is_published = _Decision()
-        #: Whether an await gets the result. No means that ``ray.cancel``, or an error of Ray, has come first.
+        #: Whether an await consumes the result. Decided as False if ``ray.cancel`` or a Ray error came first.
         self._is_taken = _Decision()
-        #: A function for each task that awaits the ref, which wakes that task.
+        #: One wake-up callback for each task that awaits the ref.
         self._wakers: list[Callable[[PendingCall], None]] = []
         #: Whether asyncio has just been given the ref, so that a task is about to await it.
         self._is_expected = False
-        #: Until this time, by ``time.monotonic``, the code that has made the call may be about to await the ref.
+        #: Until this ``time.monotonic`` deadline, the code that made the call may be about to await the ref.
         self._is_new_until_s = 0.0 if asyncio._get_running_loop() is None else time.monotonic() + _HANDED_OUT_WITHIN_S
-        #: While the result is held: the timer for the next look at it, or for the warning.
+        #: While publication is deferred: the timer for the next check, or for the warning.
         self._timer: asyncio.TimerHandle | None = None
 
     def follow(self) -> None:
-        """Begin to follow the call, which may have ended already."""
+        """Subscribe to the call's completion, which may already have happened."""
         self.call.on_end = self._ended  # Before reading ``ending``: ``end`` sets ``ending``, then reads ``on_end``.
         if self.call.ending is not None:
             self._ended(self.call)
 
     def hand_out(self) -> None:
-        """Note that ``.remote()`` is about to return the ref."""
+        """Record that ``.remote()`` is about to return the ref, which starts the grace period for awaiting it."""
         self._is_new_until_s = min(self._is_new_until_s, time.monotonic() + _NEW_FOR_S)
 
     def expect_await(self) -> None:
-        """Hold the result for a task that has yet to take its first step."""
+        """Defer publication for an asyncio task that has been created for the ref, but has not started yet."""
         loop = asyncio._get_running_loop()
         if loop is not None and self.published.ending is None:
             self._is_expected = True
-            # That step comes in the loop's next round. If there is none, somebody has only looked at the ref.
+            # The task starts in the loop's next iteration. If none does, the ref was only inspected.
             loop.call_soon(loop.call_soon, self._expect_no_more)
 
     def wait(self) -> Generator[Any, None, bool]:
-        """Await the call's end. Return True if this task may take the result, and False if the ref has an error."""
+        """Await the call's completion, as the body of a ref's ``__await__``.
+
+        Return True if this task may consume the result directly, and False if it must read an error from the ref.
+        Waking up with a grant commits to publishing it, unless another task's await was cancelled first.
+        """
         call = self.call
         loop = asyncio.get_running_loop()
         ended = loop.create_future()
@@ -137,11 +141,11 @@ class AwaitedResult:
             if call.ending is None:
                 yield from ended.__await__()
             elif self._is_new:
-                # ``.remote()`` may have blocked the loop. Let other tasks run, and let a cancellation that has come
-                # meanwhile arrive while the grant can still go back.
+                # ``.remote()`` may have blocked the loop. Yield once, so that a pending cancellation is delivered while
+                # the grant can still be undone.
                 yield
         except asyncio.CancelledError:
-            # Decide while this task still counts as awaiting. A reply that came just after would be published.
+            # Decide before unregistering the waker. Otherwise a reply that arrived in between would be published.
             if call.flags & TAKES:
                 self._is_published.propose(answer=False)
             self._wakers.remove(wake)
@@ -159,12 +163,16 @@ class AwaitedResult:
         return self._is_taken.propose(answer=True)
 
     def share(self) -> bool:
-        """Rule out a later cancellation, since a reader is about to see the result. Return False if one has come."""
+        """Commit to publishing, since a reader is about to see the result. Return False if already cancelled."""
         return self._is_published.propose(answer=True)
 
     def cancel_await(self) -> bool:
-        """Handle a cancelled await: cancel the call, unless a reader may have seen its result. Return whether it is."""
-        # At the top, this import would slow every first call.
+        """Cancel an acquire whose await was cancelled, and return whether the call is cancelled.
+
+        All readers of the ref then get TaskCancelledError. If the result is already published, a reader may have seen
+        the grant, so this process keeps the grant.
+        """
+        # Imported lazily, to keep a process's first call fast.
         from concoord_ray.runtime.pickling.values.exceptions import encode_exception  # noqa: PLC0415
 
         if not self.call.flags & TAKES:
@@ -179,7 +187,7 @@ class AwaitedResult:
         return False
 
     def resolved(self) -> None:
-        """Handle that the ref has resolved. If that was to an error of Ray, and no await has the result, cancel."""
+        """Handle the ref's resolution. If it resolved to a Ray error and no await got the result, cancel the call."""
         if self.published.is_taken or self._is_taken.propose(answer=False):
             self.call.is_taken = True
         else:
@@ -195,7 +203,7 @@ class AwaitedResult:
 
     @property
     def _is_awaited(self) -> bool:
-        """Ask this after ``_is_new``. On another thread, a ref is first new, then expected, and then awaited."""
+        """Read this after ``_is_new``: another thread moves the ref from new to expected to awaited, in that order."""
         return self._is_expected or bool(self._wakers)
 
     def _expect_no_more(self) -> None:
@@ -203,7 +211,7 @@ class AwaitedResult:
         self._look_again()
 
     def _look_again(self) -> None:
-        """Handle that a reason to hold the result is gone."""
+        """Retry a deferred publication, because one of the reasons to defer it no longer applies."""
         if self.call.ending is not None and self.published.ending is None:
             self._client.on_loop_unordered(self._publish_unless_awaited)
 
@@ -243,20 +251,21 @@ class AwaitedResult:
 
 
 class NoticesCancellation:
-    """A base for refs with an ``AwaitedResult``, which tells that of each await that is cancelled.
+    """A mixin for refs that report every cancelled await to their ``AwaitedResult``.
 
-    ``asyncio.gather`` and ``asyncio.wait_for`` put a ref into a new task, which may be cancelled before it has begun to
-    await. So the ref is a coroutine too: asyncio then runs it as that task, and throws the cancellation into it.
+    ``asyncio.gather`` and ``asyncio.wait_for`` wrap a ref in a new task, which may be cancelled before it starts. So
+    the ref also implements the coroutine protocol: asyncio then runs the ref itself as that task, and throws the
+    cancellation into it.
     """
 
     __slots__ = ()
 
     _result: AwaitedResult
-    #: The await of each task that runs this ref as its coroutine.
+    #: The running ``__await__`` generator of each task that uses this ref as its coroutine.
     _awaits: dict[object, Generator[Any, None, Any]]
 
     def hand_out(self) -> None:
-        """Note that ``.remote()`` is about to return this ref."""
+        """Record that ``.remote()`` is about to return this ref."""
         self._result.hand_out()
 
     @abstractmethod
@@ -275,11 +284,11 @@ class NoticesCancellation:
 
     @property
     def _asyncio_future_blocking(self) -> None:
-        """None says that this is no future. ``asyncio.isfuture`` asks that just before asyncio makes a task of it."""
+        """None, meaning "not a future". ``asyncio.isfuture`` reads this just before the ref is wrapped in a task."""
         self._result.expect_await()
 
     def send(self, value: None) -> Any:
-        """Take the next step of the running task."""
+        """Advance the current task's await by one step."""
         task = asyncio.current_task()
         steps = self._awaits.pop(task, None) or self.__await__()
         awaited = steps.send(value)
@@ -287,7 +296,7 @@ class NoticesCancellation:
         return awaited
 
     def throw(self, error: Any, *_: object) -> Any:
-        """Raise an exception in the running task's await, which may not have begun. It never goes on after that."""
+        """Raise an exception in the current task's await, which may not have started. The await is never resumed."""
         steps = self._awaits.pop(asyncio.current_task(), None)
         if steps is not None:
             return steps.throw(error)
@@ -332,7 +341,7 @@ class AwaitedRef(NoticesCancellation, RefAlias):
 
 
 class AnsweredRef(RefAlias):
-    """A ref that has its value, of a call that neither takes nor releases. Ray's await would wake another thread."""
+    """A resolved ref of a call that neither acquires nor releases. It skips the thread switch of Ray's await."""
 
     __slots__ = ("_call",)
 
@@ -341,8 +350,8 @@ class AnsweredRef(RefAlias):
         self._call = call
 
     def __await__(self) -> Generator[Any, None, Any]:
-        yield  # Or a loop of such calls would never let another task run.
-        with contextlib.suppress(Exception):  # The original raises it in Ray's form.
+        yield  # Otherwise a loop of such calls would starve other tasks.
+        with contextlib.suppress(Exception):  # The original ref raises the error, wrapped as Ray does.
             result = self._call.result()
             if not isinstance(result, ray.exceptions.RayError):  # Ray raises these even if a method returns them.
                 return result
@@ -350,18 +359,19 @@ class AnsweredRef(RefAlias):
 
 
 class GrantRef(AwaitedRef):
-    """The ref of a call that has got its grant before ``.remote()`` returns. This process publishes the value itself.
+    """The ref of an acquire that was granted before ``.remote()`` returned. This process sets the ref's value itself.
 
-    Code that awaits or pickles the ref publishes on its own thread. So the client's thread seldom has to use Ray, which
-    in a worker stops without notice. ``ray.cancel`` does nothing, since the call has succeeded.
+    Code that awaits or pickles the ref publishes on its own thread. So the client's thread seldom has to call Ray,
+    which in a worker can stop without notice. ``ray.cancel`` does nothing, since the call has succeeded.
 
-    A ref that is dropped before it is published gives the grant back, like a gateway's ref that is dropped before the
-    reply. But the grant stays if a later call was answered before the drop, since the caller may then rely on it.
+    Dropping the ref before it is published releases the grant, like dropping a gateway's ref before the reply. But the
+    grant stays if a later call got its reply before the drop, since the caller may then rely on the grant.
     """
 
     __slots__ = ("__weakref__", "_answer", "_own_refs")
 
     def __init__(self, client: Client, call: PendingCall, own_refs: OwnRefs, value: Any) -> None:
+        """Create an empty ref that gets ``value`` when it is published. If it was dropped by then, undo the grant."""
         result = AwaitedResult(client, call)
         super().__init__(own_refs.empty(), result)
         self._own_refs = own_refs
@@ -371,6 +381,7 @@ class GrantRef(AwaitedRef):
         is_known = False
 
         def dropped() -> None:
+            # A later call's reply may have shown the caller that it holds the grant. The grant must then stay.
             nonlocal is_known
             is_known = client.tracker.answer_count != answer_count
 
@@ -408,4 +419,4 @@ class GrantRef(AwaitedRef):
     @override
     def _cancel_await(self) -> None:
         if self._result.cancel_await():
-            self.shared().future()  # As in the base class.
+            self.shared().future()  # Mark the ref's error as read, so that Ray does not print it.

@@ -1,18 +1,20 @@
-"""Connect this process to ensembles. An ``EnsembleConnection`` has one ensemble's client and this node's gateway.
+"""Cache this process's connections to ensembles, by ensemble name.
 
-A connection is valid only for the ``connection_id`` under which it was made. That id is new after every ``ray.init``,
-so it does not survive ``ray.shutdown``.
+An ``EnsembleConnection`` holds the client for one ensemble, and finds this node's gateway (the actor that supplies the
+``ObjectRef``s of ``.remote()``). It is valid only for one ``connection_id``, which changes with every ``ray.init``. A
+``Plan`` is the identity and settings of a run, an ensemble's lifetime from one start to its stop.
 
-After a sudden loss or a recovery the process attaches to the new ensemble, which its old handles reach too
-(``protocol.lineage``). Its first call of a method there fails with SessionExpired. A process that has stopped the old
-ensemble itself knows of the loss, so it gets that error only if it goes on to use an old handle.
+After a sudden loss or a recovery, the process attaches to the new ensemble, which has a new id but the same
+**lineage**, so old handles still work (``protocol.lineage``). The first method call there fails with SessionExpired, to
+report the lost session. A process that stopped the old ensemble itself gets that error only if it continues to use an
+old handle.
 
-A forked child has neither its parent's threads nor a working Ray, and any request to the GCS would hang there. So the
-child makes new connections, with new sessions, from the addresses that its parent knew. For that the parent attaches,
-just before the fork, to the ensembles of its handles. Direct calls work in the child, and ``.remote()`` is refused.
-For other children, see ``spawned_children``.
+A forked child has neither its parent's threads nor a working Ray, and any GCS request would hang there. So the child
+opens new connections, with new sessions, to the addresses that its parent knew. For that purpose the parent attaches to
+the ensembles of all its handles just before the fork. Direct calls work in the child, and ``.remote()`` is refused. For
+spawned children, see ``spawned_children``.
 
-A process that is connected by Ray Client has the same connections, which pass through its ``relay``.
+A process that uses Ray Client tunnels its connections through a **relay** actor in the cluster (``relay``).
 """
 
 from __future__ import annotations
@@ -92,7 +94,7 @@ T = TypeVar("T")
 _GATEWAY_TIMEOUT_S = 60.0
 _POLL_S = 0.002
 _ASK_AGAIN_S = 0.5
-#: How long ``ask_any`` waits for one ensemble before it asks the next: at first, and if none has answered by then.
+#: How long ``ask_any`` waits for one ensemble before it tries the next: in the first pass, and in the second.
 _ASK_NEXT_S = (2.0, 10.0)
 _IN_CHILD = (
     "This process was forked, so it cannot ask Ray where the ensemble is now. If that was recovered, or has moved to "
@@ -103,18 +105,21 @@ _IN_CHILD = (
 class EnsembleConnection:
     """This process's connection to one ensemble."""
 
-    #: Set only for ``testing.local()``. It makes a call's ObjectRef without Ray. Its arguments are the call, and a
-    #: function to run when the call has ended.
+    #: Set only for ``testing.local()``. It creates a call's ObjectRef without Ray. Its arguments are the call and a
+    #: completion callback.
     make_ref: Callable[[PendingCall, Callable[[], None]], ray.ObjectRef[Any]] | None = None
     #: The ids of other ensembles of this lineage whose handles this process has used with this connection.
     relatives: frozenset[str] = frozenset()
-    #: The id of the ensemble that this process has stopped before it attached to this one, until it uses an old handle.
+    #: The id of the ensemble that this process stopped before it attached here. Cleared when an old handle is used.
     stopped_here = ""
     #: Set only in a process that is connected by Ray Client.
     relay: Relay | None = None
 
     def __init__(self, plan: Plan, connection_id: bytes, known: Directory, inherited_node_id: str = "") -> None:
-        """Connect to the ensemble, first at the ``known`` addresses. Only a forked child inherits its node's id."""
+        """Create and start the ensemble's client, which tries the ``known`` member addresses first.
+
+        ``inherited_node_id`` is given only in a forked child, which cannot use Ray, and so has no discovery or gateway.
+        """
         self.plan = plan
         #: Returns whether this process is still the Ray worker that has made this connection.
         self._is_connected = connection_check()
@@ -159,7 +164,7 @@ class EnsembleConnection:
 
     @property
     def directory(self) -> Directory:
-        """The members' addresses, also before the client's thread has begun to use them."""
+        """The members' addresses. Until the client's thread has a directory, these are the initial addresses."""
         return self.client.directory if self.client.directory.members else self._known
 
     def is_usable(self) -> bool:
@@ -167,14 +172,13 @@ class EnsembleConnection:
         return not self.client.is_closed and self._is_connected()
 
     def is_for(self, ensemble: str | None) -> bool:
-        """Return whether this connection is known to serve the handles of an ensemble. None stands for any."""
+        """Return whether this connection is known to serve the handles of an ensemble id. None matches any id."""
         return ensemble is None or ensemble == self.plan.ensemble or ensemble in self.relatives
 
     def adopt(self, ensemble: str | None) -> None:
-        """Serve the handles of another ensemble from now on, if that is of this lineage."""
+        """Serve the handles of another ensemble id from now on, if that ensemble is of the same lineage."""
         if ensemble is not None and not self.is_for(ensemble) and are_related(ensemble, self.plan.ensemble):
-            # The user goes on with a handle from before this process stopped its ensemble, and so has to hear of the
-            # loss.
+            # The user still uses a handle from before this process stopped its ensemble, so report the loss after all.
             stopped = self.stopped_here
             self.stopped_here = ""
             self.client.tracker.inherit_loss(stopped)
@@ -189,20 +193,20 @@ class EnsembleConnection:
             )
 
     def are_ready(self, refs: list[ray.ObjectRef[Any]]) -> bool:
-        """Return whether all these different refs have a value or an error, on whichever node."""
+        """Return whether all these distinct refs have a value or an error, on any node."""
         _, unready = ray.wait(refs, num_returns=len(refs), timeout=0, fetch_local=False)
         return not unready
 
     @functools.cached_property
     def own_refs(self) -> OwnRefs | None:
-        """The factory of ObjectRefs that this process resolves itself; None if Ray does not allow that."""
+        """The factory of ObjectRefs that this process resolves itself, or None if Ray does not allow that."""
         return own_refs() if self.relay is None else None
 
     def gateway(self) -> Any:
-        """Return the actor of this node's gateway, which is to supply the ObjectRef of a call that has already started.
+        """Return the actor handle of this node's gateway, to get an ObjectRef for a call that has already started.
 
-        Blocks until a gateway has accepted this process's connection. An unused gateway may exit, which would fail its
-        refs, but a gateway with a connected client stays.
+        Starts the gateway if needed, and blocks until it has accepted this process's connection. An idle gateway may
+        exit, which would fail its refs, but a gateway with a connected client does not.
         """
         client = self.client
         gateway = self.client.tracker.gateway
@@ -221,7 +225,7 @@ class EnsembleConnection:
                 client.on_loop(gateway.use)
                 self._start_gateway()
             sleeper.sleep(_POLL_S)
-        if client.is_closed:  # The client may have left the gateway before this call got its ref.
+        if client.is_closed:  # The client may have disconnected from the gateway before this call got its ref.
             raise client.tracker.closed_error(may_have_run=True)
         last_member, actor = self._gateway
         if member is None or member != last_member:
@@ -230,7 +234,7 @@ class EnsembleConnection:
         return actor
 
     def _is_current(self, connection_id: bytes) -> bool:
-        """Return whether the ensemble still runs. If not, tell the client which one has taken its name."""
+        """Return whether the ensemble still runs. If not, notify the client of the ensemble that has replaced it."""
         if _has_run(self.plan, connection_id):
             return True
         following = gcs.find_plan(self.plan.name)
@@ -243,11 +247,11 @@ class EnsembleConnection:
 
     def _find_or_start_gateway(self) -> Any:
         tracker = self.client.tracker
-        # A gateway from before a restart still has this process's refs, and its name follows from the former run.
+        # A gateway from before a restart still serves this process's refs, and is named after the previous run.
         plan = Plan.of(tracker.messenger.boot if tracker.gateway.member is None else tracker.gateway.boot)
         if actor := find_actor(plan.actor_name(Role.GATEWAY, self.node_id)):
             return actor
-        # At the top, this import would slow every first call.
+        # Imported lazily, to keep a process's first call fast.
         from concoord_ray.on_ray.cluster.environment import start_gateway  # noqa: PLC0415
 
         return in_cluster(start_gateway, plan, self.node_id)
@@ -257,7 +261,7 @@ class _OwnDiscovery(RayDiscovery):
     """Discovery that stops asking Ray after ``ray.shutdown``, when any request would start a new Ray instance."""
 
     def __init__(self, boot: Boot, connection_id: bytes, known: Directory) -> None:
-        """The first answer is from ``known``, without a request. If those registries are silent, Ray is asked next."""
+        """The first lookup returns the ``known`` registries without asking Ray. Later lookups ask Ray."""
         super().__init__(boot)
         self._connection_id = connection_id
         self._known = known.registries()
@@ -280,7 +284,7 @@ class _OwnDiscovery(RayDiscovery):
 
 
 class _Whereabouts(NamedTuple):
-    """All that a process needs to connect to an ensemble."""
+    """Everything that a process needs to connect to an ensemble."""
 
     plan: Plan
     directory: Directory
@@ -292,7 +296,7 @@ class _Whereabouts(NamedTuple):
 _connections: dict[str, EnsembleConnection] = {}
 #: By name, the id of the last ensemble that this process has used and then stopped itself.
 _stopped_here: dict[str, str] = {}
-#: The names of the ensembles of which this process has had a handle.
+#: The names of the ensembles to which this process has had a handle. It attaches to them before a fork.
 handled: set[str] = set()
 #: By name, ``Plan.saved_in`` of the last run that this process knows of. It outlasts ``ray.shutdown``.
 last_saved_in: dict[str, dict[str, str]] = {}
@@ -309,8 +313,8 @@ _relay: Relay | None = None
 def find_relay() -> Relay | None:
     """Return this process's relay, which is started if needed; None unless the process is connected by Ray Client.
 
-    Raises ConfigurationError from the loss of that connection until there is a new one. The next call would otherwise
-    start a Ray on this machine, with an ensemble of its own, in which every lock is free.
+    If Ray Client has lost its connection, this raises ConfigurationError until the process reconnects. The next call
+    would otherwise start a new Ray instance on this machine, with a separate ensemble in which every lock is free.
     """
     global _relay  # noqa: PLW0603
     if _relay is not None and _relay.is_lost and ray_connection_id() in (b"", _relay.connection_id):
@@ -320,7 +324,7 @@ def find_relay() -> Relay | None:
         )
     if not is_ray_client() or is_forked():
         return None
-    from concoord_ray.on_ray.caller.relay import Relay  # noqa: PLC0415  # It would slow every first call.
+    from concoord_ray.on_ray.caller.relay import Relay  # noqa: PLC0415  # Lazy, to keep the first call fast.
 
     with _lock:
         if _relay is None or not _relay.is_connected:
@@ -329,7 +333,7 @@ def find_relay() -> Relay | None:
 
 
 def in_cluster(function: Callable[..., T], *arguments: Any) -> T:
-    """Call a function of this package here, or by the relay if this process has one. It must be safe to repeat."""
+    """Call an idempotent function of this package: in this process, or on the relay if Ray Client is in use."""
     return function(*arguments) if (relay := find_relay()) is None else relay.run(function, *arguments)
 
 
@@ -346,7 +350,7 @@ class StandIn(Protocol):
         """Stop an ensemble, if it is running."""
 
 
-#: One for each open ``testing.local()`` block. Only the last one counts.
+#: A stack with one item for each open ``testing.local()`` block. Only the innermost is used.
 _stand_ins: list[StandIn] = []
 
 
@@ -381,10 +385,11 @@ def connections() -> list[EnsembleConnection]:
 
 
 def find_connection(name: str, ensemble: str | None = None, clients_id: str | None = None) -> EnsembleConnection | None:
-    """Return the connection to the ensemble called ``name``, made if needed; None if there is no such ensemble.
+    """Return the connection to the ensemble called ``name``, opened if needed, or None if there is no such ensemble.
 
-    A known connection to this ``ensemble`` and ``clients_id`` is returned without asking GCS. Otherwise the result is
-    for the ensemble that has the name now.
+    A cached connection is returned without a GCS request if it matches ``ensemble`` (the ensemble's id) and
+    ``clients_id`` (the id that runs share when they serve the same clients). Otherwise the result is for the ensemble
+    that currently has the name.
     """
     if _stand_ins:
         return _stand_ins[-1].start(name, {})
@@ -407,7 +412,10 @@ def _join_parent() -> bytes:
 
 
 def _attach(name: str, ensemble: str | None, clients_id: str | None, connection_id: bytes) -> EnsembleConnection | None:
-    """Look an ensemble up, and keep or replace this process's connection for its name. The caller holds ``_lock``."""
+    """Look up an ensemble by name, and reuse or replace the cached connection. Return None if there is no ensemble.
+
+    A replacement inherits the old client's session loss, so that its first call reports it. Requires ``_lock``.
+    """
     known = _connections.get(name)
     is_usable = known is not None and known.is_usable()
     if known is not None and is_usable and _serves(known, ensemble, clients_id):
@@ -427,7 +435,7 @@ def _attach(name: str, ensemble: str | None, clients_id: str | None, connection_
     connection = EnsembleConnection(plan, connection_id, whereabouts.directory, whereabouts.inherited_node_id)
     if known is not None:
         old = known.client.tracker
-        # If this process has closed the old client itself, it has given up its session, and has lost nothing unawares.
+        # If this process closed the old client itself, it ended the session deliberately, so no loss is reported.
         left_session = old.left_session if is_usable or old.is_gone else OWN
         connection.client.tracker.inherit_loss(old.last_used, left_session)
     connection.stopped_here = _stopped_here.pop(name, "")
@@ -438,7 +446,7 @@ def _attach(name: str, ensemble: str | None, clients_id: str | None, connection_
 
 
 def _publish_saved_in() -> None:
-    """Tell a newly joined cluster of this process's saved ensembles, so that no task starts them empty."""
+    """After ``ray.init``, record in the GCS where known ensembles are saved, so that no task starts them empty."""
     for name, saved_in in last_saved_in.copy().items():
         if saved_in and not find_saved_in(name):
             set_saved_in(name, saved_in)
@@ -453,12 +461,12 @@ def _look_up(name: str) -> _Whereabouts | None:
 
 
 def _serves(connection: EnsembleConnection, ensemble: str | None, clients_id: str | None) -> bool:
-    """Return whether a connection is known to be for an ensemble with these ids. None stands for any id."""
+    """Return whether a connection is known to be for an ensemble with these ids. None matches any id."""
     return connection.is_for(ensemble) and clients_id in (None, connection.plan.clients_id)
 
 
 def _has_run(plan: Plan, connection_id: bytes) -> bool:
-    """Return whether the plan's clients still have a run. Also return True if the GCS cannot be asked."""
+    """Return whether a run still serves the plan's clients. Also return True if the GCS cannot be asked."""
     if ray_connection_id() != connection_id:
         return True
     run = gcs.find_for_clients(plan)
@@ -466,7 +474,7 @@ def _has_run(plan: Plan, connection_id: bytes) -> bool:
 
 
 def cluster_label(plan: Plan) -> str:
-    """Return the end of a session's description, which tells the clusters of one archive apart."""
+    """Return the suffix of a session's description, which distinguishes the clusters that share an archive."""
     return f" in cluster {plan.first_run_id[:8]}"
 
 
@@ -488,7 +496,7 @@ def _node_id() -> str:
 
 
 def connection_to(name: str, ensemble: str | None = None, clients_id: str | None = None) -> EnsembleConnection:
-    """Return the connection to an ensemble. Raises ConfigurationError if there is none."""
+    """Like ``find_connection``, with a fast path for calls, but raise an explanatory error if there is no ensemble."""
     known = _connections.get(name)
     if (
         known is not None
@@ -503,14 +511,14 @@ def connection_to(name: str, ensemble: str | None = None, clients_id: str | None
     if (connection := find_connection(name, ensemble, clients_id)) is not None:
         return connection
     error = explain_missing(name)
-    # A recovery may have given the name to its new run just now. The error would then be about another moment.
+    # Look again: a recovery may have just registered its new run, which would make the error stale.
     if (connection := find_connection(name, ensemble, clients_id)) is None:
         raise error
     return connection
 
 
 def _join_default_cluster(name: str) -> None:
-    """Connect to Ray for a script's first call, such as ``upgrade``. Start no Ray: it would have no ensemble."""
+    """On a script's first call, such as ``upgrade``, join a running Ray cluster. A new Ray would have no ensemble."""
     is_first_call = not (last_saved_in or ray.is_initialized())  # Do not undo the program's ``ray.shutdown``.
     if is_first_call and executing() is None:
         from concoord_ray.on_ray.ray_private.cluster import has_default_cluster  # noqa: PLC0415  # Rarely needed.
@@ -569,7 +577,7 @@ def ask(
 
 
 def ask_any(names: tuple[str, ...], question: Command) -> tuple[EnsembleConnection, Any]:
-    """Like ``ask``, for a read that any of several ensembles can answer. Those that are connected are asked first."""
+    """Send a read to each ensemble in turn, connected ensembles first, and return the first reply as ``ask`` does."""
     if len(names) > 1:
         connected = {connection.plan.name for connection in connections()}
         connected_first = sorted(names, key=lambda name: name not in connected)
@@ -582,8 +590,8 @@ def ask_any(names: tuple[str, ...], question: Command) -> tuple[EnsembleConnecti
 def detach(name: str, following: str = "") -> None:
     """Close this process's connection to an ensemble that is about to be stopped.
 
-    Unfinished calls fail with an error that says that the ensemble was shut down, or that the ensemble with the id
-    ``following`` replaces it.
+    Pending calls fail with an error that says that the ensemble was shut down, or that it was replaced by the ensemble
+    with the id ``following``.
     """
     with _lock:
         known = _connections.pop(name, None)
@@ -602,7 +610,7 @@ def _detach_all() -> None:
 
 
 def _attach_for_child() -> None:
-    """Before a fork, find the members of the ensembles that the child may call. It cannot ask Ray for them."""
+    """Before a fork, find the members of every ensemble that the child may call, since the child cannot ask Ray."""
     runs_program = sys._getframe(1).f_globals.get("__name__") == "subprocess"  # A ``preexec_fn`` triggers this hook.
     if runs_program or _stand_ins or is_forked() or not ray_connection_id():
         return
@@ -616,7 +624,7 @@ def _attach_for_child() -> None:
 
 
 def _forget_in_child() -> None:
-    """Drop the parent's connections in a forked child: their threads do not run here."""
+    """In a forked child, discard the parent's connections, whose threads are gone, but save their addresses."""
     global _lock  # noqa: PLW0603  # Another thread may have held it at the fork.
     _lock = threading.RLock()
     for name, connection in _connections.items():

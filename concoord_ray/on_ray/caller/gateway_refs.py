@@ -1,9 +1,12 @@
-"""Get an ``ObjectRef`` from a gateway, and learn what becomes of it without keeping it alive.
+"""Get an ``ObjectRef`` from a gateway, and observe its resolution without keeping it alive.
 
-Only the holder of a ref may wait for it: Ray aborts the process if it reads a large value, or one with refs in it, for
-a ref that was freed meanwhile. But this process must not hold the ref of an ``acquire``, since dropping that cancels
-the call. Nor may it read any other, since Ray prints only the errors that nobody has read. So the task has a second
-result, the *receipt*, which is None or has the same error as the first. This process waits for that.
+The gateway is a per-node actor. Its ``collect`` task returns the result of one replicated call, and so provides a ref.
+
+Only the holder of a ref may wait for it: Ray aborts the process if it reads a large value, or a value that contains
+refs, for a ref that was freed meanwhile. But this process must not hold the ref of an ``acquire``, since dropping that
+ref is what cancels the call. Nor may it read any other call's ref, since Ray prints only unread errors. So the task has
+a second return value, the **receipt**, which is None or the same error as the first. This process waits for the
+receipt.
 """
 
 from __future__ import annotations
@@ -21,11 +24,11 @@ from concoord_ray.roles.messaging.wire import WITH_RECEIPT
 #: Ray does not print the error of a dropped ref if the actor was killed, or the call was cancelled.
 _NOT_PRINTED = (NoSuchObject, CallCancelled)
 
-#: The refs of the calls that go on after this process has closed its session. Ray would print the error of each that
-#: is freed. They are kept instead of read, since Ray may be shutting down.
+#: The refs of calls that continue after this process has closed its session. Ray would print each ref's error when it
+#: is freed. They are retained rather than read, since Ray may be shutting down.
 _left_behind: list[ray.ObjectRef[Any]] = []
 
-#: Takes the error to which a ref has resolved, or None if it has a value.
+#: A callback that receives the error to which a ref has resolved, or None if the ref has a value.
 Ended = Callable[[BaseException | None], None]
 
 
@@ -33,16 +36,17 @@ class Resolved(Protocol):
     """The callback for when a gateway's ref has resolved."""
 
     def __call__(self, *, is_unseen: bool) -> None:
-        """``is_unseen`` says that the ref has an error in place of the call's result, so nobody learns of a grant."""
+        """``is_unseen`` means that an error has replaced the call's result, so no reader learns of a grant."""
 
 
 def new_ref(
     gateway: Any, dropped: Callable[[], None] | None, is_left_behind: Callable[[], bool] = lambda: False
 ) -> tuple[ray.ObjectRef[Any], Callable[[Ended], None]]:
-    """Start a task on a gateway. Return its ref, and a function that registers a callback for when that has resolved.
+    """Start a ``collect`` task on a gateway. Return its ref, and a function that registers a callback for resolution.
 
     ``dropped`` is called when the last reference in any process is gone, whether or not the ref has resolved by then.
-    Ray runs both callbacks on threads of its own. If the call ``is_left_behind`` at its end, its error is not printed.
+    Ray runs both callbacks on its own threads. ``outlives_session`` returns whether the call continues after this
+    process's session has closed. Ray is then kept from printing the ref's error.
     """
     ref, receipt = gateway.collect.options(name=WITH_RECEIPT, num_returns=2).remote()
     held = []
@@ -52,10 +56,11 @@ def new_ref(
         on_drop(ref, dropped)
 
     def on_end(ended: Ended) -> None:
+        """Call ``ended`` when the receipt resolves. Keep Ray from printing an unread cancellation or deletion error."""
         def resolved(future: Future[None]) -> None:
             error = future.exception()
             if held and isinstance(error, _NOT_PRINTED):
-                held[0].future()  # This counts as reading it.
+                held[0].future()  # Mark the error as read.
             elif is_left_behind():
                 _left_behind.extend(held)
             held.clear()

@@ -1,15 +1,16 @@
-"""Provide handles, which represent a replicated object in every process but the replicas.
+"""Handles: the client-side stubs of replicated objects, used in every process except the replicas.
 
 A method can be called in three ways, with the same meaning: ``h.m.remote(...)`` returns a Ray ``ObjectRef``;
 ``h.m(...)`` blocks, over this process's own connection; ``await h.m.aio(...)`` does the same for asyncio. A handle is
 pickled as names and ids, and uses the connection of the process that it is unpickled in.
 
-``Method`` makes the calls, and ``Handle`` gives a ``Method`` for each attribute. ``_FamilyHandle`` is the handle of a
-family, and ``SpreadHandle`` that of a family in several ensembles. ``received`` makes a handle that has arrived from
-elsewhere. Pickles name these by this module.
+``Method`` makes the calls, and ``Handle`` returns a ``Method`` for each attribute. A **family** has one object for each
+key (``_FamilyHandle``), and may be sharded over several ensembles (``SpreadHandle``). Unnamed objects are reference
+counted (``reference_counting``). A call's **owner** identifies the calling thread or task, which holds any grant (such
+as a lock) that the call acquires. Pickles name ``Handle`` and ``received`` by this module.
 
-A Ray worker imports this module in its first call, when it unpickles a handle. So what a call with plain arguments does
-not need is imported by the method that does.
+A Ray worker imports this module during its first call, when it unpickles a handle. So whatever a call with plain
+arguments does not need is imported lazily.
 """
 
 from __future__ import annotations
@@ -115,19 +116,19 @@ R = TypeVar("R")
 
 #: A plain int, because ``&`` on an IntFlag takes half a microsecond.
 _READONLY = int(MethodFlag.READONLY)
-#: A further flag, which only this process has: the method's object can be acquired, so the call may mean a grant.
+#: A caller-side flag: the method's object can be acquired, so the call may implicitly refer to the caller's grant.
 _MAY_MEAN_GRANT = 1 << 29
 
-#: Takes the place of the token of a handle that has arrived without one. None would tell ``CountedReference`` that the
-#: object is kept for this process already.
+#: A placeholder for the token of a handle that arrived without one. To ``CountedReference``, None would mean that this
+#: process's reference is already registered.
 _NO_TOKEN: object = True
 
-#: The names of a handle's own attributes. ``Handle.__setattr__`` refuses all others.
+#: The names of a handle's internal attributes. ``Handle.__setattr__`` refuses all others.
 _OWN_ATTRIBUTES = frozenset({"_blocks", "_ensemble", "_ensemble_name", "_info", "_counted_ref"})
 
 
 class _Coroutines(threading.local):
-    """Numbers the coroutines that ``Method.aio`` returns on one thread."""
+    """Numbers the coroutines that ``Method.aio`` returns on one thread, to detect when they start out of order."""
 
     last_made = 0
     last_started = 0
@@ -198,7 +199,7 @@ class Method(Generic[P, R]):
         return f"<method {self._name} of {self._handle!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Get the method from its handle again, which is of another class on a replica."""
+        """Pickle as a lookup on the handle, since a handle is unpickled as a different class on a replica."""
         name = self._name.rpartition(".")[2]
         if self._timeout_s is None and self._key is None and self._flags < FURTHER_REF:
             return getattr, (self._handle, name)
@@ -318,7 +319,7 @@ class Method(Generic[P, R]):
             A coroutine that returns the method's result, or raises its exception.
         """
         owner = current_owner()
-        if self._flags & TAKES:  # Here, and not in the task that awaits the call.
+        if self._flags & TAKES:  # Number the caller's job (``client.current_grant``) here, not in the awaiting task.
             job_of(owner, is_acquire=True)
         line = calling_line() if self._flags & HAS_SITE else None
         loop = asyncio._get_running_loop()
@@ -335,18 +336,22 @@ class Method(Generic[P, R]):
         making_task: object,
         number: int,
     ) -> R:
-        """Make a call for ``aio``. ``making_task`` has called that, and ``number`` is the coroutine's."""
-        is_blocked = making_task is asyncio.current_task()  # Otherwise it runs in a new task, and its maker goes on.
-        # The call before this one may be in a task that has not started yet. A release does not wait for that, or a
-        # cancellation could come before it is sent.
+        """The coroutine that ``aio`` returns: apply backpressure, send the call, and await its result.
+
+        ``creating_task`` is the task that called ``aio``. ``number`` is the coroutine's position in this thread's
+        creation order.
+        """
+        is_blocked = making_task is asyncio.current_task()  # Otherwise this is a new task, and the caller continues.
+        # Preserve call order: the previous call may be in a task that has not started yet. A release does not yield,
+        # because it could then be cancelled before it is sent.
         if is_blocked and _coroutines.last_started != number - 1 and not self._flags & GIVES_BACK:
             await asyncio.sleep(0)
         _coroutines.last_started = number
         connection = self._handle.concoord_connection()
         window = connection.client.windows[self._flags & PARKS]
-        # A release never waits for room: the calls that fill the window may be waiting for it.
+        # A release bypasses the in-flight limit: the calls that fill the window may be waiting for that release.
         if (window.is_full or window.line.callers) and not self._flags & GIVES_BACK:
-            # The arguments are pickled only when there is room, so their size is not known yet.
+            # The arguments are pickled only after admission, so their size is not known yet.
             is_small = bool(self._flags & TAKES) or not (args or kwargs)
             await window.turn(owner, is_small=is_small, timeout_s=self._timeout_s)
         call, refs = self._pending_call(connection, args, kwargs, [], owner, line, is_blocked=is_blocked)
@@ -408,7 +413,7 @@ class Method(Generic[P, R]):
         *,
         is_blocked: bool,
     ) -> tuple[PendingCall, RefArguments | None]:
-        """Return a call that has not started, and the ObjectRefs among its arguments, if there are any."""
+        """Build an unsent call. Also return a ``RefArguments`` that resolves its ObjectRef arguments, if it has any."""
         arguments = None
         if (args or kwargs) and (refs := _refs_among(args, kwargs)):
             from concoord_ray.on_ray.caller.ref_arguments import RefArguments  # noqa: PLC0415
@@ -434,7 +439,7 @@ class Method(Generic[P, R]):
     def _with_values(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], values: list[Any]
     ) -> tuple[list[Any], CallKey | None]:
-        """Return what to send for the ``values`` of a call's ``Placeholder`` arguments, and the call's key."""
+        """Return the wire form of the ``values`` of a call's ObjectRef arguments, and the call's idempotency key."""
         from concoord_ray.runtime.pickling.values.opaque_values import make_values_opaque  # noqa: PLC0415
 
         key = None if self._key is None else self._key_of_values(args, kwargs, values)
@@ -463,9 +468,10 @@ class Method(Generic[P, R]):
         used: list[Any] | None = None,
         owner: str | None = None,
     ) -> Call:
-        """Build the ``Call`` command, and append any handles among the arguments to ``used``.
+        """Build the ``Call`` command, and append any handles and nested refs in the arguments to ``used``.
 
-        ``owner`` names the caller; by default that is the current thread or task.
+        ``owner`` identifies the caller, by default the current thread or task. If the object can be acquired, the
+        command also names the caller's ``with`` block, so that the call is matched with the right grant.
         """
         if self._name == CONFIGURE:
             check_constructor_arguments(self._handle.concoord_info(), args)
@@ -473,7 +479,7 @@ class Method(Generic[P, R]):
         block = None
         if self._flags & _MAY_MEAN_GRANT:
             block = origin_of(client, self._handle.concoord_info(), owner, self._flags)
-        if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.
+        if IN_TASK in owner and not self._is_readonly:  # Any grant must be released when this Ray task ends.
             client.tracker.tasks.note_caller(owner)
         used = [] if used is None else used
         encoded = sent_arguments(self._flags, self._stored, args, kwargs, used)
@@ -497,12 +503,13 @@ class Method(Generic[P, R]):
 
 
 class _GivingBack(Method[P, R]):
-    """A method that gives something back, such as ``release``. The call is sent even if its caller is interrupted."""
+    """A method that releases a grant, such as ``release``. The call is sent even if its caller is interrupted."""
 
     __slots__ = ()
     __doc__ = _Doc(__doc__)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Make a blocking release call, and complete it in the background if the caller is interrupted."""
         # Ctrl-C or ``ray.cancel`` can raise at any line, and a release that is not sent leaves its lock held for as
         # long as the process lives. So even the preparation is inside the ``try``.
         call: PendingCall | None = None
@@ -510,7 +517,7 @@ class _GivingBack(Method[P, R]):
             positional, keywords = resolve_refs(args, kwargs) if args or kwargs else (args, kwargs)
             client = self._handle.concoord_connection().client
             command = self._command(client, positional, keywords)
-            # Unlike ``client.call``, this keeps the call at hand. Making a second one could release twice.
+            # Unlike ``client.call``, this leaves us the ``PendingCall``. Creating a second call could release twice.
             call = PendingCall(command, flags=self._flags, timeout_s=self._timeout_s, about=self._handle._info)
             client.run(call)
             result: R = call.result()
@@ -571,15 +578,15 @@ def _make_method(handle: Handle[Any], name: str, flags: int) -> Method[..., Any]
     """Return the ``Method``, of the right subclass, for one of an object's methods."""
     kind = _class_of_method(name, flags)
     info = handle.concoord_info()
-    marks = GIVES_BACK | TAKES if info.about.help else GIVES_BACK  # A user's class may lack one of the marks.
+    marks = GIVES_BACK | TAKES if info.about.help else GIVES_BACK  # A user's class may use only one decorator.
     has_grants = any(method_flags & marks for method_flags in info.methods.values())
-    if name == "wait" and isinstance(info.about.in_caller.get("wait_for"), WaitLoop):  # It is a condition's.
+    if name == "wait" and isinstance(info.about.in_caller.get("wait_for"), WaitLoop):  # ``Condition.wait``.
         flags |= REGAINS_LOCK
     return kind(handle, name, flags | _MAY_MEAN_GRANT if has_grants else flags)
 
 
 class _ReadyCall(PendingCall):
-    """A ``Lookup`` whose result is True."""
+    """The ``Lookup`` behind ``__ray_ready__``. Its result is replaced by True."""
 
     @override
     def end(self, ending: Ending) -> None:
@@ -593,7 +600,7 @@ def _queued_ready_call(handle: Handle[Any], **options: Any) -> PendingCall:
 
 
 class _TerminateCall(PendingCall):
-    """A ``Delete`` for which it is no error that the object is gone."""
+    """A ``Delete`` that succeeds even if the object is already gone."""
 
     @override
     def end(self, ending: Ending) -> None:
@@ -601,13 +608,13 @@ class _TerminateCall(PendingCall):
 
 
 class _LastCall(_TerminateCall):
-    """One that is sent only when its caller's earlier calls have ended."""
+    """A ``Delete`` that is sent only after its caller's earlier calls have completed."""
 
     is_last = True
 
 
 class _RaysMethod(NamedTuple):
-    """A method that Ray gives to every actor. It takes effect after its caller's earlier calls."""
+    """A method that every Ray actor has, such as ``__ray_ready__``. It runs after its caller's earlier calls."""
 
     handle: Handle[Any]
     make_call: Callable[..., PendingCall]
@@ -684,11 +691,11 @@ class Handle(HandleBase, Reference, Generic[T]):
         If the class is your own, this first waits until its caller's earlier calls have ended.
         """
         if self._info.family:
-            raise AttributeError  # ``__getattr__`` words it.
+            raise AttributeError  # ``__getattr__`` supplies the message.
         info = self._info
         deletion = Delete(info.object_id, site=own_site())
         may_overtake = any_has(info.methods, MethodFlag.PARKS | MethodFlag.OUT_OF_ORDER)
-        if may_overtake and info.about.module:  # A shipped class names no module.
+        if may_overtake and info.about.module:  # Built-in classes have no ``module``.
             return _RaysMethod(self, functools.partial(_LastCall, deletion, flags=PARKS))
         return _RaysMethod(self, functools.partial(_TerminateCall, deletion))
 
@@ -725,21 +732,21 @@ class Handle(HandleBase, Reference, Generic[T]):
         return self.__copy__()
 
     def __getattr__(self, name: str) -> Method[..., Any]:
-        """Make the ``Method`` for a name. It is kept in ``__dict__``, so that later calls do not come here."""
-        if "_info" not in self.__dict__:  # Before ``__init__``, reading ``self._info`` would come here again.
+        """Create the ``Method`` for a name, and cache it in ``__dict__`` so that later lookups bypass this hook."""
+        if "_info" not in self.__dict__:  # Before ``__init__``, reading ``self._info`` would recurse.
             raise AttributeError(f"'handle' object has no public method {name!r}")
         if name not in self._info.methods and not name.startswith("_"):  # An upgrade may have added it.
             try:
                 self.concoord_refresh()
             except (ConfigurationError, NoSuchObject) as error:
-                if not self._info.version:  # Its methods were never known, and the call will say why.
+                if not self._info.version:  # The object's methods were never known. The call will report the error.
                     return Method(self, name, 0)
                 raise no_method(self._info, name) from error
         flags = self._info.methods.get(name)
         if flags is None and name.startswith("_"):
             instead = HANDLE_ATTRIBUTES.get(name, "To call a method through a handle, name it without the leading _")
             raise AttributeError(f"{no_method(self._info, name)}. {instead}.")
-        if flags is None and name in self._info.about.help:  # The replicas refuse its calls, and say why.
+        if flags is None and name in self._info.about.help:  # The replicas refuse calls of this method, with a reason.
             return Method(self, name, 0)
         if flags is None:
             raise no_method(self._info, name)
@@ -782,19 +789,19 @@ class Handle(HandleBase, Reference, Generic[T]):
         return self._info
 
     def concoord_look_up(self) -> ObjectInfo:
-        """Return the present ``ObjectInfo`` of this handle's object, or of its family. Raises NoSuchObject."""
+        """Fetch the current ``ObjectInfo`` of this handle's object, or of its family. Raises NoSuchObject."""
         lookup = Lookup("", self._info.family or self._info.object_id)
         return cast("ObjectInfo", self.concoord_connection().client.call(lookup, readonly=True))
 
     def concoord_refresh(self) -> None:
-        """Give this handle the methods that its object has now. Raises NoSuchObject."""
+        """Update this handle to its object's current methods. Raises NoSuchObject."""
         latest = self.concoord_look_up()
         self.concoord_update(_info_for_key(latest, self._info.key_text) if self._info.key_text else latest)
 
     def concoord_update(self, info: ObjectInfo) -> None:
         """Update this handle's methods from ``info``, unless ``info`` describes an older version of the object.
 
-        After a recovery any version counts, since the recovery may have undone an upgrade.
+        After a recovery any version is accepted, since the recovery may have undone an upgrade.
         """
         ensemble = self.concoord_connection().plan.ensemble
         is_recovered = ensemble != self._ensemble
@@ -837,13 +844,14 @@ class Handle(HandleBase, Reference, Generic[T]):
         from concoord_ray import objects  # noqa: PLC0415
         from concoord_ray.runtime.signatures import method_help  # noqa: PLC0415
 
-        sent = self._info.about.help.get(method)  # Shipped classes send no help: every process can import them.
+        sent = self._info.about.help.get(method)  # Built-in classes send no help: every process can import them.
         return sent or method_help(getattr(objects, self._info.class_name, object), (method,))[method]
 
     def concoord_connection(self) -> EnsembleConnection:
-        """Return this process's connection to the object's ensemble.
+        """Return this process's connection to the object's ensemble, and register the reference to an unnamed object.
 
-        That may be an ensemble that was recovered from it. Raises NoSuchObject if an unrelated one has the name.
+        A recovered ensemble serves the handles of its predecessor. Raises NoSuchObject if an unrelated ensemble now has
+        the name.
         """
         connection = connection_to(self._ensemble_name, self._ensemble)
         if connection.plan.ensemble != self._ensemble and not are_related(connection.plan.ensemble, self._ensemble):
@@ -918,7 +926,7 @@ class _FamilyHandle(Handle[Any]):
 
 
 class SpreadHandle(_FamilyHandle):
-    """The handle of a family in several ensembles. It is that of one shard, which knows the others."""
+    """The handle of a family that is sharded over several ensembles. It points at one shard, which lists the others."""
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, SpreadHandle) and (other.name, other._info.shards) == (self.name, self._info.shards)
@@ -943,7 +951,7 @@ class SpreadHandle(_FamilyHandle):
         return self._shard(home_of(text_of_key(key), self._info.ensembles))
 
     def _shard(self, name: str) -> _FamilyHandle:
-        """Return the handle of one shard, as if that were a whole family."""
+        """Return the handle of the shard in the ensemble ``name``, which acts as an unsharded family."""
         if not self._info.shards or self._ensemble_name not in self._info.ensembles:
             raise ConfigurationError(
                 f"{self!r} is not complete, or is a copy. Restore it in each of these ensembles; or create it with "
@@ -965,7 +973,7 @@ class SpreadHandle(_FamilyHandle):
 
 
 class _SpreadMethod(NamedTuple):
-    """A method of a family in several ensembles, with the options that were chosen for it."""
+    """A method of a sharded family, with the options that were set for it."""
 
     family: SpreadHandle
     chosen: dict[str, Any]
@@ -975,7 +983,7 @@ class _SpreadMethod(NamedTuple):
 
 
 class _SpreadContains(_SpreadMethod):
-    """``contains`` of a family in several ensembles. It asks only the key's own shard."""
+    """``contains`` of a sharded family. It asks only the key's shard."""
 
     def __call__(self, key: Any) -> bool:
         return self._method(key)(key)
@@ -994,7 +1002,7 @@ class _SpreadContains(_SpreadMethod):
 
 
 class _SpreadConfigure(_SpreadMethod):
-    """``configure`` of a family in several ensembles. It calls every shard."""
+    """``configure`` of a sharded family. It calls every shard."""
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> None:
         self._in_each(lambda method: method(*args, **kwargs), args, kwargs)
@@ -1003,7 +1011,7 @@ class _SpreadConfigure(_SpreadMethod):
         await asyncio.to_thread(self.__call__, *args, **kwargs)
 
     def remote(self, /, *args: Any, **kwargs: Any) -> ray.ObjectRef[None]:
-        """Block until all ensembles have answered, since no ref stands for several calls. Return the last call's."""
+        """Block until all shards have replied, since one ref cannot represent several calls. Return the last ref."""
         refs: list[ray.ObjectRef[None]] = []
 
         def call(method: Method[..., None]) -> None:
@@ -1014,7 +1022,7 @@ class _SpreadConfigure(_SpreadMethod):
         return refs[-1]
 
     def _in_each(self, call: Callable[[Method[..., None]], None], args: Any, kwargs: Any) -> None:
-        # A handle among the arguments fits only one ensemble. Refuse it before any shard has changed.
+        # A handle among the arguments is valid in only one ensemble. Refuse it before any shard has changed.
         used: list[Any] = []
         sent_arguments(0, (), *resolve_refs(args, kwargs), used)
         for name in self.family.concoord_info().ensembles:
@@ -1023,7 +1031,7 @@ class _SpreadConfigure(_SpreadMethod):
 
 
 def _info_for_key(family: ObjectInfo, key_text: str) -> ObjectInfo:
-    """Describe the object for a key. Its handle never uses an id: the key may get another object at any time."""
+    """Return the ``ObjectInfo`` for a key. The handle addresses the key, since its object may be replaced any time."""
     return replace(family, name=keyed_name(family.name, key_text), key_text=key_text)
 
 
@@ -1032,13 +1040,13 @@ _ensemble_names: dict[str, str] = {}
 
 
 def received(ensemble: str, info: ObjectInfo | int | FamilyKey, token: object = _NO_TOKEN) -> Handle[Any]:
-    """Return a handle from a call's result or from another process. If its object has no name, it keeps that alive.
+    """Rebuild a handle from a call's result or another process's pickle. For an unnamed object, count the reference.
 
-    A result that was read from an ObjectRef comes with a ``token`` (see ``CountedReference``). The token keeps the
-    object alive until the log has recorded that this process has a handle of the object.
+    A handle read from an ObjectRef comes with a ``token``: an ObjectRef that keeps the object alive until this process
+    has registered its own reference in the log (see ``CountedReference``).
 
-    From another process, ``token`` is (the ensemble's name, the sender's job, the token or None). A process of another
-    job records the handle at once.
+    In another process's pickle, ``token`` is (the ensemble's name, the sender's Ray job, the token or None). A receiver
+    in the same job registers lazily, and a receiver in another job registers at once.
     """
     if not isinstance(info, ObjectInfo):
         info = ObjectInfo.unknown(info)
@@ -1059,7 +1067,7 @@ def received(ensemble: str, info: ObjectInfo | int | FamilyKey, token: object = 
 
 
 def _hold_at_once(counted_ref: CountedReference, name: str, ensemble: str) -> None:
-    """Tell the ensemble now, and not at the first call, that this process has a handle of an unnamed object."""
+    """Register this process's reference to an unnamed object now, instead of at the first call."""
     for connection in connections():
         is_its_ensemble = connection.plan.name == name and are_related(connection.plan.ensemble, ensemble)
         if is_its_ensemble and not connection.client.is_closed:
@@ -1070,7 +1078,7 @@ def _hold_at_once(counted_ref: CountedReference, name: str, ensemble: str) -> No
 
 
 def _of_stored_refs(name: str) -> Callable[..., Any]:
-    """Return a function of ``caller.stored_refs``. That module would slow every first call."""
+    """Return a wrapper that imports a function of ``caller.stored_refs`` lazily, to keep the first call fast."""
 
     def call(*args: Any) -> Any:
         return getattr(importlib.import_module("concoord_ray.on_ray.caller.stored_refs"), name)(*args)
@@ -1078,7 +1086,7 @@ def _of_stored_refs(name: str) -> Callable[..., Any]:
     return call
 
 
-# Lower layers work without Ray and cannot import this module, so it hands them what they need of it.
+# Dependency injection: lower layers work without Ray, and cannot import this module.
 calls.make_handle = received
 calls.like_rays.update(LIKE_RAYS)
 actor_handles.of_ray = actor_handles.RayFunctions(fields_of, handle_of, failed_call)
@@ -1087,7 +1095,7 @@ ray_refs.of_ray = ray_refs.RefFunctions(*map(_of_stored_refs, ray_refs.RefFuncti
 
 
 def _name_of_ensemble(ensemble: str) -> str:
-    """Return the name of an ensemble, or that under which it goes on after a recovery; empty unless there is one."""
+    """Return the name of the ensemble with this id, or of its recovered successor. Empty if unknown or ambiguous."""
     if ensemble not in _ensemble_names:
         _ensemble_names.update((connection.plan.ensemble, connection.plan.name) for connection in connections())
     if ensemble not in _ensemble_names and ray.is_initialized():
@@ -1099,7 +1107,7 @@ def _name_of_ensemble(ensemble: str) -> str:
 
 
 def _attach_and_hold(counted_ref: CountedReference, name: str, ensemble: str) -> None:
-    """Connect to the ensemble, unless it was shut down, and report that this process uses the object."""
+    """Connect to the ensemble, unless it was shut down, and register this process's reference to the object."""
     connection = find_connection(name, ensemble)
     if connection is not None and are_related(connection.plan.ensemble, ensemble):
         counted_ref.hold(connection.client, at_once=True)

@@ -1,8 +1,8 @@
-"""Send what methods print and log where the caller's job wants the lines of an actor (``protocol.printed_text``).
+"""Route the output of methods in the way that the caller's Ray job routes an actor's (``protocol.printed_text``).
 
 - With a ``ray.LoggingConfig``, log records get that format, and no line gets a prefix.
-- A worker's streams are among Ray's log files, and a driver's are not. So a driver also writes files of its own there.
-- A driver with ``log_to_driver=False`` writes only those.
+- Ray's log files include a worker's streams, but not a driver's. So a driver also writes its own files there.
+- A driver with ``log_to_driver=False`` writes only those files.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from concoord_ray.roles.process.stream_writer import write_text
 
 
 class JobLogs:
-    """The settings of this process's job."""
+    """Writes the output of methods according to the logging settings of this process's Ray job."""
 
     def __init__(self) -> None:
         self._handler = _handler_of_logging_config()
@@ -35,7 +35,7 @@ class JobLogs:
         self.level = 0 if self._handler is None else max(1, self._handler.level)
         is_driver = not (is_worker() or is_ray_client())
         self._file_stem = log_file_stem() if is_driver else None
-        # For our command and for spawned children it is not the user who has turned Ray's logs off.
+        # The ``concoord`` command and spawned children set ``log_to_driver=False`` without the user having asked.
         self._is_quiet = is_driver and not logs_to_driver() and ray.get_runtime_context().namespace != NAMESPACE
 
     def write(self, output: bytes) -> None:
@@ -65,7 +65,7 @@ class JobLogs:
 
 @functools.lru_cache(maxsize=1)
 def job_logs(_connection_id: bytes) -> JobLogs:
-    """Return the settings for one connection to Ray. A forked child cannot ask Ray, and so gets its parent's."""
+    """Return the ``JobLogs`` for one connection to Ray. A forked child cannot ask Ray, and inherits the cached one."""
     return JobLogs()
 
 
@@ -77,11 +77,11 @@ def _handler_of_logging_config() -> logging.Handler | None:
 
 
 def _formatted(line: str, handler: logging.Handler) -> str:
-    """Return a record as the handler would write it; "" if it would not. Its filter adds the ids of job and task."""
+    """Format a JSON log record as the handler would, or return "" if it is filtered out. The filter adds Ray's ids."""
     try:
         record = logging.makeLogRecord(json.loads(line))
-        if record.exc_text:  # Ray's JSON has the traceback only beside an ``exc_info``.
+        if record.exc_text:  # Ray's JSON formatter includes the traceback only if ``exc_info`` is set.
             record.exc_info = (None, None, None)
         return handler.format(record) if handler.filter(record) else ""
-    except Exception:  # The record was cut off, or the formatter rejects an attribute. It still says something.
+    except Exception:  # The record was truncated, or the formatter rejects an attribute. The raw line is still useful.
         return line

@@ -1,29 +1,30 @@
 """Decide whether ``.remote()`` may block an event loop to wait for a reply.
 
-A ref of the gateway takes the loop's time too: to submit a Ray task, and to share the interpreter with the threads that
-follow the task. Waiting is allowed while it takes less time than that. So it stops by itself for a slow method, a busy
-lock, a slow disk or a distant leader, and is tried again now and then.
+The alternative, a ref backed by a task on the gateway actor, also costs the loop time: to submit the task, and to share
+the GIL with the threads that watch it. Each method has a credit balance, and may wait while waiting is the cheaper
+option. So waiting stops by itself for a slow method, a contended lock, a slow disk or a distant leader, and is retried
+occasionally.
 """
 
 from __future__ import annotations
 
 import asyncio
 
-#: The loop's time for a ref of the gateway, as a multiple of the call's start. The rest comes when the ref resolves.
-#: ``make bench ARGS=--loop`` shows the whole as the time for each call of 100 tasks.
+#: The loop time that a gateway ref costs, as a multiple of the time to start the call. The remainder is spent when the
+#: ref resolves. ``make bench ARGS=--loop`` shows the total, as the time per call with 100 tasks.
 _COST_FACTOR = 3.0
-#: A limit for each sample of that cost, since a start may include a stall, or the start of the gateway itself.
+#: The cap on each sample of that cost, since a sample may include a stall, or the start of the gateway itself.
 _MOST_COST_S = 0.0015
 #: The weight of a new sample in the moving average.
 _SAMPLE_WEIGHT = 0.05
-#: The saved time that a method may use up in later waits. It covers a short run of late replies.
+#: The cap on the saved time that a method may spend on later waits. It covers a short run of late replies.
 _MOST_CREDIT_S = 0.03
-#: A limit for a debt, so that a long stall during a wait is soon forgotten.
+#: The cap on a debt, so that the effect of one long stall soon wears off.
 _MOST_DEBT_S = 0.006
-#: The share of its cost that a call without a wait adds to the credit. So futile waits add this share to a loop's work.
+#: The fraction of its cost that a call without a wait adds to the credit. This bounds the overhead of futile waits.
 _RETRY_SHARE = 0.02
-#: A method gets this loan when it begins to wait, and repays it when it stops. One wait would be no fair trial, since
-#: the first is slowed by the threads that still follow the gateway's last ref.
+#: Hysteresis: a method gets this loan when it starts waiting, and repays it when it stops. A single wait would be an
+#: unfair sample, since the first is slowed by the threads that still watch the last gateway ref.
 _LOAN_S = 0.003
 #: A method starts with a debt of about 30 calls, in which the moving average settles.
 _FIRST_CREDIT_S = -0.0003
@@ -33,10 +34,10 @@ class LoopBudget:
     """The time that each method has saved by waiting. It needs no lock: a race only adds or omits a wait."""
 
     def __init__(self) -> None:
-        #: The moving average of the loop's time for a ref of the gateway.
+        #: The moving average of the loop time that a gateway ref costs.
         self._cost_s = 0.0
         self._credits_s: dict[str, float] = {}
-        #: The loop that has waited in its present iteration.
+        #: The loop that has already waited in its current iteration.
         self._blocked_loop: asyncio.AbstractEventLoop | None = None
 
     def may_wait(self, method: str) -> bool:
@@ -50,7 +51,7 @@ class LoopBudget:
         self._blocked_loop.call_soon(setattr, self, "_blocked_loop", None)
 
     def used_gateway(self, method: str, took_s: float) -> None:
-        """Record how long it took to start a call with a ref of the gateway."""
+        """Record how long it took to start a call with a gateway ref."""
         self._cost_s += _SAMPLE_WEIGHT * (min(_COST_FACTOR * took_s, _MOST_COST_S) - self._cost_s)
         self._add(method, _RETRY_SHARE * self._cost_s)
 

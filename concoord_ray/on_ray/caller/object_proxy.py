@@ -1,7 +1,8 @@
-"""Implement the objects that ``concoord.proxy`` returns.
+"""Transparent proxies, as returned by ``concoord.proxy``: they pass for an instance of the replicated object's class.
 
-A proxy calls the class's methods and properties through its handle, so that marks such as ``@readonly`` hold. For all
-else it makes the calls of ``executor.state_machine.methods.proxy_calls``.
+A proxy calls the class's methods and properties through its handle, so decorators such as ``@readonly`` apply. For any
+other attribute it uses the generic calls of ``executor.state_machine.methods.proxy_calls``. An attribute's **kind**
+says how to access it: "plain", "async" or "async generator" for a method, and otherwise "descriptor" or "value".
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class _ProxyType(type):
 
 
 class _ObjectProxy(metaclass=_ProxyType):
-    """The base of all proxies. It has no public name, since that would hide a name of the object."""
+    """The base of all proxies. It has no public attribute, since that would hide an attribute of the object."""
 
     __slots__ = ("__weakref__", "_concoord_handle", "_concoord_kinds")
     _concoord_class: ClassVar[type]
@@ -76,7 +77,8 @@ class _ObjectProxy(metaclass=_ProxyType):
         return self._concoord_class
 
     def __getattr__(self, name: str) -> Any:
-        # A protocol such as ``__array__`` is public. Without it, NumPy would silently iterate over the proxy instead.
+        """Fetch the value of a remote attribute or property, or return a callable for a remote method."""
+        # Allow protocols such as ``__array__``. Without it, NumPy would silently iterate over the proxy instead.
         if not (name.startswith("__") and name in self._concoord_kinds):
             _check_public(self, name)
         flags = self._concoord_handle.concoord_info().methods.get(name)
@@ -128,7 +130,7 @@ class _ObjectProxy(metaclass=_ProxyType):
 
 @functools.lru_cache(maxsize=256)
 def _proxy_class(cls: type, operators: frozenset[tuple[str, str]]) -> type:
-    """Return a class of proxies with these operators, each with its kind. Python looks them up only on the class."""
+    """Return a proxy class with these (operator, kind) pairs. Python looks operators up only on the class."""
     members = {name: functools.partialmethod(_operate, name, kind) for name, kind in operators}
     common = {"__slots__": (), "__hash__": _ObjectProxy.__hash__, "_concoord_class": cls}
     # Compiled code sees through ``__class__``. With the same name, its error would be "expected Graph, got Graph".
@@ -144,7 +146,7 @@ def _check_public(stand_in: _ObjectProxy, name: str) -> None:
 
 
 def _method_for(stand_in: _ObjectProxy, name: str) -> Callable[..., Any]:
-    """Return the callable that makes a call, with an ``aio`` form for an async method. See ``_prepare``."""
+    """Return the handle's ``Method`` for ``name``, or a new one for a generic proxy call. See ``_prepare``."""
     handle = stand_in._concoord_handle
     methods = handle.concoord_info().methods
     if name in methods:  # ``getattr`` would find the handle's own ``name`` or ``__enter__``.
@@ -168,7 +170,7 @@ def _sendable(argument: Any) -> Any:
 
 @contextlib.contextmanager
 def _as_self(stand_in: _ObjectProxy) -> Iterator[None]:
-    """Let the object's ``self`` arrive as the proxy, also inside a result such as a view, whose code expects it."""
+    """Within the block, decode the object's own handle as the proxy, since results such as views expect ``self``."""
     # The client's timers may inherit this context, and would then keep an unnamed object alive.
     reference = weakref.ref(stand_in)
 
@@ -197,7 +199,7 @@ async def _call_async(stand_in: _ObjectProxy, name: str, /, *args: Any, **kwargs
 
 
 def _with_own_sentinel(result: Any, args: Any, kwargs: dict[str, Any]) -> Any:
-    """Let ``cache.get(key, MISSING) is MISSING`` hold. A copy of an ``object()`` would pass for a stored value."""
+    """Preserve ``cache.get(key, MISSING) is MISSING``. A pickled copy of the sentinel would look like a real value."""
     if type(result) is not object:
         return result
     sentinels = [argument for argument in (*args, *kwargs.values()) if type(argument) is object]
@@ -214,7 +216,7 @@ _CALLS: dict[str, Callable[..., Any]] = {"plain": _call, "async": _call_async, "
 
 
 def _operate(stand_in: _ObjectProxy, name: str, kind: str, /, *args: Any, **kwargs: Any) -> Any:
-    """Call a special method."""
+    """Forward an operator to the replicated object. If the other operand is a proxy too, send a copy of its object."""
     if name in _BINARY and isinstance(args[0], _ObjectProxy):
         other = args[0]._concoord_handle
         if name in ("__eq__", "__ne__") and other == stand_in._concoord_handle:  # A copy might be stale already.

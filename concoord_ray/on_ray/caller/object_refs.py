@@ -1,17 +1,19 @@
-"""``ObjectRef``s as a way to wait for a call. The call itself goes through this process's session, like any other.
+"""Create the ``ObjectRef`` that ``.remote()`` returns. The call itself goes through this process's client as usual.
 
-A ref comes from the gateway (``client.gateway``), and Ray tells this process how it ended: resolved, cancelled or
-dropped. Two kinds of call leave nothing to cancel, and get a cheaper ref that this process resolves itself: a call that
-is answered before ``.remote()`` returns, and a driver's call that can neither park nor is held back.
+There are two kinds of ref:
 
-On an event loop, waiting for that answer blocks the loop, so ``loop_budget`` decides which calls wait.
+- A **gateway ref** is the result of a task on this node's gateway actor, to which the client posts the reply
+  (``client.gateway``). Ray reports whether such a ref was resolved, cancelled or dropped, so the call can be cancelled.
+- A **taskless ref** is cheaper: this process resolves it itself. It is used if nothing is left to cancel: the reply
+  came before ``.remote()`` returns, or a driver's call can neither park (block in its object) nor is held back behind
+  unresolved ref arguments. On an event loop, ``loop_budget`` decides whether to wait for the reply.
 
-A cheaper ref is copied into every task that gets it, and Ray counts no references inside its value. So it is only for a
-*simple* result: one that is small and contains no handles. Any other result goes through the gateway, which makes it an
-ordinary result of an actor: Ray puts it into the object store if it is large, and counts the token that keeps its
-unnamed objects alive (``reference_counting.token_for``). A driver has to choose before it knows the result. If the
-driver chose the cheaper ref and the result is not simple, the gateway puts the value into the object store for the
-driver. The driver holds the handles itself while the ref exists, and takes later refs of that method from the gateway.
+A taskless ref's value is copied into every task that gets the ref, and Ray counts no references inside it. So it is
+only for a **simple** result: small, and without handles. Any other result goes through the gateway, so that Ray stores
+it if it is large, and counts the token that keeps its unnamed objects alive (``reference_counting.token_for``). A
+driver has to choose before it knows the result. If it chose a taskless ref and the result is not simple, the gateway
+puts the value into the object store. The driver then holds the handles while the ref exists, and uses gateway refs for
+later calls of that method.
 """
 
 from __future__ import annotations
@@ -64,10 +66,9 @@ _TAKES = int(MethodFlag.TAKES)
 _CANCELLABLE = PARKS | _TAKES
 #: How long ``.remote()`` waits before it asks the gateway for a ref: a few times what Ray takes to submit a task.
 _WAIT_FOR_REPLY_S = 0.003
-#: An acquire waits longer, since its caller can do little without the grant. The detour through the gateway takes only
-#: about a tenth of this time.
+#: An acquire waits longer, since its caller can do little without the grant. A gateway ref costs a tenth of this time.
 _WAIT_FOR_GRANT_S = 0.02
-#: A call also waits this long for its session. A process's first use of the gateway would take about as long.
+#: A call waits this much longer if no session is open yet. A process's first use of the gateway takes about as long.
 _WAIT_FOR_SESSION_S = 0.04
 #: A result of this size or larger goes into the object store. The limit is Ray's own default for the results of tasks.
 _LARGE_BYTES = 100 << 10
@@ -86,8 +87,8 @@ def start_for_ref(
 ) -> ray.ObjectRef[Any]:
     """Start a call, and return the ref for its result.
 
-    ``handles`` are the handles that the call uses. They keep their objects alive until the ref has resolved.
-    ``arguments`` are the refs among its arguments, if there are any.
+    Blocks while the in-flight window is full (backpressure). ``handles`` are the handles that the call uses, and keep
+    their objects alive until the ref has resolved. ``arguments`` are its ObjectRef arguments, if any.
     """
     client = connection.client
     window = client.windows[call.flags & PARKS]
@@ -123,14 +124,14 @@ def start_for_ref(
 def _start(
     connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None], arguments: RefArguments | None
 ) -> ray.ObjectRef[Any]:
-    """Start a call that has room, and return its ref."""
+    """Send a call that the in-flight window has admitted, once its ref arguments are ready, and return its ref."""
     ref = None
-    if connection.make_ref is not None:  # A local ensemble makes its own refs, before the call starts.
+    if connection.make_ref is not None:  # ``testing.local()`` creates its own refs, before the call starts.
         ref = connection.make_ref(call, finished)
     elif needs_ref_first(call):
         ref = by_gateway(connection, call, finished)
     if arguments is not None and not arguments.fill(call):
-        # The call waits for its arguments. Only a ref of the gateway lets ``ray.cancel`` stop it meanwhile.
+        # The call waits for its arguments. Only a gateway ref lets ``ray.cancel`` stop it meanwhile.
         arguments.begin_when_ready(call)
         return by_gateway(connection, call, finished) if ref is None else ref
     if ref is not None:
@@ -141,27 +142,31 @@ def _start(
 
 
 def _suits_loop(connection: EnsembleConnection, call: PendingCall) -> bool:
-    """Return whether this is a call on an event loop whose ref is cheaper if ``.remote()`` waits for the reply."""
+    """Return whether this is a call on an event loop that could get a taskless ref by briefly waiting for its reply."""
     if asyncio._get_running_loop() is None or connection.make_ref is not None or connection.own_refs is None:
         return False
     if type(call.command) is not Call or len(call.command.args) > _MOST_BYTES_ON_LOOP:
         return False
     if call.flags & _TAKES:  # Before Python 3.11, a task does not show that it has been cancelled meanwhile.
         return sys.version_info >= (3, 11)
-    # Any other call that parks ``needs_ref_first``. A driver has a cheap ref for the rest without waiting.
+    # Any other call that parks ``needs_ref_first``. For the remainder, a driver gets a taskless ref without waiting.
     return is_worker() and not call.flags & PARKS
 
 
 def _start_on_loop(
     connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None]
 ) -> ray.ObjectRef[Any]:
-    """Wait for a call's reply if the ``LoopBudget`` allows that. Without a simple result, return the gateway's ref."""
+    """Start a call on an event loop. Wait briefly for the reply if the ``LoopBudget`` allows blocking the loop.
+
+    Return a taskless ref if a simple result arrives in time, and otherwise a gateway ref. Report the time spent to the
+    budget.
+    """
     budget = connection.loop_budget
     method = _method_of(call)
     if budget.may_wait(method):
         began_s = time.perf_counter()
         has_result = connection.client.attempt(call, _WAIT_FOR_REPLY_S) and _is_simple(call)
-        if call.entry is not None:  # Otherwise the fast path was not free.
+        if call.entry is not None:  # Otherwise the fast path was busy, and nothing was sent.
             budget.waited(method, time.perf_counter() - began_s, has_result=has_result)
         if has_result:
             ref = _answered_ref(connection, call)
@@ -177,7 +182,7 @@ def _start_on_loop(
 
 
 def _answered_ref(connection: EnsembleConnection, call: PendingCall) -> ray.ObjectRef[Any]:
-    """Return a ref of this process for a simple result on an event loop. It is awaited as the gateway's would be."""
+    """Return a taskless ref for a completed call on an event loop. Awaiting it behaves like awaiting a gateway ref."""
     own_refs = connection.own_refs
     assert own_refs is not None
     if call.flags & _TAKES and is_result(call.ending):
@@ -192,9 +197,9 @@ def _answered_ref(connection: EnsembleConnection, call: PendingCall) -> ray.Obje
 def needs_ref_first(call: PendingCall) -> bool:
     """Return whether a call must not be sent before the gateway's task for its ref exists.
 
-    Ray passes the cancellation of an async actor's method on only to the tasks that it has made so far. So a call that
-    was already waiting would stay. Code that blocks is interrupted instead, and may get a cheaper ref. So may a call
-    that takes something, since it follows the cancellation of its task (``_start_on_loop``).
+    Ray propagates the cancellation of an async actor's method only to the tasks that the method has submitted so far.
+    So a call that was already parked would not be cancelled. Blocking code is interrupted instead, and may get a
+    taskless ref. So may an acquire, since it checks for the cancellation of its task (``_start_on_loop``).
     """
     return bool(call.flags & _CANCELLABLE) and asyncio._get_running_loop() is not None
 
@@ -202,14 +207,14 @@ def needs_ref_first(call: PendingCall) -> bool:
 def _start_with_cheapest_ref(
     connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None]
 ) -> ray.ObjectRef[Any]:
-    """Start a call that has all its arguments, and return a ref of this process, or else one of the gateway.
+    """Send a call whose arguments are all ready, and return a taskless ref if possible, or else a gateway ref.
 
-    - A driver's call that cannot wait gets a ref of the driver's at once, which its reply resolves later.
-    - Any other call is given a moment. If a simple result has come by then, the ref is made with that value.
-    - All the rest get the gateway's ref, which is the only kind that ``ray.cancel`` reaches.
+    - A driver's call that can neither park nor acquire gets a taskless ref at once, which its reply resolves later.
+    - Any other call waits briefly. If a simple result arrives in time, a taskless ref is created with that value.
+    - Otherwise the call gets a gateway ref, which is the only kind that ``ray.cancel`` reaches.
     """
     client = connection.client
-    # ``ray.cancel`` has to stop a call that is held back, and reaches only the gateway's refs.
+    # ``ray.cancel`` must be able to stop a call that is held back, and reaches only gateway refs.
     needs_gateway = _method_of(call) in connection.needs_gateway or client.tracker.is_held_back(call)
     if not (call.flags & _CANCELLABLE or is_worker() or needs_gateway) and connection.own_refs is not None:
         return _by_driver(connection, connection.own_refs, call, finished)
@@ -238,7 +243,7 @@ def _handles_of(call: PendingCall) -> list[Any]:
         return []
     kept = handles_in(reply) if mentions_objects(reply.payload) else []
     if (keys := keys_in(reply.payload)) and not is_ray_client():
-        from concoord_ray.on_ray.caller.stored_refs import RefLease  # noqa: PLC0415  # It would slow every first call.
+        from concoord_ray.on_ray.caller.stored_refs import RefLease  # noqa: PLC0415  # Lazy, for a fast first call.
 
         kept.append(RefLease(keys))
     return kept
@@ -260,7 +265,10 @@ def _method_of(call: PendingCall) -> str:
 def _by_driver(
     connection: EnsembleConnection, own_refs: OwnRefs, call: PendingCall, finished: Callable[[], None]
 ) -> ray.ObjectRef[Any]:
-    """Start a driver's call that cannot park, and return a ref that this process resolves when the call ends."""
+    """Send a driver's call that cannot park, and return a taskless ref that is resolved when the call completes.
+
+    A result that turns out not to be simple is put into the object store through the gateway.
+    """
     client = connection.client
     ref = own_refs.new()
     key = ref.binary()
@@ -268,7 +276,7 @@ def _by_driver(
     def store() -> None:
         try:
             gateway = connection.gateway()
-        except Exception as error:  # Any error of Ray too. The ref must resolve all the same.
+        except Exception as error:  # Includes any Ray error. The ref must resolve regardless.
             logger.info("a result of %s is not put into the object store: %s", _method_of(call), error)
             gateway = None
         with own_refs.in_use() as is_open:
@@ -284,7 +292,7 @@ def _by_driver(
         finished()
         if type(call.ending) is Reply and call.ending.outcome is PLAIN:
             own_refs.resolve(key, _value_of(call))
-        else:  # Ray's pickler may take locks.
+        else:  # Ray's pickler may take locks, which must not block the client's event loop.
             client.off_loop(lambda: own_refs.resolve(key, _value_of(call)))
 
     call.on_end = ended
@@ -293,10 +301,10 @@ def _by_driver(
 
 
 def by_gateway(connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None]) -> ray.ObjectRef[Any]:
-    """Return a ref of the gateway for a call. If the call acquires, dropping the ref cancels it."""
+    """Return a gateway ref for a call. For an acquire, dropping the ref or cancelling its await cancels the call."""
     client = connection.client
     drop = partial(client.on_loop, client.tracker.drop, call) if call.flags & _TAKES else None
-    # Ray Client has refs of another class, and does not know their ids at once.
+    # ``AwaitedRef`` does not work with Ray Client, whose refs have another class and get their ids only later.
     if not call.flags & (_TAKES | GIVES_BACK) or connection.relay is not None:
         return _gateways_ref(connection, call, finished, drop)
     result = AwaitedResult(client, call)
@@ -313,7 +321,11 @@ def by_gateway(connection: EnsembleConnection, call: PendingCall, finished: Call
 def _gateways_ref(
     connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None], drop: Callable[[], None] | None
 ) -> ray.ObjectRef[Any]:
-    """Return an ordinary ref that gets a call's ending. ``drop`` is called when the last copy of the ref is gone."""
+    """Return a plain gateway ref for a call's outcome. ``drop`` is called when the last copy of the ref is gone.
+
+    ``finished`` is called once the ref has resolved. With Ray Client, the relay actor in the cluster watches for a
+    drop.
+    """
     client = connection.client
     relay = connection.relay
     gateway = connection.gateway()
@@ -336,10 +348,10 @@ def _gateways_ref(
 
 
 def _is_left_behind(connection: EnsembleConnection, call: PendingCall) -> bool:
-    """Return whether this process has closed its session, and the call goes on, as that of a detached actor would."""
+    """Return whether the call continues after this process has closed its session, like a detached actor's call."""
     if not connection.client.is_closed or call.ending is None or call.about is None:
         return False
-    # An object without a name ends with its job. And only the ensemble's own answer shows that the call has arrived.
+    # An unnamed object is deleted with its job. And only a reply from the ensemble proves that the call has arrived.
     is_lasting = call.about.name is not None and bool(call.flags & MethodFlag.ON_LOOP)
     return is_lasting and is_refused_as(call.ending, OutcomeUnknown)
 
@@ -351,7 +363,10 @@ def _deliver(
     finished: Callable[[], None],
     ref: ray.ObjectRef[Any],
 ) -> Resolved:
-    """Have a call's result go to the gateway's ``ref``. Return the function for when that has resolved."""
+    """Arrange to post a call's result to the gateway task behind ``ref``. Return the callback for its resolution.
+
+    If the ref resolves to an error that hides the result, the callback cancels the call, so that no grant is leaked.
+    """
     client = connection.client
     tracker = connection.client.tracker
     own_refs = connection.own_refs
@@ -359,7 +374,7 @@ def _deliver(
     key = ref.task_id().hex()
 
     def post() -> None:
-        """Send a result with handles by a Ray call. Its token is in a list, or Ray would replace it by its value."""
+        """Post a result that contains handles as a Ray call. The list keeps Ray from resolving the token."""
         assert call.ending is not None
         if relay is not None:
             relay.kept += _handles_of(call)
@@ -383,7 +398,7 @@ def _deliver(
 
 def _is_unseen(error: BaseException | None) -> bool:
     """Return whether ``error``, to which a ref has resolved, hides from the ref's readers that the call got a grant."""
-    # A future of Ray Client has a plain RayTaskError, which is no instance of its cause.
+    # Ray Client's futures raise a plain RayTaskError, which is not an instance of its cause's class.
     if isinstance(error, _UNSEEN) or isinstance(getattr(error, "cause", None), _UNSEEN):
         return True
     return isinstance(error, ray.exceptions.RayError) and not isinstance(error, _SEEN)

@@ -24,7 +24,7 @@ _RAY_CLIENT = "ray://"
 def connect(address: str) -> None:
     """Connect to the cluster at ``address`` ("host:port" or "auto") as a driver, or by Ray Client ("ray://...").
 
-    Raises ConfigurationError if there is no such cluster, or if it refuses this process or has other TLS settings.
+    Raises ConfigurationError if there is no such cluster, or if it refuses this process or has different TLS settings.
     """
     logging.getLogger("ray").setLevel(logging.ERROR)  # Ray's hints would only confuse the user of this command.
     gcs_address = find_cluster(address)
@@ -32,7 +32,7 @@ def connect(address: str) -> None:
         check_tls(Address.parse(gcs_address, 0), is_name_checked=True)
     os.environ.setdefault("RAY_BACKEND_LOG_LEVEL", "fatal")  # The same for Ray's C++ code.
     try:
-        with _muted_stderr():  # Ray's C++ code reports there that its log is off.
+        with _muted_stderr():  # Ray's C++ code would print that its logging is off.
             ray.init(
                 address=gcs_address, namespace=run_plan.NAMESPACE, log_to_driver=False, logging_level=logging.ERROR
             )
@@ -63,8 +63,8 @@ def _muted_stderr() -> Iterator[None]:
 def find_cluster(address: str) -> str:
     """Return the address of the cluster's GCS, or Ray Client's. Raises ConfigurationError if nothing listens there.
 
-    ``ray.init`` would retry a dead address for many minutes. "auto" finds only a cluster in which this user has
-    a node on this machine, because whoever runs a cluster can run code in its drivers.
+    ``ray.init`` would retry a dead address for many minutes. "auto" finds only a cluster in which this user has a node
+    on this machine, because a cluster's operator can run code in its drivers.
     """
     named = os.environ.get("RAY_ADDRESS", "") if address == "auto" else address
     if named.startswith(_RAY_CLIENT):

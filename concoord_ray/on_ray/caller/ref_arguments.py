@@ -1,7 +1,7 @@
-"""Replace the ``ObjectRef``s among the arguments of a call that does not block by their values, as Ray does.
+"""Replace the ``ObjectRef`` arguments of a non-blocking call by their values, as Ray does for a task.
 
-If they are all ready, that happens at once, and the call is like any other. Otherwise the call is held back until they
-are (``client.calls_awaiting_refs``). If a ref has an error, the call is not sent, and ends with that error.
+If all refs are ready, this happens at once. Otherwise the call is held back in the client until they are ready
+(``client.calls_awaiting_refs``). If a ref has an error, the call is not sent, and fails with that error.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from concoord_ray.runtime.pickling.values.arguments import with_advice
 from concoord_ray.runtime.pickling.values.exceptions import encode_exception
 from concoord_ray.runtime.pickling.values.values import encode
 
-#: Takes the values of the refs. Returns them as they are to be sent, and the call's idempotency key.
+#: Maps the values of the refs to their wire form, and to the call's idempotency key.
 Prepare = Callable[[list[Any]], tuple[list[Any], "CallKey | None"]]
 
 
@@ -34,7 +34,7 @@ class RefArguments:
     def __init__(
         self, connection: EnsembleConnection, refs: list[ray.ObjectRef[Any]], handles: list[Any], prepare: Prepare
     ) -> None:
-        """The handles in the refs' values are appended to ``handles``."""
+        """Wrap one call's unresolved ``refs``. Handles that are found in their values are appended to ``handles``."""
         #: Whether the call has its values, or is sure to get them.
         self.is_used = False
         self._connection = connection
@@ -60,11 +60,11 @@ class RefArguments:
             self.begin_when_ready(call)
 
     def fill(self, call: PendingCall) -> bool:
-        """Put the values into the call's command if all refs have one. Return whether they have."""
+        """Put the refs' values into the call's command. Return False if a ref is not ready, or has an error."""
         if not self._connection.are_ready(self._refs):
             return False
         try:
-            # In an async actor ``ray.get`` would warn that it blocks, although the values are there.
+            # In an async actor, ``ray.get`` would warn about blocking, even though the values are ready.
             is_on_loop = asyncio._get_running_loop() is not None
             values = [ref.future().result() for ref in self._refs] if is_on_loop else ray.get(self._refs)
             call.command = self._with_values(call, values)
@@ -75,10 +75,10 @@ class RefArguments:
         return True
 
     def begin_when_ready(self, call: PendingCall) -> None:
-        """Start a call that ``fill`` has not filled."""
+        """Queue a call for which ``fill`` returned False. It is sent once its refs are ready, or gets their error."""
         client = self._connection.client
         self.is_used = True
-        if self._error is not None:  # It ends without being held, and so holds back no other call.
+        if self._error is not None:  # Fail the call without queueing it, so that it delays no later call.
             client.on_loop(client.tracker.complete, call, _as_reply(self._error))
             return
         client.tracker.await_arguments(call)

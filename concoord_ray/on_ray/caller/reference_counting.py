@@ -1,7 +1,9 @@
-"""Keep alive the unnamed objects that handles refer to.
+"""Distributed reference counting for unnamed objects.
 
-A process *keeps* an object when the log records that the process has a handle of it. The ensemble deletes an unnamed
-object when no process or job keeps it and no other object refers to it.
+A process **registers** a reference by logging that it has a handle to the object. A whole Ray job can also be
+registered, and then references the object until the job ends. The ensemble deletes an unnamed object when no process,
+job or other object references it. A handle that Ray pickles carries a **token**: an ObjectRef owned by the sender, who
+stays registered until Ray reports that all copies of the token are gone.
 """
 
 from __future__ import annotations
@@ -32,33 +34,32 @@ from concoord_ray.protocol.commands import OWN, HandleRef, Keep, Keeping
 
 logger = logging.getLogger(__name__)
 
-#: A process that has sent handles to others waits this long before it ends, so that the receivers can keep the objects.
+#: A process that has sent handles waits this long before it exits, so that the receivers can register their references.
 _HANDOVER_S = 0.5
 _POLL_S = 0.002
 
 _numbers = itertools.count(1)
 #: The objects for which this process has sent a token (see ``CountedReference``) that another process may still hold.
 _tokens_out: set[HandleRef] = set()
-#: The ensembles' names and the keepers for which ``watch_end`` was called, each with whether the GCS knows by now.
+#: The (ensemble name, job or process) pairs passed to ``watch_end``, each with whether it is recorded in the GCS yet.
 _watched: dict[tuple[str, str], bool] = {}
 
 
 class CountedReference:
     """Keeps an unnamed object alive. The object's handle, the handle's methods and calls in flight share one.
 
-    A process that has used a handle keeps the object until its last handle is gone; the log records who keeps what
-    (``tables.handle_references``). The creator keeps its object from the beginning, at no extra cost.
+    A process that has used a handle stays registered until its last handle is gone. The log records these references
+    (``tables.handle_references``). The creator is registered by the creation itself, at no extra cost.
 
-    When Ray pickles a handle, a **token** goes with it: an ObjectRef owned by the sending process. The receiver holds
-    the token until it keeps the object itself. Ray counts tokens, also in pending tasks and stored objects, and tells
-    the sender when none is left. The sender may then stop keeping the object.
+    The receiver of a pickled handle holds the token until it has registered. Ray counts tokens, also in pending tasks
+    and stored objects, and notifies the sender when none is left. The sender may then unregister.
 
-    The sender's **job** keeps the object if the sender dies before that, or if Ray stores the handle without counting
-    it, as with the code of a remote function. A receiver of another job may outlive that job, so it records its handle
+    The sender's Ray job references the object if the sender dies before that, or if Ray stores the handle without
+    counting it, as with the code of a remote function. A receiver in another job may outlive that job, so it registers
     at once, and not at its first call.
 
-    The job also keeps what a forked child inherits. Nobody can count handles that are pickled in another way, as to a
-    file. The objects of such handles are kept until they are deleted.
+    The job also references the objects that a forked child inherits. Handles that are pickled in any other way, as to a
+    file, cannot be counted, so their objects live until they are deleted explicitly.
     """
 
     __slots__ = (
@@ -76,16 +77,16 @@ class CountedReference:
 
     def __init__(self, object_id: int, token: Any = None, keeping_job: str = "") -> None:
         self._handle_ref = HandleRef(object_id, 0 if token is None else next(_numbers))
-        #: The token that the handle came with, until this process keeps the object itself.
+        #: The token that came with the handle. It is held until this process has registered.
         self._received_token = token
-        #: The ``Keep`` by which this process records that it has the handle, once that is sent.
+        #: The call that registers this process's reference, once it is sent.
         self._registration: PendingCall | None = None
         #: The token that this process sends to others.
         self._sent_token: Any = None
         self._is_permanent = False
-        #: The job that is known to keep the object until its end.
+        #: The Ray job that is known to reference the object until the job ends.
         self._keeping_job = keeping_job
-        #: Lets the object go when this reference is freed. Once a token was sent, the token's end does that instead.
+        #: Unregisters when this instance is freed. Once a token has been sent, the token's callback does that instead.
         self._finalizer: Finalizer | None = None
         self._pid = os.getpid()
         self._lock = threading.RLock()  # A finalizer may use the same handle.
@@ -102,13 +103,11 @@ class CountedReference:
         return counted_ref
 
     def hold(self, client: Client, *, at_once: bool = False) -> None:
-        """Record in the log that this process has a handle of the object, unless that is recorded already.
+        """Register this process's reference in the log, and drop the received token once that is confirmed.
 
-        This runs before each call, and does not wait for the reply.
-
-        Before the process has a session this does nothing, so a task that makes a single call causes no extra command.
-        The token that came with the handle keeps the object alive meanwhile. ``at_once`` records the handle even
-        without a session, and is used for the handles in a call's result.
+        This runs before each call, and does not wait for the reply. Until the process has a session it does nothing, so
+        that a task that makes a single call costs no extra command. The token keeps the object alive meanwhile.
+        ``at_once`` registers even without a session, and is used for the handles in a call's result.
         """
         if self._received_token is None or self._pid != os.getpid():
             return
@@ -120,12 +119,12 @@ class CountedReference:
                 self._received_token = None
 
     def passed_on(self, connection: Callable[[], EnsembleConnection]) -> tuple[str, Any] | None:
-        """Return this job and the token to put into a pickle of the handle. The token is None if the job keeps it.
+        """Make sure that the object survives while its handle is pickled for another process.
 
-        Return None if the object is kept until it is deleted.
+        Return (this Ray job, the token) for the pickle. The token is None if the job references the object instead.
+        Return None if the pickle cannot be tracked, so that the object now lives until it is deleted explicitly.
 
-        Waits until the ensemble has recorded that the handle is being passed on. Raises QuorumLost if there is no
-        leader: then the handle cannot be passed on.
+        Blocks until the ensemble has logged this. Raises QuorumLost if there is no leader.
         """
         if self._pid != os.getpid():  # A forked child must not touch the lock and the tokens that it has inherited.
             if not self._is_permanent:
@@ -149,10 +148,14 @@ class CountedReference:
         return None if self._is_permanent else (job, self._sent_token)
 
     def _prepare_to_send(self, client: Client, job: str, *, is_counted: bool) -> None:
-        """Record in the log who keeps the object for receivers: a token, the job, or the ensemble itself."""
+        """Log what keeps the object alive for the receivers of a handle, and wait for the reply.
+
+        That is a token if Ray counts the refs in this pickle, else the Ray ``job``, and if that is empty, a permanent
+        reference.
+        """
         token = new_token(partial(_let_go, client, self._handle_ref)) if is_counted else None
         timeout_s = client.boot.config.quorum_timeout_s
-        client.wait_until_open(timeout_s)  # The object is kept in the name of a session, so one must be open.
+        client.wait_until_open(timeout_s)  # References are registered per session, so one must be open.
         keeping = Keeping.FOR_GOOD if token is None else Keeping.GIVES
         if not _is_confirmed(client, _keep(client, keeping, (self._handle_ref,), job), timeout_s):
             raise QuorumLost(
@@ -182,7 +185,7 @@ def token_for(handles: list[Any]) -> Any:
 
 
 def _keep(client: Client, keeping: Keeping, handle_refs: tuple[HandleRef, ...], job: str = "") -> PendingCall:
-    """Send a ``Keep`` command that applies ``keeping`` to these objects, and return the call without waiting for it."""
+    """Send a command that applies ``change`` to the references to these objects. Return the call without waiting."""
     watch_end(client, job)
     call = PendingCall(Keep(OWN, keeping, handle_refs, job=job), flags=GIVES_BACK)
     client.begin(call)
@@ -190,9 +193,9 @@ def _keep(client: Client, keeping: Keeping, handle_refs: tuple[HandleRef, ...], 
 
 
 def watch_end(client: Client, keeper: str) -> None:
-    """Have the ensemble told when a job or a process ends (``cluster.ended_jobs``). An empty name has no effect.
+    """Record a Ray job or process in the GCS, so that ``cluster.ended_jobs`` drops its references when it ends.
 
-    This does not wait for Ray's GCS, since calls go on while that is away.
+    An empty name has no effect. The write happens in the background, since calls must work while the GCS is down.
     """
     if not keeper:
         return
@@ -202,7 +205,7 @@ def watch_end(client: Client, keeper: str) -> None:
         try:
             gcs_notes.mark_keeper(*key, is_keeper=True)
             _watched[key] = True
-        except Exception as error:  # Any error of Ray. The next use tries again.
+        except Exception as error:  # Any Ray error. The next use retries.
             logger.info("the objects of %s may outlive it: %r", keeper, error)
             _watched.pop(key, None)
 
@@ -213,7 +216,7 @@ def watch_end(client: Client, keeper: str) -> None:
 
 
 def _is_confirmed(client: Client, call: PendingCall, timeout_s: float) -> bool:
-    """Wait for a call for ``timeout_s``, not counting a hand-over. Return whether it has got a reply."""
+    """Wait for a call for ``timeout_s``, not counting time spent in a hand-over. Return whether it got a reply."""
     patience = PausingTimeout(timeout_s, client.tracker.is_handing_over)
     while not (call.wait(timeout_s / 10) or patience.is_over()):
         pass
@@ -224,10 +227,10 @@ _counted_refs: WeakSet[CountedReference] = WeakSet()
 
 
 def _let_go(client: Client, handle_ref: HandleRef) -> None:
-    """Tell the ensemble that this process no longer needs an unnamed object.
+    """Unregister this process's reference to an unnamed object.
 
-    Ray calls this when the last copy of the token that this process sent is gone. By then this process has no handle of
-    the object, and every receiver that needs the object has recorded that in the log.
+    Ray calls this when the last copy of the token that this process sent is gone. By then this process has no handle to
+    the object, and every receiver that needs the object has registered.
     """
     _keep(client, Keeping.LETS_GO, (handle_ref,))
     _tokens_out.discard(handle_ref)
@@ -236,8 +239,7 @@ def _let_go(client: Client, handle_ref: HandleRef) -> None:
 def _drop_tokens() -> None:
     """Drop all tokens before the connection to Ray ends.
 
-    Then wait briefly, so that processes that have just received handles can record those handles in the log, and so
-    that ``watch_end`` can finish.
+    Then wait briefly, so that the receivers of recently sent handles can register, and ``watch_end`` can finish.
     """
     for counted_ref in tuple(_counted_refs):
         counted_ref._sent_token = counted_ref._received_token = None
@@ -248,7 +250,7 @@ def _drop_tokens() -> None:
 
 
 def _keep_for_child() -> None:
-    """After a fork, let the job keep this process's unnamed objects, since nobody counts the child's handles."""
+    """After a fork, register the Ray job for all unnamed objects here, since the child's handles are not counted."""
     handle_refs = tuple(counted_ref._handle_ref for counted_ref in tuple(_counted_refs))
     if not handle_refs:
         return
@@ -260,7 +262,7 @@ def _keep_for_child() -> None:
 
 
 def _forget_in_child() -> None:
-    """Forget all counted references in a forked child, which must not touch Ray's references."""
+    """Discard all counted references in a forked child, which must not touch Ray's references."""
     _counted_refs.clear()
     _watched.clear()
     _tokens_out.clear()

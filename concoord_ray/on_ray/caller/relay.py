@@ -1,16 +1,17 @@
 """Reach ensembles from a process that is outside the cluster, and connected to it by Ray Client ("ray://...").
 
-Such a process can only call Ray's tasks and actors. So it starts one actor on the node of Ray Client's server, its
-**relay**, which ends with the connection. The relay does three things:
+Such a process can only call Ray's tasks and actors. So it starts one actor, its **relay**, on the node of Ray Client's
+server. The relay exits with the connection, and does three things:
 
-- It carries the bytes of the client's TCP connections, and never looks into them. So handshake, session, lease and
-  retries are the client's own, as in any process. When the client falls silent its lease ends, though the relay lives.
-  When the relay dies, the connections close, and the client dials again.
+- It tunnels the client's TCP connections as opaque bytes. So the client handles handshake, session, lease and retries
+  as in any process. If the client falls silent, its lease expires even though the relay lives. If the relay dies, the
+  connections close, and the client reconnects.
 - It runs the functions that deal with nodes and members, such as ``init``.
-- It owns the ObjectRefs of acquires, because Ray tells only an owner that a ref was dropped.
+- It owns the ObjectRefs of acquires, which are results of the gateway actor's ``collect`` task. Dropping such a ref
+  cancels the acquire, and Ray reports a drop only to the ref's owner.
 
 Ray Client's calls block, and their callbacks run on the one thread that reads its connection. So each direction of a
-connection has a thread of its own here, and callbacks never call Ray.
+tunnel has a dedicated thread here, and callbacks never call Ray.
 """
 
 from __future__ import annotations
@@ -45,8 +46,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-#: The most bytes in one Ray call. A connection has one such call under way in each direction, so a keepalive waits
-#: behind no more than that.
+#: The maximum bytes in one Ray call. A tunnel has one call in flight per direction, so this bounds a keepalive's delay.
 _PIECE_BYTES = 1 << 20
 _START_TIMEOUT_S = 600.0  # Ray may have to install the job's runtime_env.
 _CLOSE_TIMEOUT_S = 5.0
@@ -62,7 +62,7 @@ class _Streams(NamedTuple):
 
 
 class RelayActor:
-    """The relay's actor. A connection that it does not know, as after a restart, counts as closed."""
+    """The relay's actor. An unknown connection key, as after a restart of the actor, counts as closed."""
 
     def __init__(self) -> None:
         self._streams: dict[str, _Streams] = {}
@@ -80,14 +80,14 @@ class RelayActor:
         return True
 
     async def read(self, key: str) -> bytes:
-        """Wait for bytes from a connection. Return none if it is closed."""
+        """Wait for bytes from a connection. Return ``b""`` if it is closed."""
         try:
             return await self._streams[key].reader.read(_PIECE_BYTES)
         except (KeyError, OSError):
             return b""
 
     async def write(self, key: str, data: bytes) -> bool:
-        """Send bytes over a connection, or close it if there are none. Return whether it is still open."""
+        """Send bytes over a connection, or close it if ``data`` is empty. Return whether it is still open."""
         try:
             if data:
                 self._streams[key].writer.write(data)
@@ -100,14 +100,17 @@ class RelayActor:
         return False
 
     async def run(self, function: Callable[..., Any], *arguments: Any) -> tuple[Any, Exception | None]:
-        """Call a function that is safe to repeat. Return its result and its error, which Ray would wrap."""
+        """Call an idempotent function, and return (result, error). Ray would wrap an error that was raised."""
         try:
             return await asyncio.to_thread(function, *arguments), None
         except Exception as error:
             return None, error
 
     async def collect(self, gateway: Any, is_unseen: Callable[[BaseException | None], bool]) -> list[Any]:
-        """Start a gateway's ``collect``, and return its ref, in a list. ``next_event`` says what becomes of it."""
+        """Start a gateway's ``collect`` task, and return its ref in a list, so that this actor owns the ref.
+
+        The ref's drop and its resolution are queued for ``next_event``.
+        """
         loop = asyncio.get_running_loop()
         events: asyncio.Queue[bool | None] = asyncio.Queue()
 
@@ -133,24 +136,27 @@ class Relay:
     """This process's side of its relay. It is valid for one connection of Ray Client. Thread-safe."""
 
     def __init__(self, leave: Callable[[], None]) -> None:
-        """Start the actor, and wait for it. ``ray.shutdown`` will call ``leave`` first. Raises ConfigurationError."""
+        """Start the relay actor, and wait until it runs. Raises ConfigurationError if it does not start.
+
+        ``leave`` is called at ``ray.shutdown``, while the tunnels still work, so that sessions can be closed.
+        """
 
         def close() -> None:
-            """Wait for the threads that call the actor. A later call would end Ray Client's next connection."""
+            """Wait for the tunnel threads. A later call of the actor would break Ray Client's next connection."""
             leave()
             deadline_s = time.monotonic() + _CLOSE_TIMEOUT_S
             while self._carried and not self.is_lost and time.monotonic() < deadline_s:
                 time.sleep(0.005)
             self._is_closed = True
 
-        #: Whether Ray Client has given its connection up, and not because of ``ray.shutdown``.
+        #: Whether Ray Client has lost its connection, other than by ``ray.shutdown``.
         self.is_lost: bool = False
         self._is_closed = False
         #: The keys of the connections whose threads still call the actor.
         self._carried: set[str] = set()
         before_client_closes(close)
         self.connection_id = connection_id()
-        #: The handles in the results of ``.remote()``. Ray Client does not say when a ref is gone, so they stay.
+        #: The handles in results of ``.remote()``. They are retained, since Ray Client does not report dropped refs.
         self.kept: list[Any] = []
         here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
         options = {"max_restarts": -1, "max_concurrency": _MAX_CONCURRENCY, "enable_task_events": False}
@@ -184,9 +190,11 @@ class Relay:
         return ref
 
     def follow(self, key: str, resolved: Resolved, dropped: Callable[[], None], run: Callable[[Any], None]) -> None:
-        """Report what becomes of a ref from ``collect``, whose ``hex()`` is ``key``. ``run`` runs what may block.
+        """Watch the ref from ``collect`` whose ``hex()`` is ``key``, and call ``dropped`` and ``resolved`` accordingly.
 
-        If the relay dies, so does the ref. It counts as dropped then, and not as unseen: it may have been read.
+        ``run`` moves a blocking call off Ray Client's callback thread. If the relay dies, the ref is lost too. It then
+        counts as dropped, but not as unseen (resolved without any reader learning of its grant), since it may have been
+        read.
         """
 
         def report(event: Future[bool | None]) -> None:
@@ -202,15 +210,15 @@ class Relay:
         self._actor.next_event.remote(key).future().add_done_callback(report)
 
     def connect(self, address: Address) -> socket.socket:
-        """Return a socket that leads to an address in the cluster, without blocking. It closes if nobody is there."""
+        """Return a socket tunnelled to an address in the cluster, without blocking. It closes if connecting fails."""
         near, far = socket.socketpair()
         near.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _PIECE_BYTES)
-        far.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _PIECE_BYTES)  # On macOS, this one counts.
+        far.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _PIECE_BYTES)  # On macOS, the receive buffer is the limit.
         in_background(self._carry, far, address, secrets.token_hex(8))
         return near
 
     def _carry(self, far: socket.socket, address: Address, key: str) -> None:
-        """Carry bytes both ways until either side closes."""
+        """Open a connection on the relay, and copy bytes between it and the socket ``far`` until either side closes."""
 
         def download() -> None:
             with contextlib.suppress(OSError):  # The client has closed its end.
@@ -241,7 +249,7 @@ class Relay:
             return None
 
     def _wait(self, method: Any, *arguments: Any, **keywords: Any) -> Any:
-        """Call a method, and wait by a future. ``ray.get`` would take one of 100 threads that all clients share."""
+        """Call an actor method, and wait on its future. ``ray.get`` would occupy one of the server's 100 threads."""
         try:
             return method.remote(*arguments, **keywords).future().result()
         except ConnectionError:
@@ -250,7 +258,7 @@ class Relay:
 
 
 def _receive(sock: socket.socket) -> bytes:
-    """Wait for bytes. Return none if the other end is closed."""
+    """Wait for bytes. Return ``b""`` if the other end is closed."""
     try:
         return sock.recv(_PIECE_BYTES)
     except ConnectionResetError:
@@ -264,10 +272,10 @@ def _hang_up(sock: socket.socket) -> None:
 
 
 def still_encoded(result: Result, token: object) -> Any:
-    """Return what Ray Client's server passes on for the value or the error of a ref.
+    """In Ray Client's server, wrap the value or the error of a ref so that it passes through without being decoded.
 
-    The server unpickles each value, and pickles it again. If it decoded ours, the client would get instances of copies
-    of its classes, and the server would hold its handles.
+    The server unpickles each value, and pickles it again. If it decoded our results, the client would get instances of
+    copies of its classes, and the server would hold the client's handles.
     """
     return Encoded(result, token) if result.outcome == Outcome.VALUE else _PassedCause(Encoded(result, token))
 
@@ -276,7 +284,7 @@ class _PassedCause(Exception):
     """The cause of a RayTaskError in the server. In the client it is unpickled as the method's exception."""
 
     def __new__(cls, first: Any) -> Any:
-        """``ray.get`` derives a class from this one and RayTaskError. Leave that to the client, which has the cause."""
+        """``ray.get`` derives a class from this class and RayTaskError. Defer that to the client, with the cause."""
         return super().__new__(cls) if cls is _PassedCause else _PassedError(first, cls.__str__(first))
 
     def __reduce__(self) -> Any:
@@ -284,7 +292,7 @@ class _PassedCause(Exception):
 
 
 class _PassedError(Exception):
-    """An error of ``ray.get`` in the server. The client unpickles it as what it would raise in a driver."""
+    """An error of ``ray.get`` in the server. The client unpickles it as the error that a driver would get."""
 
     def __reduce__(self) -> Any:
         return _as_ray_raises, self.args

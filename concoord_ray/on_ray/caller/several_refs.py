@@ -1,7 +1,7 @@
 """The refs of a call with Ray's option ``num_returns``: one for each item of its result.
 
-The ensemble knows nothing of this. The caller takes the result apart, so that the reader of a small item need not load
-a large one. Each item is the result of a *part*: a ``PendingCall`` that is never sent, and has an ordinary ref.
+The ensemble returns a single result. The caller splits it, so that the reader of a small item need not load a large
+item. Each item is the result of a **part**: a ``PendingCall`` that is never sent, and has an ordinary ref.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from concoord_ray.runtime.safe_repr import identity
 def start_for_refs(
     connection: EnsembleConnection, call: PendingCall, handles: list[Any], arguments: RefArguments | None, *, count: int
 ) -> list[ray.ObjectRef[Any]]:
-    """Do what ``start_for_ref`` does, and return ``count`` refs. Cancelling any of them cancels the call."""
+    """Start a call, and return ``count`` refs, one for each item of its result. Cancelling any ref cancels the call."""
     client = connection.client
     connection.check_has_ray()
     client.check_open()
@@ -55,9 +55,10 @@ def start_for_refs(
 
 
 class _SplitCall:
-    """The parts of one call. This lives, and keeps ``handles``, until all their refs have resolved."""
+    """The parts of one call. It holds ``handles`` until the refs of all parts have resolved."""
 
     def __init__(self, connection: EnsembleConnection, call: PendingCall, handles: list[Any], count: int) -> None:
+        """Create ``count`` parts, which complete when ``call`` does."""
         self._connection = connection
         self._client = connection.client
         self._call = call
@@ -66,9 +67,9 @@ class _SplitCall:
         self._unresolved = set(self._parts)
         self._span = call.start_span()
         self._local_refs: list[ray.ObjectRef[Any]] = []
-        if (make_ref := connection.make_ref) is not None:  # A local ensemble makes refs before the call starts.
+        if (make_ref := connection.make_ref) is not None:  # ``testing.local()`` creates refs before the call starts.
             self._local_refs = [make_ref(part, partial(self._resolved, part)) for part in self._parts]
-            # The call gets one too, or the ensemble's clock would think that its caller blocks.
+            # The call gets a ref too. Otherwise the test's virtual clock would assume that the caller is blocked.
             self._ref_of_call = make_ref(call, lambda: None)
         call.on_end = self._ended
 
@@ -94,7 +95,7 @@ class _SplitCall:
             self._handles += handles_in(reply)
         try:
             replies = [Reply(0, 0, Outcome.VALUE, item) for item in _pickled_items(reply, len(self._parts))]
-        except Exception as error:  # As in Ray, every ref gets it.
+        except Exception as error:  # As in Ray, every ref gets the error.
             replies = [Reply(0, 0, Outcome.RAISED, encode_exception(error))] * len(self._parts)
         for part, of_part in zip(self._parts, replies, strict=True):
             self._client.on_loop(part.end, of_part)
@@ -115,7 +116,7 @@ class _SplitCall:
 
 
 class _AsSent:
-    """Stands for the value that ``make`` would return, and is pickled as that has come."""
+    """Stands in for the result of ``make(*arguments)``, and is pickled as that call without making it."""
 
     def __init__(self, make: Callable[..., Any], *arguments: Any) -> None:
         self._reduced = make, arguments
@@ -124,12 +125,15 @@ class _AsSent:
         return self._reduced
 
 
-#: Only an item's reader makes its refs. A ref that was made here would no longer name the dispatcher that keeps it.
+#: Nested refs pass through unopened. A ref that was rebuilt here would no longer name the dispatcher that pins it.
 _REFS_AS_SENT = {pickled_name(make): partial(_AsSent, make) for make in (arriving_ref, awaited_actor)}
 
 
 def _pickled_items(reply: Reply, count: int) -> list[bytes]:
-    """Return each item of a result as a replica would have pickled it. Raises ValueError unless there are ``count``."""
+    """Split a reply into ``count`` separately pickled items. Raises ValueError if the number of items differs.
+
+    Handles and refs are decoded as stand-ins, so that they are pickled again exactly as a replica would pickle them.
+    """
     stand_ins: dict[object, tuple[str, ObjectInfo]] = {}
 
     def in_place_of_handle(ensemble: str, info: ObjectInfo) -> object:

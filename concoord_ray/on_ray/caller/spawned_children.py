@@ -28,7 +28,7 @@ def _inherited_settings() -> dict[str, Any]:
 
 
 def pass_address_to_children() -> None:
-    """Have each later child get this process's address of Ray. A child that has not joined yet passes its own on."""
+    """Pass this process's Ray address to all later children. A child that has not joined forwards its parent's."""
     _inherited_settings().setdefault(_ADDRESS, _ClusterAddress())
 
 
@@ -36,7 +36,7 @@ def join_parents_cluster() -> None:
     """Connect to Ray, if this is a spawned child that has an address and is not connected."""
     address = _inherited_settings().get(_ADDRESS)
     if type(address) is str and address and not worker_id():
-        # At the top, this import would slow every first call.
+        # Imported lazily, to keep a process's first call fast.
         from concoord_ray.on_ray.caller.ray_connection import connect  # noqa: PLC0415
 
         connect(address)

@@ -1,12 +1,14 @@
 """Pass ``ObjectRef``s into the replicated state and out of it, and keep their values alive on the way.
 
-Ray frees a value when no process has a ref of it, and executors are no processes of Ray. So a dispatcher has the ref in
-their place, until some seconds after the state has last had it (``dispatcher.shelf``).
+Ray frees a value when no process has a ref to it, and the executors that hold the state are not Ray workers. So a
+**dispatcher**, a per-job actor, holds each ref on their behalf under a string key, until some seconds after the state
+last contained it (``dispatcher.ref_store``).
 
-- **Going in,** the caller **deposits** the ref with its job's dispatcher, again and again until its call has ended.
-- **Coming out,** the reader makes a ref from plain data. It cannot wait for anything, as Ray may be unpickling on its
-  own thread. Just afterwards it **borrows** the same ref from the dispatcher, which tells Ray's owner of this reader.
-- The result of a ``.remote()`` may be read much later. Until its ref is gone, the caller has a ``RefLease``.
+- **Going in,** the caller **deposits** the ref with its job's dispatcher, and renews the deposit until its call ends.
+- **Coming out,** the reader rebuilds a ref from plain data. It must not block, since Ray may be unpickling on its own
+  thread. A background thread then **borrows** the same ref from the dispatcher, which registers the reader with the
+  ref's owner.
+- The result of a ``.remote()`` may be read much later. Until its ref is gone, the caller renews a ``RefLease``.
 """
 
 from __future__ import annotations
@@ -40,29 +42,33 @@ from concoord_ray.runtime.pickling.values.unpickling import why_unreadable
 
 logger = logging.getLogger(__name__)
 
-#: How often deposits and leases are renewed. The dispatcher waits several times as long.
+#: How often deposits and leases are renewed. The dispatcher's grace period is several times as long.
 _RENEW_S = 0.5
 #: How long a caller waits for a dispatcher that is starting, and how long a reader keeps trying to borrow.
 _PATIENCE_S = 60.0
 
 
 def describe(ref: Any, job: str | None = None) -> SentRef:
-    """Return a ref as the replicas store it. The dispatcher of ``job``, by default this one, is to keep its value."""
+    """Return a ref in the form that replicas store. The dispatcher of ``job``, by default this job, is to hold it."""
     place = place_of(ref)
     key = str(RefKey(own_job() if job is None else job, "", ref.hex()))
     return SentRef(key, RefResult(ResultKind.STORED, encode_message(place), key))
 
 
 def deposit(ensemble_name: str, refs: dict[str, Any]) -> None:
-    """Have this job's dispatcher keep the values of refs, given by their keys."""
+    """Have this job's dispatcher hold these refs, given by their keys, so that Ray does not free their values."""
     connection = connection_to(ensemble_name)
-    if not all(map(is_owned_here, refs.values())):  # Such a value must live even if this process dies after the call.
+    if not all(map(is_owned_here, refs.values())):  # Wait, since such a value must survive if this process dies.
         start_dispatcher(connection.plan, own_job()).keep.remote(refs).future().result(_PATIENCE_S)
     _COURIER.add(_Deposit(connection, refs))
 
 
 def rebuild(sent: SentRef) -> Any:
-    """Return an ``ObjectRef`` for a ref of the replicated state, without waiting for any other worker."""
+    """Return an ``ObjectRef`` for a ref from the replicated state, without waiting for any other worker.
+
+    The result of an unfinished call is fetched through its dispatcher, and a result in the log is ``ray.put`` again. A
+    value in the object store gets a rebuilt ref, which is borrowed in the background.
+    """
     key = RefKey.parse(sent.key)
     if sent.result is None:
         if is_ray_client():
@@ -80,7 +86,7 @@ def rebuild(sent: SentRef) -> Any:
 
 
 def value_of(result: RefResult) -> Any:
-    """Return the value of a result that has one, or its error as one of Ray's. ``ray.get`` raises such a value."""
+    """Unpickle a result from the log. An error is returned as a Ray error, which ``ray.get`` raises from a ref."""
     try:
         value = CalleesTypes().load(result.payload, calls.make_handle)
     except Exception as error:  # User code may raise anything.
@@ -89,14 +95,14 @@ def value_of(result: RefResult) -> Any:
 
 
 def as_error_of_ray(error: BaseException, traceback: str = "") -> BaseException:
-    """Return an exception as one of Ray's."""
+    """Wrap an exception in a ``RayTaskError``, unless it is a Ray error already."""
     if isinstance(error, ray.exceptions.RayError):
         return error
     return ray.exceptions.RayTaskError("", traceback or f"{type(error).__name__}: {error}", error)
 
 
 def lost_error(key: str) -> BaseException:
-    """Return the error for a value that has ended with its cluster or its dispatcher."""
+    """Return the error for a value that was lost with its cluster or its dispatcher."""
     origin = (
         "a process that is gone, or in another cluster. concoord_ray replicates a ref, and not its value: a result of "
         "100 kB or more that no method has awaited is lost with its dispatcher, and its task does not run again. If "
@@ -106,7 +112,7 @@ def lost_error(key: str) -> BaseException:
 
 
 class _Wrapped(NamedTuple):
-    """Becomes its value when it is unpickled. ``ray.put`` refuses a bare ref."""
+    """Unpickles as its ``value``. This works around ``ray.put`` refusing a bare ref."""
 
     value: Any
 
@@ -115,7 +121,7 @@ class _Wrapped(NamedTuple):
 
 
 class RefLease:
-    """Has the dispatchers keep the values of some keys, for as long as this object exists."""
+    """Keeps the dispatchers holding the refs with these keys, for as long as this object exists."""
 
     def __init__(self, keys: list[str]) -> None:
         self.keys = keys
@@ -126,19 +132,19 @@ class RefLease:
 class _Deposit:
     connection: EnsembleConnection
     refs: dict[str, Any]
-    #: Its call may not have begun yet.
+    #: Set until the first renewal, since the call that carries the refs may not have started yet.
     is_new: bool = True
 
 
 class _Borrowing(NamedTuple):
     key: str
-    #: It is kept until Ray knows of it, so that Ray also learns of those to whom it was passed on.
+    #: Held until the owner knows of this borrower, so that the owner also learns of the processes it was passed on to.
     ref: Any
     until_s: float
 
 
 class _Courier:
-    """Makes this process's calls of dispatchers, on a thread that runs only while there is something to renew."""
+    """Renews deposits and leases, and borrows refs, on a thread that runs only while there is such work."""
 
     def __init__(self) -> None:
         self._added: deque[Any] = deque()
@@ -148,32 +154,33 @@ class _Courier:
         self._deposits: list[_Deposit] = []
         self._borrowings: list[_Borrowing] = []
         self._leases: list[weak_reference[RefLease]] = []
-        #: The calls that have yet to return. There is at most one of a kind for each dispatcher.
+        #: The calls in flight. Each dispatcher has at most one of each kind.
         self._keeping: dict[EnsembleConnection, ray.ObjectRef[Any]] = {}
         self._lending: dict[Any, ray.ObjectRef[Any]] = {}
 
     def add(self, errand: _Deposit | _Borrowing | weak_reference[RefLease]) -> None:
-        """Take up an errand. This never blocks."""
+        """Add a deposit, borrowing or lease, and start the thread if needed. This never blocks."""
         self._added.append(errand)
         if self._is_running.acquire(blocking=False):
             before_disconnect(self.drop_all)
             in_background(self._run)
 
     def drop_all(self) -> None:
-        """Forget all errands, since this process is leaving Ray."""
+        """Discard all work, since this process is disconnecting from Ray."""
         if self._in_round.acquire(timeout=10 * _RENEW_S):
             for errands in (self._added, self._deposits, self._borrowings, self._leases, self._keeping, self._lending):
                 errands.clear()
             self._in_round.release()
 
     def _run(self) -> None:
+        """The background thread: periodically renew deposits and leases and borrow refs. Exit when none are left."""
         while True:
             with self._in_round:
                 try:
                     self._sort_added()
                     self._renew_deposits()
                     self._borrow()
-                except Exception as error:  # Ray raises various errors while its GCS is away.
+                except Exception as error:  # Ray raises various errors while its GCS is down.
                     logger.info("cannot reach the dispatcher that keeps the values of refs; trying again: %r", error)
             time.sleep(_RENEW_S)
             if not (self._deposits or self._borrowings or self._leases or self._keeping or self._lending):
@@ -188,7 +195,11 @@ class _Courier:
             by_kind.get(type(errand), self._leases).append(errand)
 
     def _renew_deposits(self) -> None:
-        """Deposit the refs of all calls that were unfinished in the last round."""
+        """Deposit all pending refs again, with at most one request in flight per connection.
+
+        A deposit is dropped after this renewal if no unfinished call contains its refs. It stays if its call may not
+        have been sent yet: the deposit is new, or a window of in-flight calls is full.
+        """
         self._keeping = {connection: call for connection, call in self._keeping.items() if not _has_ended(call)}
         by_connection = defaultdict(list)
         for errand in self._deposits:
@@ -211,12 +222,12 @@ class _Courier:
         self._deposits = remaining
 
     def _borrow(self) -> None:
-        """Ask for the refs that are not borrowed yet, and renew the leases. A deposit may still be on its way."""
+        """Poll the dispatchers for the refs that are not borrowed yet, whose deposit may be late, and renew leases."""
         lent: set[str] = set()
         for dispatcher, call in list(self._lending.items()):
             if _has_ended(call):
                 del self._lending[dispatcher]
-                if call.future().exception() is None:  # Otherwise that dispatcher has ended for good.
+                if call.future().exception() is None:  # Otherwise that dispatcher is permanently dead.
                     lent.update(ray.get(call))
         now_s = time.monotonic()
         self._borrowings = [errand for errand in self._borrowings if errand.key not in lent and now_s < errand.until_s]

@@ -1,11 +1,12 @@
-"""The Ray actors around the ensemble's roles, and the options with which they are created.
+"""The Ray actors that host the ensemble's roles, and the options with which they are created.
 
-The actors are named, detached and restarted by Ray. The constructor argument is all that an actor needs to start again
-on any node, and is so small that Ray keeps it inline. The actor imports the installed package, so its code does not
-depend on the job that created it.
+The roles are acceptor, replica, registry (which publishes the members' addresses) and gateway (a per-node actor whose
+tasks back the ``ObjectRef``s of ``.remote()``). The actors are named, detached and restarted by Ray. The constructor
+argument is all that an actor needs to restart on any node, and is small enough for Ray to keep inline. The actor
+imports the installed package, so its code does not depend on the job that created it.
 
-A process of another release unpickles these classes when it looks an actor up, and with them the names of all their
-methods. So the classes stay in this module, and no method is added or renamed.
+A process of another release unpickles these classes when it looks an actor up, including the names of all their
+methods. So the classes must stay in this module, and no method may be added or renamed, not even a private one.
 """
 
 from __future__ import annotations
@@ -63,13 +64,13 @@ if TYPE_CHECKING:
     from concoord_ray.storage.archive.manifest import Successor
 
 
-#: A function that creates the reconciler if there is none. Registries call this function regularly.
+#: A function that creates the reconciler if there is none. Registries call it periodically.
 Revive = Callable[[Plan], object]
 
 
 logger = logging.getLogger(__name__)
 
-#: The concurrency group (an event loop of its own) that answers ``describe``.
+#: The concurrency group (a separate event loop) that serves ``describe``.
 _STATUS = "status"
 #: A member that has left the ensemble exits after this time, unless its actor has been killed by then.
 _KILLED_WITHIN_S = 10.0
@@ -109,7 +110,7 @@ def _prepare_temp_dir(boot: Boot, node_id: str) -> tuple[str, str]:
     """
     if boot.config.storage or boot.role not in (Role.ACCEPTOR, Role.REPLICA):
         return "", ""
-    from concoord_ray.storage.disk import temp_storage  # noqa: PLC0415  # It would slow every first call.
+    from concoord_ray.storage.disk import temp_storage  # noqa: PLC0415  # Lazy, to keep the first call fast.
 
     ask: Any = ray.nodes  # It has no types.
     nodes = {node["NodeID"]: node for node in ask()}
@@ -123,7 +124,7 @@ def _prepare_temp_dir(boot: Boot, node_id: str) -> tuple[str, str]:
 
 
 async def _find_process_info(boot: Boot, host: str, ports: tuple[int, ...]) -> ProcessInfo:
-    """Ask Ray about this process and its node. The requests that block run in threads."""
+    """Ask Ray about this process and its node, for the role's constructor. Blocking requests run in threads."""
     context = ray.get_runtime_context()
     with warnings.catch_warnings():  # Ray's own code warns in ``was_current_actor_reconstructed``.
         warnings.simplefilter("ignore", DeprecationWarning)
@@ -149,24 +150,25 @@ def _allowed_ports(config: Config) -> Sequence[int]:
 
 
 def _encoded_report(make_report: Callable[[], object]) -> bytes:
-    """Make and encode a report beside the role's thread, which may change a dict or a deque while this reads it."""
+    """Build and encode a report without locking. Retry if the role's thread changes a dict or deque meanwhile."""
     for _ in range(_REPORT_RETRIES):
-        with contextlib.suppress(RuntimeError):  # One with another cause comes again below.
+        with contextlib.suppress(RuntimeError):  # An error with another cause is raised again below.
             return msgspec.msgpack.encode(make_report())
     return msgspec.msgpack.encode(make_report())
 
 
 class RoleActor:
-    """The Ray actor around one role.
+    """The Ray actor that hosts one role.
 
     Ray does not restart an actor whose constructor has raised. So when a role cannot start, usually because of its
-    disk, the constructor returns, the actor tries again in the background, and ``describe`` returns the reason.
+    disk, the constructor returns, the actor retries in the background, and ``describe`` returns the reason.
 
     Every caller imports this module, to ask the registries' actors for addresses. So modules that only a member needs
     are imported inside the methods.
     """
 
     async def __init__(self, boot: bytes, revive: Revive | None = None) -> None:  # type: ignore[misc]  # Ray awaits it.
+        """Set up the process and its background tasks, and start the role that the encoded ``Boot`` describes."""
         decoded = msgspec.msgpack.decode(boot, type=Boot)
         host = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
         reservation, ports = reserve(host, _allowed_ports(decoded.config))  # As early as possible.
@@ -178,7 +180,7 @@ class RoleActor:
 
         raise_priority()
         CONSOLE.take_over()
-        gc.freeze()  # Each full collection would spend 15 ms on the modules of Ray, the first while the role starts.
+        gc.freeze()  # Each full collection would spend 15 ms on Ray's modules, the first one during the role's start.
         config = decoded.config
         self._log = ProcessLog(
             f"{decoded.role} {decoded.index} of {decoded.name}", level=config.log_level, log_to=config.log_to
@@ -197,7 +199,7 @@ class RoleActor:
         self._reporting = loop.create_task(report_starvation(decoded, self._process.node_id))
         if revive is not None:  # Only registries get it.
             self._keeping = loop.create_task(_keep_reconciler(Plan.of(decoded), revive))
-            if not self._process.is_restarted:  # If a trial ends the process, it does so only once.
+            if not self._process.is_restarted:  # If the self-test crashes the process, it does so only once.
                 threading.Thread(target=_try_ray, name="concoord-trial", daemon=True).start()
         with reservation:
             is_started = await self._start(decoded, self._process)
@@ -205,7 +207,7 @@ class RoleActor:
             self._starting = loop.create_task(self._keep_starting(decoded, self._process))
 
     async def _start(self, boot: Boot, process: ProcessInfo) -> bool:
-        """Try once to start the role, and return whether it has started."""
+        """Try once to start the role and its metrics export. On failure, record the fault and return False."""
         from concoord_ray.on_ray.cluster.metrics_export import Exporter, with_limits  # noqa: PLC0415
         from concoord_ray.on_ray.cluster.records.gcs_reports import report_start  # noqa: PLC0415
 
@@ -232,6 +234,7 @@ class RoleActor:
         return True
 
     async def _keep_starting(self, boot: Boot, process: ProcessInfo) -> None:
+        """Retry starting the role, with exponential backoff, until it succeeds."""
         backoff = Backoff(boot.config.disk_retry_s / 8, boot.config.disk_retry_s)
         is_started = False
         while not is_started:
@@ -243,8 +246,8 @@ class RoleActor:
     async def describe(self) -> bytes:
         """Return this member's encoded ``MemberReport``, or an encoded text that says why it cannot serve.
 
-        It runs on a loop of its own, so it answers even while user code blocks the role's loop. It returns the fault
-        and does not raise it, because Ray prints the traceback of an exception that nobody fetches.
+        It runs on a separate event loop, so it replies even while the role's loop is blocked. It returns the fault
+        instead of raising it, because Ray prints the traceback of an exception that nobody fetches.
         """
         if self._role is None:
             return msgspec.msgpack.encode(self._fault)
@@ -263,15 +266,14 @@ class RoleActor:
         return self._log.read(after, level)
 
     async def announce_view(self) -> None:
-        """Tell this member that the first view has been decided, so that it reads the view from the GCS now."""
+        """Notify this member that the first view is decided, so that it reads the view from the GCS now."""
         self._discovery.view_announced.set()
 
     async def stop(self) -> None:
-        """Leave the ensemble for good: stop all communication now, since the process takes a while to end.
+        """Leave the ensemble permanently. Stop all communication now, since the process takes a while to exit.
 
-        The process that calls this method kills the actor next. If that process is interrupted or dies first, the
-        actor's process ends by itself after a timeout, and Ray restarts it as an ordinary member. Otherwise an actor
-        that never answers would block the member's name.
+        The caller kills the actor next. If the caller is interrupted or dies first, this process exits after a timeout,
+        and Ray restarts it as an ordinary member. Otherwise an unresponsive actor would block the member's name.
         """
         if self._role is None:
             return
@@ -287,22 +289,25 @@ class RoleActor:
         await self.delete_temp_data(of_all=False)
 
     async def delete_temp_data(self, *, of_all: bool) -> None:
-        """Delete this member's data in Ray's session folder; with ``of_all``, those of the run's other members too."""
+        """Delete this member's data in Ray's session folder, or with ``of_all`` the data of all the run's members."""
         if self._process.temp_dir:
-            # At the top, this import would slow every first call.
+            # Imported lazily, to keep a caller's first call fast.
             from concoord_ray.storage.disk.temp_storage import delete  # noqa: PLC0415
 
             own = self._boot.data_directory(self._process.temp_dir)
             await asyncio.to_thread(delete, own.parent if of_all else own, self._process.shared_memory)
 
     async def save(self, slot: int) -> None:
-        """Bring this acceptor's or replica's disk up to date for an orderly stop, with all slots below ``slot``."""
+        """Persist all slots below ``slot`` on this acceptor's or replica's disk, for a graceful shutdown."""
         if self._role is not None and self._role.messenger.fault is None:
             await cast("AcceptorRole | ReplicaRole", self._role).save(slot)
 
     async def retire_data(self) -> None:
-        """Set aside the data that former members with this role left on this node, so that a restart ignores them."""
-        # At the top, this import would slow every first call.
+        """Move away the data that replaced members with this role left on this node, so that a restart ignores them.
+
+        A member that moves to another node gets a new index, so the indices that the layout no longer lists are stale.
+        """
+        # Imported lazily, to keep a caller's first call fast.
         from concoord_ray.storage.disk.acceptor_storage import retire_data  # noqa: PLC0415
 
         boot = self._boot
@@ -314,13 +319,13 @@ class RoleActor:
         indices = {boot.index, *replaced} - in_layout
         try:
             await asyncio.to_thread(retire_data, boot.data_directory().parent, boot.role, indices)
-        except StorageError as error:  # Nobody needs these data.
+        except StorageError as error:  # Harmless, since no member needs these data.
             logger.warning("data of a former member of %r stay where they are: %s", boot.name, error)
 
 
 def _try_ray() -> None:
-    """Record what does not work with this version of Ray, for ``init`` and ``status``."""
-    # At the top, this import would slow every first call.
+    """Test the package's assumptions about Ray's internals, and record the failures for ``init`` and ``status``."""
+    # Imported lazily, to keep a caller's first call fast.
     from concoord_ray.on_ray.ray_private.self_test import find_losses  # noqa: PLC0415
 
     losses = find_losses(look_for_autoscaler)
@@ -331,8 +336,8 @@ def _try_ray() -> None:
 
 
 async def _keep_trimming() -> None:
-    """Keep the memory of dropped slots and snapshots for the next ones, and regularly return it to the system."""
-    from concoord_ray.interpreter import allocator  # noqa: PLC0415  # It would slow every first call.
+    """Let the allocator reuse the memory of freed slots and snapshots, and periodically return it to the system."""
+    from concoord_ray.interpreter import allocator  # noqa: PLC0415  # Lazy, to keep the first call fast.
 
     allocator.keep_until_trimmed()
     trimmer = allocator.Trimmer()
@@ -350,12 +355,12 @@ async def _keep_reconciler(plan: Plan, revive: Revive) -> None:
         try:
             if await asyncio.to_thread(gcs.is_running, plan):
                 await asyncio.to_thread(revive, plan)
-        except Exception as error:  # Ray raises various errors while its GCS is away.
+        except Exception as error:  # Ray raises various errors while its GCS is down.
             logger.warning("cannot ask Ray for the reconciler of %r (%s); trying again", plan.name, error)
 
 
 class ReplicaActor(RoleActor):
-    """The Ray actor around a replica."""
+    """The Ray actor that hosts a replica."""
 
     async def __init__(self, boot: bytes, revive: Revive | None = None) -> None:  # type: ignore[misc]
         #: For each replay in progress, the number of slots that it has executed.
@@ -365,18 +370,21 @@ class ReplicaActor(RoleActor):
             self._waking = asyncio.get_running_loop().create_task(self._keep_waking())
 
     async def _keep_waking(self) -> None:
-        """Wake the controller when clients come to a guest's replica, since the owner has then released the archive."""
+        """Wake the hand-over controller whenever clients contact this standby replica: the archive was released."""
         is_called = (await self._replica()).seeding.is_called
         while await is_called.wait():
             is_called.clear()
             try:
                 if controller := await asyncio.to_thread(find_actor, Plan.of(self._boot).controller_name):
                     controller.wake.remote()
-            except Exception as error:  # Ray raises various errors while its GCS is away.
+            except Exception as error:  # Ray raises various errors while its GCS is down.
                 logger.info("cannot wake the controller (%s); it looks by itself soon", error)
 
     async def replay(self, key: str, saved: SavedState, timeout_s: float) -> bytes:
-        """Replay ``saved`` on another thread, and return the resulting snapshot. The replica's state is not changed."""
+        """Replay a saved log for a restore, and return the resulting snapshot. The replica's own state is unchanged.
+
+        ``key`` identifies this replay in ``replayed_slots``, which reports its progress.
+        """
         from concoord_ray.roles.supervision.replay import replay  # noqa: PLC0415
 
         work = replay(self._boot, saved, functools.partial(self._replays.__setitem__, key))
@@ -398,19 +406,19 @@ class ReplicaActor(RoleActor):
         return await (await self._replica()).snapshot(applied_slot)
 
     async def seed(self, snapshot: bytes) -> None:
-        """Load the snapshot from which a recovered ensemble begins."""
+        """Load the bootstrap snapshot, from which a new run begins."""
         await (await self._replica()).seed(snapshot)
 
     async def expect_seed(self, after_manifest: int) -> None:
-        """Have clients wait, because this run is getting its state, and is to claim the archive after this manifest."""
+        """Keep clients waiting: this run is being bootstrapped, and will claim the archive after this manifest."""
         await (await self._replica()).seeding.expect(after_manifest)
 
     async def stop_serving(self) -> int:
-        """Stop serving clients for good, and return the slot below which this replica may have answered calls."""
+        """Stop serving clients permanently, and return the slot below which this replica may have answered calls."""
         return 0 if self._role is None else cast("ReplicaRole", self._role).stop_serving()
 
     async def end_run(self, successor: Successor | None) -> None:
-        """Stop serving for good, and release the archive, to ``successor`` if one is given."""
+        """Stop serving permanently, and release the archive, to ``successor`` if one is given."""
         (await self._replica()).end_run(successor)
 
     async def archive_snapshot(self, slot: int) -> None:
@@ -418,7 +426,7 @@ class ReplicaActor(RoleActor):
         (await self._replica()).archive_snapshot(slot)
 
     async def hand_over(self, index: int) -> bool:
-        """Pass the leadership to the replica at ``index``, and return whether that was possible."""
+        """Transfer the leadership to the replica at ``index``, and return whether that was possible."""
         return (await self._replica()).hand_over(index)
 
     async def _replica(self) -> ReplicaRole:
@@ -427,7 +435,7 @@ class ReplicaActor(RoleActor):
 
 
 class GatewayActor(RoleActor):
-    """The Ray actor around a gateway."""
+    """The Ray actor that hosts a gateway."""
 
     async def __init__(self, boot: bytes) -> None:  # type: ignore[misc]
         await super().__init__(boot)
@@ -436,11 +444,11 @@ class GatewayActor(RoleActor):
         start_rays_tasks_at_once()
 
     async def collect(self) -> Any:
-        """Return the result of one call, as the value of this task's ObjectRef.
+        """Wait until a caller posts the result of one replicated call, and return it as this task's value.
 
-        The call is identified by the id of this task, because an argument would cost a quarter of a Ray call. For the
-        same reason the task's name says whether it has a second ObjectRef, the receipt
-        (``caller.gateway_refs``).
+        The call is identified by this task's id, because an argument would cost a quarter of a Ray call. For the same
+        reason the task's name says whether it has a second return value, the receipt. That is None or the call's error,
+        and lets the caller watch the task without holding its result (``caller.gateway_refs``).
         """
         gateway = await self._gateway()
         receipt = None
@@ -460,17 +468,17 @@ class GatewayActor(RoleActor):
         await (await self._gateway()).post(key, result, tokens[0])
 
     async def store(self, value: StoredValue) -> None:
-        """Put a value into this node's object store, for an ObjectRef that a driver has made with ``OwnRefs.new``."""
+        """Put a value into this node's object store, for a driver's ObjectRef from ``TasklessRefs.new``."""
         store_for_owner(value)
 
     async def _retire(self) -> None:
-        """End this actor for good once its gateway has retired."""
+        """Kill this actor permanently once its gateway has retired."""
         await (await self._gateway()).has_retired.wait()
         await self.stop()
         await asyncio.to_thread(ray.kill, self._context.current_actor, no_restart=True)
 
     async def leave(self, following: str) -> None:
-        """Tell all waiting callers that the ensemble is being shut down, and the id of any that takes its name."""
+        """Notify all waiting callers that the ensemble is shutting down. ``following`` is the id of any replacement."""
         await (await self._gateway()).leave(following)
 
     async def alone(self) -> None:
@@ -483,15 +491,15 @@ class GatewayActor(RoleActor):
 
 
 def start_rays_tasks_at_once() -> None:
-    """Let each method that Ray gives to the running loop take its first step before ``ray.cancel`` can reach it.
+    """Make Ray's method calls on the running loop start eagerly, before ``ray.cancel`` can reach them.
 
-    Ray resolves a ref in a ``finally`` block of the method's task. Later patches of Python 3.13 and 3.14 can cancel a
-    task before it has entered that block. The ref then never resolves, so nobody gives back what its call has acquired.
+    Ray resolves a ref in a ``finally`` block of the method's task. Later patch releases of Python 3.13 and 3.14 can
+    cancel a task before it has entered that block. The ref then never resolves, so its call's grant is never released.
     """
     if sys.version_info >= (3, 13):
 
         def make_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
-            # Ray's coroutines are compiled by Cython. Our own expect that ``create_task`` returns before they run.
+            # Ray's coroutines are compiled by Cython. Ours expect ``create_task`` to return before they run.
             options["eager_start"] = not isinstance(coroutine, CoroutineType)
             return asyncio.Task(coroutine, loop=loop, **options)
 

@@ -1,7 +1,8 @@
-"""Start and stop placement groups and actors, so that they match the layout that ``placement`` has decided.
+"""Start and stop placement groups and actors to match a layout, the desired assignment of members to nodes.
 
 The acceptor, replica and registry with the same index share a placement group, which is bound to one node. Ray restarts
-their processes there; only the reconciler (``cluster.reconciler``) takes them to another node.
+their processes there. Only the reconciler (``cluster.reconciler``) moves them to another node, under a new index with
+the same **ordinal** (``records.layout``).
 """
 
 from __future__ import annotations
@@ -36,9 +37,9 @@ class _WantedGroup(NamedTuple):
 
 
 def _groups_of(plan: Plan, layout: Layout) -> dict[int, _WantedGroup]:
-    """Return the placement groups of a layout, by index.
+    """Return the placement groups that a layout requires, by member index.
 
-    Clients need a registry. So while an ordinal has no node, its registry runs on the node of another ordinal.
+    Clients need a registry to find the members. So while an ordinal has no node, its registry runs on another's node.
     """
     groups = {}
     other_node = next(filter(None, layout.nodes.values()), "")
@@ -63,8 +64,9 @@ def realize(plan: Plan, layout: Layout, revive: Revive) -> list[tuple[Role, int]
 
     Return None, and change nothing, if the layout is no longer the recorded one.
 
-    Safe to interrupt and to repeat. The actors to stop are looked up before the layout is compared with the record. So
-    a slow process never stops an actor that a later layout has started.
+    Idempotent, and safe to interrupt. The actors to stop are looked up before the layout is compared with the record in
+    the GCS, so a slow process never stops an actor that a later layout has started. Registries get ``revive``, which
+    recreates the reconciler.
     """
     groups = _groups_of(plan, layout)
     listed = running_members(plan)
@@ -74,7 +76,7 @@ def realize(plan: Plan, layout: Layout, revive: Revive) -> list[tuple[Role, int]
     if gcs.find_layout(plan) != layout or not gcs.is_active(plan):
         return None
 
-    # A group's name has its node. So a member whose group exists already is where it belongs.
+    # A group's name includes its node, so a member whose group already exists is on the right node.
     in_place = {member for group in groups.values() if group.name in existing for member in group.members}
     _stop(plan, layout, actors, in_place)
     for stale in stale_groups:
@@ -83,8 +85,8 @@ def realize(plan: Plan, layout: Layout, revive: Revive) -> list[tuple[Role, int]
     wanted = {member for group in groups.values() for member in group.members}
     missing = wanted - in_place.intersection(listed)
     to_start = [member for member in layout.members(plan.config) if member in missing]
-    # Acceptors start first, since their old node may go soon. But if no registry runs, the registries do, since all
-    # others look for them. Replicas are next then: they start more slowly than acceptors.
+    # Acceptors start first, since their old node may disappear soon. But if no registry runs, registries start first,
+    # since all members look for them, followed by replicas, which start more slowly than acceptors.
     if not any(role is Role.REGISTRY for role, _ in in_place):
         to_start.reverse()
     _start(plan, groups, to_start, revive)
@@ -100,10 +102,10 @@ def _start(plan: Plan, groups: Mapping[int, _WantedGroup], members: list[tuple[R
 
 
 def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], kept: Collection[Key]) -> None:
-    """Kill the actors that are not in ``kept``.
+    """Kill the ``running`` actors that are not in ``in_place``.
 
-    Actors that the layout no longer names close their connections first. A killed process still answers for a moment,
-    so the leader could otherwise add that member to a view just before the process disappears.
+    Members that the layout no longer lists first close their connections and clean up their data. A killed process
+    still responds for a moment, so the leader could otherwise add that member to a view just before it disappears.
     """
     members = layout.members(plan.config)
     if former := [actor for member, actor in running.items() if member not in members]:
@@ -116,7 +118,7 @@ def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], k
 
 
 def _retire_data(plan: Plan, running: Mapping[tuple[Role, int], Any]) -> None:
-    """Have the acceptors and replicas that answer set aside the data that former members have left on their nodes."""
+    """Have the responsive acceptors and replicas move away the data that replaced members left on their nodes."""
     answering = describe(plan, list(running)).reports
     for (role, index), actor in running.items():  # One at a time, since they may share a disk.
         if role is not Role.REGISTRY and (role, index) in answering:

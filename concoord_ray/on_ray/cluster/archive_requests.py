@@ -1,6 +1,8 @@
 """Ask a run's replicas how far they have written to the archive, or tell them to release it.
 
-``archive.ownership`` decides when, and the rules for the archive are in ``archive``.
+The archive is the ensemble's copy in object storage: a chain of numbered manifests, which hold the log and name the
+latest snapshot. Only one run (an ensemble from one start to its stop) owns it, until that run **releases** it or is
+**fenced** by a new owner. ``archive.ownership`` decides when to release, and ``archive`` has the rules.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ logger = logging.getLogger(__name__)
 _LOOK_AGAIN_S = 0.05
 #: How long to wait for a leader that can write to the archive, before the reason is reported.
 _PATIENCE_S = 15.0
-#: A snapshot that this many manifests follow counts as out of date, so that a long log is never downloaded.
+#: A snapshot that is followed by this many manifests counts as stale, so that a long log is never downloaded.
 _MOST_MANIFESTS = 16
 
 
@@ -71,9 +73,9 @@ def lag_error(plan: Plan, report: ArchiveReport | None, outcome: str) -> Excepti
 
 
 def await_writer(plan: Plan, until_s: float, outcome: str) -> ArchiveReport:
-    """Wait until a leader keeps the archive up to date, or until the run is released or fenced.
+    """Wait until a leader is writing to the archive, or the run is released or fenced. Return the leader's report.
 
-    Raises QuorumLost or ArchiveUnavailable otherwise, with ``outcome`` as the end of the error's text.
+    Raises QuorumLost or ArchiveUnavailable otherwise, with ``outcome`` appended to the error's text.
     """
     patient_until_s = time.monotonic() + _PATIENCE_S
     while True:
@@ -89,7 +91,7 @@ def await_writer(plan: Plan, until_s: float, outcome: str) -> ArchiveReport:
 def checkpoint(plan: Plan, until_s: float, most_bytes: int) -> None:
     """Wait until the archive has every slot that has been executed so far, and a snapshot that covers those slots.
 
-    No new snapshot is asked for if the previous one is larger than ``most_bytes``, or if the state cannot be saved.
+    No new snapshot is requested if the previous one is larger than ``max_bytes``, or if the state cannot be saved.
     """
     slot = None
     while gcs.is_running(plan):
@@ -109,7 +111,7 @@ def checkpoint(plan: Plan, until_s: float, most_bytes: int) -> None:
 
 
 def has_current_snapshot(plan: Plan) -> bool:
-    """Return whether the archive's snapshot is known to have all archived calls, as a later release requires."""
+    """Return whether the archive's snapshot is known to cover all archived calls. A later release cannot replay any."""
     chain = chain_of(plan)
     with contextlib.suppress(ConcoordError):
         last = chain.last()
@@ -124,12 +126,12 @@ def has_current_snapshot(plan: Plan) -> bool:
 
 
 def end_run(plan: Plan, successor: Successor | None = None) -> bool:
-    """Tell the replicas to stop serving, and to release the archive (Rule A4). Return whether there are any."""
+    """Tell the replicas to stop serving, and to release the archive (Rule A4). Return whether any replica exists."""
     return bool(tell_replicas(plan, "end_run", successor))
 
 
 def release(plan: Plan, until_s: float) -> None:
-    """Try until ``until_s`` to have a run release its archive, just before its members are killed in any case."""
+    """Make a best-effort attempt, until ``until_s``, to release a run's archive before its members are killed."""
     while gcs.find_view(plan) is not None and end_run(plan):
         if (report := find_report(plan)) is not None and report.is_over:
             return

@@ -1,7 +1,7 @@
-"""Read the members' reports without asking the members.
+"""Read the members' status reports from the directory that the registries push, instead of polling the members.
 
-A Ray call to each member every second would cost as much CPU as all else that an idle ensemble does, and would fill
-Ray's traces. The registries push the same reports anyway, at most two seconds old.
+A Ray call to each member every second would cost as much CPU as everything else that an idle ensemble does, and would
+fill Ray's traces. The registries push the same reports anyway, at most two seconds old.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from concoord_ray.roles.messaging.messenger import MessageHandler, Messenger
 
 
 class DirectoryWatch(MessageHandler):
-    """Stays connected to the registries of a run, on a thread of its own, until it is closed."""
+    """Stays connected to the registries of a run, on a dedicated thread, until it is closed."""
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
@@ -28,7 +28,7 @@ class DirectoryWatch(MessageHandler):
         self._thread = ServerThread("concoord-directory", self._serve)
 
     def reports(self, layout: Layout) -> dict[Key, MemberReport]:
-        """Return the reports of the layout's members that have lately reported, from the nodes where they belong."""
+        """Return the reports of the layout's members, without those that are stale or come from the wrong node."""
         directory = self.messenger.listed
         members = layout.members(self.plan.config)
         reports: dict[Key, MemberReport] = {}
@@ -44,7 +44,7 @@ class DirectoryWatch(MessageHandler):
         return reports
 
     def close(self) -> None:
-        """Let the thread close its connections and end."""
+        """Make the thread close its connections and exit."""
         self._thread.close(0.0)
 
     async def _serve(self, is_closed: asyncio.Event) -> None:

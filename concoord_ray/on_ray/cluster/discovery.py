@@ -1,4 +1,7 @@
-"""Find the first view and the registries' addresses through Ray, which every process needs before it can connect."""
+"""Service discovery through Ray: find the first view, and the addresses of the registries, which list all members.
+
+A **run** is an ensemble's lifetime from one start to its stop. Clients and gateways outlive a run, and members do not.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,8 @@ _VIEW_POLL_S = 0.5
 class RayDiscovery(Discovery):
     """Finds the first view in Ray's GCS, and the registries by their actor names.
 
-    Clients and gateways follow their cluster from run to run, and find a remote owner's registries while it has one.
+    Clients and gateways follow their cluster from run to run. While another cluster owns the ensemble, they use its
+    registries.
 
     Blocking requests to Ray run in threads, so the role's event loop never blocks.
     """
@@ -48,10 +52,11 @@ class RayDiscovery(Discovery):
 
     @override
     async def view(self) -> View:
+        """Wait until the run's first view is decided in the GCS, and return it."""
         while True:
             try:
                 view = await asyncio.to_thread(gcs.find_valid_view, self._plan)
-            except Exception as error:  # Whatever Ray raises while its GCS is away.
+            except Exception as error:  # Ray raises various errors while its GCS is down.
                 logger.warning("cannot ask Ray for the first view (%s); trying again", error)
                 view = None
             if view is not None:
@@ -62,6 +67,7 @@ class RayDiscovery(Discovery):
 
     @override
     async def registries(self) -> dict[int, tuple[Address, int]]:
+        """Return each registry's address and incarnation by index. Raises MembersChanged if another run now serves."""
         run = await asyncio.to_thread(gcs.find_run if self._is_member else gcs.find_for_clients, self._plan)
         if run is None:
             return {}

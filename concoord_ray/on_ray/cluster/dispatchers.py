@@ -1,11 +1,12 @@
-"""Start, find and stop the dispatchers of an ensemble. The package ``dispatcher`` has their code.
+"""Start, find and stop an ensemble's dispatchers: the actors that call Ray for replicated methods, one per Ray job.
 
-A dispatcher is a detached actor on the head node, so it keeps no node alive. Its tasks inherit its job, with that job's
-``runtime_env``, import path and namespace, and Ray keeps all that while the actor lives. So a dispatcher is started by:
+The package ``dispatcher`` has their code. A dispatcher is a detached actor on the head node, so it keeps no worker node
+alive. Its tasks inherit its job's ``runtime_env``, import path and namespace, which Ray retains while the actor lives.
+So a dispatcher is started by:
 
-1. the job itself, when it creates an object that may call Ray, claims one, or stores a ref;
-2. in the next cluster, the job that starts the ensemble;
-3. failing these, the reconciler, with the ``runtime_env`` that one of those jobs has noted in the GCS.
+1. the job itself, when it creates or claims an object that may call Ray, or stores a ref;
+2. in the next cluster, the job that starts the ensemble (the **starter**);
+3. failing these, the reconciler, with the ``runtime_env`` that one of those jobs has recorded in the GCS.
 """
 
 from __future__ import annotations
@@ -34,8 +35,8 @@ from concoord_ray.protocol.tags import PACKAGE
 
 logger = logging.getLogger(__name__)
 
-#: The reconciler leaves a job this long to start its dispatcher, and one without a session this long to answer.
-#: The time doubles after each step, since an environment may take minutes to install.
+#: How long the reconciler waits for a job to start its dispatcher, or for a dispatcher without a session to answer a
+#: ping. This backs off exponentially, since an environment may take minutes to install.
 _PATIENCE_S = 4.0
 _MOST_PATIENCE_S = 300.0
 _LEAVE_TIMEOUT_S = 5.0
@@ -43,7 +44,7 @@ _LEAVE_TIMEOUT_S = 5.0
 _FILES_OF_JOB = ("working_dir", "py_modules", "py_executable")
 #: The parts of a ``runtime_env`` that make no difference to a task.
 _WITHOUT_EFFECT = ("config", "excludes")
-#: Readers wait in the actor, each for one result.
+#: The actor's ``max_concurrency``. Each reader occupies one slot while it waits for a result.
 _MOST_READERS = 1_000_000
 
 
@@ -54,7 +55,7 @@ class _DispatcherNote(msgspec.Struct):
     cluster: str
     handle: bytes
     runtime_env: dict[str, Any]
-    #: The Ray job that has started it. In a later cluster that is not the job which it serves.
+    #: The Ray job that started the dispatcher. In a later cluster, this differs from the job that it serves.
     ray_job: str = ""
 
 
@@ -78,7 +79,7 @@ def _describe(runtime_env: dict[str, Any], cluster: str) -> JobEnvironment:
 
 
 def own_environment() -> JobEnvironment:
-    """Return the environment that a dispatcher would get from this process."""
+    """Return the environment that a dispatcher would inherit from this process. Ray Client's relay calls it by name."""
     return _describe(_own_runtime_env(), cluster_of(own_job()))
 
 
@@ -95,7 +96,10 @@ def ray_job_of_dispatcher(job: str, ensemble: str) -> str:
 
 
 def start_dispatcher(plan: Plan, job: str, runtime_env: dict[str, Any] | None = None) -> Any:
-    """Return the actor of a job's dispatcher. If there is none, start it with this process's environment."""
+    """Get or create the actor of a job's dispatcher, and record it in the GCS.
+
+    A new dispatcher inherits this process's environment, and also gets ``runtime_env`` if that is given.
+    """
     actor = named_actors.find_actor(plan.dispatcher_name(job))
     key = _note_key(job, plan.ensemble)
     if actor is not None and records().get(key) is not None:
@@ -119,7 +123,7 @@ def start_dispatcher(plan: Plan, job: str, runtime_env: dict[str, Any] | None = 
 
 
 def start_dispatchers(plan: Plan, jobs: Iterable[str]) -> None:
-    """Start those of these jobs' dispatchers that are missing."""
+    """Start a dispatcher for each of these jobs that has none."""
     for job in jobs:
         start_dispatcher(plan, job)
 
@@ -143,7 +147,7 @@ def jobs_with_dispatchers(plan: Plan) -> list[str]:
 
 
 def find_ended(jobs: list[str]) -> list[str]:
-    """Return those of these dispatchers' jobs that have ended, or are of an earlier cluster."""
+    """Return the dispatcher jobs in ``jobs`` that have ended, or that belong to an earlier cluster."""
     running = {without_further(job) for job in jobs if cluster_of(job) == cluster_of(own_job())}
     running.difference_update(ended_among(list(running)))
     return [job for job in jobs if without_further(job) not in running]
@@ -154,28 +158,28 @@ def _crashes_key(job: str, ensemble: str) -> str:
 
 
 def read_crashes(job: str, ensemble: str) -> bytes | None:
-    """Return what the last process of a dispatcher has given to ``save_crashes``."""
+    """Return what the dispatcher's previous process last passed to ``save_crashes``."""
     return records().get(_crashes_key(job, ensemble))
 
 
 def save_crashes(job: str, ensemble: str, counts: bytes) -> None:
-    """Keep a dispatcher's ``CrashCounts`` for its next process."""
+    """Persist a dispatcher's ``CrashCounts`` for its next process."""
     try:
         records().put(_crashes_key(job, ensemble), counts, overwrite=True)
-    except ray.exceptions.RayError as error:  # The GCS is away, which must not fail the call.
+    except ray.exceptions.RayError as error:  # A GCS outage must not fail the call.
         logger.info("the dispatcher of job %s cannot note which call it unpickles: %r", job, error)
 
 
 def forget_dispatcher(job: str, ensemble: str) -> None:
-    """Delete the records of a dispatcher that is about to end for good."""
+    """Delete the GCS records of a dispatcher that is about to exit permanently."""
     records().delete(_crashes_key(job, ensemble))
     records().delete(_note_key(job, ensemble))
 
 
 def dismiss_dispatchers(plan: Plan) -> None:
-    """Before a shutdown, let the dispatchers log their last results, and end their terms in order."""
+    """Before a shutdown, let the dispatchers log their last results and stop gracefully. Delete their records."""
     jobs = jobs_with_dispatchers(plan)
-    # With an archive, only its owner serves. After the release, nobody would answer the dispatchers' last exchange.
+    # Once the archive is released, no leader would reply to a dispatcher's last exchange.
     is_serving = not plan.config.archive or ((run := gcs.find_run(plan)) is not None and run.is_owner)
     if plan.config.storage and is_serving:
         found = filter(None, (named_actors.find_actor(plan.dispatcher_name(job)) for job in jobs))
@@ -191,13 +195,13 @@ def note_starter(name: str) -> None:
 
 
 def has_starter(name: str) -> bool:
-    """Return whether a job has seen the start of an ensemble through, and has called ``note_starter``."""
+    """Return whether a job has completed the start of an ensemble, and has called ``record_starter``."""
     return records().get(f"starter:{name}") is not None
 
 
 @dataclass
 class _Revival:
-    """The reconciler's steps so far for one job that has no dispatcher with a session."""
+    """The reconciler's progress in reviving the dispatcher of one job, which has no dispatcher with a session."""
 
     due_s: float
     patience_s: float = _PATIENCE_S
@@ -207,14 +211,14 @@ class _Revival:
 
 
 class DispatcherReviver:
-    """Starts the dispatchers that nobody else has, and restarts those that hang. It is a part of the reconciler."""
+    """The part of the reconciler that starts missing dispatchers, and restarts dispatchers that hang."""
 
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
         self._revivals: dict[str, _Revival] = {}
 
     def update(self, unserved_jobs: Iterable[str], now_s: float) -> None:
-        """Take the next step for each job that the leader reports."""
+        """Take the next revival step, with backoff, for each job that the leader reports as lacking a dispatcher."""
         self._revivals = {job: self._revivals.get(job) or _Revival(now_s + _PATIENCE_S) for job in unserved_jobs}
         for job, revival in self._revivals.items():
             if now_s >= revival.due_s:
@@ -223,6 +227,7 @@ class DispatcherReviver:
                 self._revive(job, revival)
 
     def _revive(self, job: str, revival: _Revival) -> None:
+        """Take one step for an unserved job: start its dispatcher, ping it, or restart it after an unanswered ping."""
         plan = self._plan
         actor = named_actors.find_actor(plan.dispatcher_name(job))
         ping = revival.ping

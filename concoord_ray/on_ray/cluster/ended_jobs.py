@@ -1,15 +1,16 @@
-"""Tell an ensemble which Ray jobs and processes have ended, so that it deletes the objects that they have kept.
+"""Report ended Ray jobs and processes to an ensemble, so that it deletes the objects that only they referenced.
 
-The ensemble cannot know that by itself: a silent process may only be paused, and a job may have a handle where no
-process uses it, as in the code of a task. So a process on which an object depends leaves its name, or its job's, in the
-GCS. A thread of the reconciler asks Ray about these names, and logs those that have ended.
+The ensemble cannot detect this by itself: a silent process may only be paused, and a job may hold a handle that no
+process uses, as in the code of a task. So a process on which an object depends records its name, or its job's name, in
+the GCS as a **referrer**. A thread of the reconciler polls Ray about the referrers, and logs those that have ended.
 
-A job also lasts while an object that would survive it has calls or actors in it, since those may use the job's other
-objects. The calls of the other objects do not count: such an object and its job would keep each other alive.
+A job is **working**, and outlives its driver, while an object that would survive the job has Ray calls or actors in it,
+since those may use the job's other objects. Calls by the job's dependent objects do not count: such an object and its
+job would keep each other alive.
 
-Each cluster reports only its own jobs, also as the guest of another cluster. With an archive, nobody reports those of a
-cluster that is gone, since nobody can tell it from one that is cut off. Without one, the ``init`` that starts the
-ensemble from its disks does.
+Each cluster reports only its own jobs, even if another cluster runs the ensemble. With an archive, the jobs of a
+cluster that is gone are never reported, since that is indistinguishable from a partition. Without an archive, the
+``init`` that starts the ensemble from its disks reports them.
 """
 
 from __future__ import annotations
@@ -33,19 +34,19 @@ from concoord_ray.protocol.outgoing import OutgoingSummary
 
 logger = logging.getLogger(__name__)
 
-#: The pause between two looks. Ray lists every job that it has ever run, so the pause grows with the time of a look.
+#: The poll interval. Ray lists every job that it has ever run, so the interval grows with the duration of a poll.
 _LEAST_PAUSE_S = 2.0
 _MOST_PAUSE_S = 30.0
 _PAUSE_FACTOR = 20
-#: Processes of other jobs get this long, with one and the same leader, to record the handles that they have received.
-#: If a lease is longer they get that, since a pause that costs no lock must not cost an object.
+#: The grace period, under a single leader, in which other jobs' processes can register the handles that they received.
+#: It is at least the session lease, since a pause that loses no lock must not lose an object.
 _HANDOVER_S = 5.0
 
 
 def keep_reporting(plan: Plan) -> None:
-    """Report ends until this process is killed."""
+    """Poll Ray for referrers that have ended, and report them to the ensemble, until this process is killed."""
     pause_s = _LEAST_PAUSE_S
-    # When to ask again about each job that had work. That may go on for months, and each question costs the leader.
+    # When to check each working job again. A job may keep working for months, and each check loads the leader.
     due_s: dict[str, float] = {}
     while True:
         time.sleep(pause_s)
@@ -58,23 +59,24 @@ def keep_reporting(plan: Plan) -> None:
             if ended:
                 working = _report(plan, ended, known=set(due_s))
                 due_s |= dict.fromkeys(working.intersection(ended), began_s + _MOST_PAUSE_S)
-        except Exception as error:  # Ray raises various errors while its GCS is away, and there may be no leader.
+        except Exception as error:  # Ray raises various errors while its GCS is down, and there may be no leader.
             logger.info("%r: cannot report the jobs that have ended, and tries again: %r", plan.name, error)
 
 
 def report_former_clusters(plan: Plan) -> None:
     """Log the end of all jobs of other Ray sessions, for an ensemble that has started from its disks."""
     boot = plan.boot(Role.CLIENT, 0)
-    # The process's own client may owe its next call the news of an expired session.
+    # Use a separate client: this process's shared client may still have to report an expired session to its next call.
     with contextlib.closing(Client(boot, discovery.RayDiscovery(boot), "init")) as client:
         client.start()
         client.call(Ended((), only_cluster=cluster_of(own_job())))
 
 
 def _report(plan: Plan, ended: list[str], known: set[str]) -> set[str]:
-    """Log the ends of these jobs and processes, and return the jobs with work. Do neither if the leader changes.
+    """After a grace period, log that the ``ended`` jobs and processes are gone. Return the jobs that are still working.
 
-    Of a job with work only the driver has ended. The log has been told that of the ``known`` ones.
+    For a working job, only the end of its driver is logged, which has already happened for the ``known`` jobs. If the
+    leader changes during the grace period, nothing is logged and the result is empty, so the next poll retries.
     """
     boot = plan.boot(Role.CLIENT, 0)
     with contextlib.closing(Client(boot, discovery.RayDiscovery(boot), "the reconciler")) as client:
@@ -85,7 +87,7 @@ def _report(plan: Plan, ended: list[str], known: set[str]) -> set[str]:
         client.wait_until_open(plan.config.quorum_timeout_s)
         leader = client.tracker.leader
         time.sleep(max(_HANDOVER_S, plan.config.session_ttl_s))
-        working |= _working_jobs(plan, client)  # The first look may have fallen between two calls.
+        working |= _working_jobs(plan, client)  # The first check may have fallen between two of an object's calls.
         if leader is None or client.tracker.leader != leader:
             return set()
         names = tuple(driver_of(name) if name in working else name for name in ended)

@@ -1,11 +1,11 @@
 """Give the members the cluster's environment, or the ensemble's ``runtime_env``, and never that of the calling job.
 
 A Ray actor inherits the ``runtime_env`` of its creator, and no option removes an inherited variable. So a job that has
-a ``runtime_env`` creates no member itself. It starts a short-lived driver (``launch``), which creates the reconciler,
-and the reconciler creates the members.
+a ``runtime_env`` creates no member itself. It starts a short-lived driver (``launch``), which creates the reconciler
+(the ensemble's control-loop actor on the head node), and the reconciler creates the members.
 
-The members have the release of the job that starts them. If the cluster lacks this package, or has another release,
-they get just enough of the job's environment to import that job's package.
+The members run the same release of this package as the job that starts them. If the cluster lacks the package, or has
+another release, they get just enough of the job's environment to import the job's copy.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def _is_own_release(plan: Plan) -> bool:
 
 @functools.lru_cache(maxsize=1)
 def _lack_of_release(_: bytes, timeout_s: float | None = None) -> str:
-    """Return why this job's tasks cannot import this release; empty if they can. The argument is the cache's key."""
+    """Return why this job's tasks cannot import this release, or "" if they can. ``_`` is only the cache key."""
 
     def try_import() -> str:  # A local function is sent by value.
         try:
@@ -83,8 +83,8 @@ def _lack_of_release(_: bytes, timeout_s: float | None = None) -> str:
 
 
 def reconciler_of(plan: Plan, until_s: float) -> Any:
-    """Return the reconciler's actor, which is started if there is none. Raises ConfigurationError."""
-    # This process must not start the reconciler of another release. A registry of that release does, within seconds.
+    """Get or create the reconciler's actor, in the members' environment. Raises ConfigurationError."""
+    # This process must not start the reconciler for another release. That release's registries do so within seconds.
     while (reconciler := named_actors.find_actor(plan.reconciler_name)) is None and not _is_own_release(plan):
         if time.monotonic() > until_s:
             check_own_release(plan.name, "Starting the reconciler")
@@ -111,7 +111,7 @@ def with_members_environment(plan: Plan, create: Callable[..., Any], *arguments:
 def start_gateway(plan: Plan, node_id: str) -> Any:
     """Return the actor of a node's gateway, which is started if there is none. Raises ConfigurationError.
 
-    A gateway may have another release than the members, as a caller may.
+    Like a caller, a gateway may run a different release from the members.
     """
     if _has_members_environment(plan):
         return actors.gateway_on(plan, node_id)
@@ -127,7 +127,7 @@ def learn_about_autoscaler(plan: Plan, until_s: float) -> None:
 
 def _ask_reconciler(plan: Plan, method: str, *arguments: Any) -> Any:
     """Call a method of the reconciler's actor, and return its result. Raises ConfigurationError."""
-    run = find_current(plan)  # A client still has the plan of the run in which it began.
+    run = find_current(plan)  # A client's plan may be that of an earlier run.
     reconciler = reconciler_of(plan if run is None else run.plan, time.monotonic() + _RECONCILER_TIMEOUT_S)
     try:
         return ray.get(getattr(reconciler, method).remote(*arguments), timeout=_RECONCILER_TIMEOUT_S)
@@ -154,7 +154,7 @@ def _run_launcher(plan: Plan, timeout_s: float) -> None:
 
 
 def _runtime_envs_to_try(plan: Plan) -> Iterator[dict[str, Any]]:
-    """Yield the ``runtime_env``s to try for the members. Each takes more from the calling job than the previous one."""
+    """Yield the ``runtime_env``s to try for the members. Each copies more of the calling job's than the last."""
     own = plan.config.runtime_env
     job = _job_environment()
     yield own
@@ -169,7 +169,7 @@ def _runtime_envs_to_try(plan: Plan) -> Iterator[dict[str, Any]]:
     if installers and "py_executable" not in installers:  # ``uv run`` needs the job's working directory.
         yield installers | own | package
 
-    # The job may have those among its own files.
+    # The dependencies may be among the job's own files.
     files = {key: job[key] for key in ("working_dir",) if key in job}
     path = {name: value for name, value in job.get("env_vars", {}).items() if name == "PYTHONPATH"}
     merged = {"py_modules": [*modules, *job.get("py_modules", [])], "env_vars": path | own.get("env_vars", {})}
@@ -200,7 +200,10 @@ def launch() -> None:
 
 
 def differing_libraries(plan: Plan, cls: type) -> list[str]:
-    """Return a message for each library used by ``cls`` that is missing on the members or has another version there."""
+    """Return a message for each library that the replicated class ``cls`` uses and that differs on the members.
+
+    The class's code runs in the members' environment, where a library may be missing or have another version.
+    """
     if _has_members_environment(plan) and not is_ray_client():
         return []
     versions = versions_of(required_packages(cls) - sys.stdlib_module_names)

@@ -1,7 +1,8 @@
-"""Turn saved state into the snapshot from which a run starts.
+"""Turn saved state (a snapshot and a log) into the bootstrap snapshot, from which a new run of the ensemble starts.
 
-The log is replayed beside one of the run's replicas (``supervision.replay``), because a replica has the members'
-libraries and memory for the state. The calling process then only rewrites the snapshot's core, and loads no user code.
+The log is replayed in a separate executor on one of the run's replicas (``supervision.replay``), because a replica has
+the members' libraries and enough memory. The calling process then rewrites only the snapshot's core, and loads no user
+code. An object is **quarantined** (disabled) if its code is missing or faulty. Its unreplayed calls are retained.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class Restored(NamedTuple):
 
     #: A snapshot of the ensemble that is to start, without view and size.
     seed: bytes
-    #: The first slot that the state does not have.
+    #: The first slot that the state does not include.
     next_slot: int
     #: The wall time of the state's last slot, 0 if there is no such slot.
     wall_ns: int
@@ -56,7 +57,7 @@ class Restored(NamedTuple):
 def restore_state(plan: Plan, saved: SavedState, until_s: float, progress: OnProgress = ignore_progress) -> Restored:
     """Replay ``saved``, and return the result as the initial state of the run that ``plan`` identifies.
 
-    The run's members must have started, and have no view yet.
+    The run's members must have started, and must not have a view yet.
 
     Objects whose calls cannot be replayed are quarantined, with a warning. Raises the errors of ``replay_log``.
     """
@@ -74,8 +75,12 @@ def restore_state(plan: Plan, saved: SavedState, until_s: float, progress: OnPro
 
 
 def _continue_unopened(plan: Plan, saved: SavedState) -> Restored | None:
-    """Return the initial state if no object needs a look, as in most restarts and hand-overs, for which calls wait."""
-    # At the top, this import would slow every first call.
+    """The fast path of ``restore_state``: reuse the snapshot without loading it into a state machine.
+
+    This covers most restarts and hand-overs, during which calls wait. Return None if there is no snapshot, or if it has
+    quarantined objects, another ensemble id or an older format.
+    """
+    # Imported lazily, to keep a process's first call fast.
     from concoord_ray.executor.state_machine.snapshots import snapshot  # noqa: PLC0415
 
     if not saved.snapshot:
@@ -88,7 +93,7 @@ def _continue_unopened(plan: Plan, saved: SavedState) -> Restored | None:
 
 def find_quarantined(saved: SavedState) -> tuple[Quarantine, ...]:
     """Return the quarantined objects in the snapshot of ``saved``. It is opened only if there are any."""
-    # At the top, this import would slow every first call.
+    # Imported lazily, to keep a process's first call fast.
     from concoord_ray.executor.state_machine.snapshots.snapshot import read_stored  # noqa: PLC0415
 
     return open_snapshot(saved).quarantined if read_stored(saved.snapshot).quarantines.cases else ()
@@ -97,8 +102,8 @@ def find_quarantined(saved: SavedState) -> tuple[Quarantine, ...]:
 def retry_missing_code(client: Client) -> None:
     """Resume the objects that were quarantined for missing code, since a run that has just started may have it.
 
-    Each attempt is an ordinary ``Resume`` in the log. If it fails, the object stays as it is, with its kept calls. A
-    failure costs the replicas a rollback, so the other objects with the same cause are not tried then.
+    Each attempt is an ordinary ``Resume`` in the log. If it fails, the object stays quarantined, with its retained
+    calls. A failure costs the replicas a rollback, so the remaining objects with the same cause are then skipped.
     """
     name = client.boot.name
     try:
@@ -119,7 +124,7 @@ def open_snapshot(saved: SavedState) -> StateMachine:
 
     Raises SnapshotUnusable, or ConfigurationError if the log in ``saved`` was written by another version of Python.
     """
-    # At the top, this import would slow every first call.
+    # Imported lazily, to keep a process's first call fast.
     from concoord_ray.executor.state_machine.state_machine import StateMachine  # noqa: PLC0415
 
     saved.check_python()
@@ -130,7 +135,7 @@ def open_snapshot(saved: SavedState) -> StateMachine:
 
 
 def check_kept_calls(saved: SavedState, origin: str) -> None:
-    """Raise OtherVersion if an earlier release's snapshot has a part of its log in it, for a quarantined object."""
+    """Raise OtherVersion if an earlier release's snapshot has retained calls, which only that release can replay."""
     if not saved.snapshot or format_of(saved.snapshot) == STATE_FORMAT:
         return
     machine = open_snapshot(saved)
@@ -146,7 +151,7 @@ def check_kept_calls(saved: SavedState, origin: str) -> None:
 def replay_log(
     plan: Plan, index: int, saved: SavedState, until_s: float, progress: OnProgress = ignore_progress
 ) -> bytes:
-    """Have the replica at ``index`` replay ``saved``, apart from its own state, and return the resulting snapshot.
+    """Have the replica at ``index`` replay ``saved`` without touching its own state. Return the resulting snapshot.
 
     Raises CallTimeout at ``until_s``, ConfigurationError if that replica is lost, SnapshotUnusable or SnapshotFailed.
     """

@@ -1,4 +1,4 @@
-"""Ask members through Ray for their reports, logs and snapshots, and tell them to begin, save or clean up.
+"""Ask members through Ray for their reports, logs and snapshots, and tell them to start, save or clean up.
 
 These requests go to the members' actors, so they work without a leader or a session. Every wait has a timeout.
 """
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: Decodes the result of ``RoleActor.describe``: a report, or else a fault.
+#: Decodes the result of ``RoleActor.describe``: a report, or the text of a fault.
 decode_described = msgspec.msgpack.Decoder(Union[MemberReport, str]).decode
 #: Timeout of ``describe``; a member that takes longer counts as absent.
 DESCRIBE_TIMEOUT_S = 1.0
-#: How long an orderly stop waits for the members to answer, and then for their last snapshots.
+#: How long a graceful shutdown waits for the members to reply, and then for their last snapshots.
 _STOP_SERVING_TIMEOUT_S = 3.0
 _SAVE_TIMEOUT_S = 60.0
 #: Timeout of ``log_to``.
@@ -45,7 +45,7 @@ def wait_for_all(refs: list[Any], timeout_s: float) -> list[Any]:
 
 
 class Described(NamedTuple):
-    """The answers of members to ``describe``."""
+    """The members' replies to ``describe``."""
 
     reports: dict[Key, MemberReport]
     #: Faults that keep running members from serving.
@@ -53,7 +53,7 @@ class Described(NamedTuple):
 
 
 def describe(plan: Plan, members: Sequence[Key], timeout_s: float = DESCRIBE_TIMEOUT_S) -> Described:
-    """Ask members through Ray for their reports; leave out those that do not answer in time."""
+    """Ask members through Ray for their status reports or faults. Omit members that do not reply in time."""
     member_of = {actor.describe.remote(): member for member, actor in find_members(plan, members).items()}
     described = Described({}, {})
     for ref in wait_for_all(list(member_of), timeout_s):
@@ -71,7 +71,7 @@ def describe(plan: Plan, members: Sequence[Key], timeout_s: float = DESCRIBE_TIM
 
 
 def find_leader(plan: Plan, replicas: Sequence[Key], timeout_s: float) -> dict[Key, MemberReport]:
-    """Ask replicas for their reports until one says that it leads. Return its report by its key, or nothing."""
+    """Ask replicas for their reports until one claims to lead. Return ``{its key: its report}``, or an empty dict."""
     member_of = {actor.describe.remote(): member for member, actor in find_members(plan, replicas).items()}
     until_s = time.monotonic() + timeout_s
     while member_of:
@@ -87,17 +87,17 @@ def find_leader(plan: Plan, replicas: Sequence[Key], timeout_s: float) -> dict[K
 
 
 def announce_view(plan: Plan, members: Sequence[Key]) -> None:
-    """Tell members that the first view is decided. A member that misses the message finds out by polling."""
+    """Notify members that the first view is decided. A member that misses the message finds out by polling."""
     wait_for_all([actor.announce_view.remote() for actor in find_members(plan, members).values()], DESCRIBE_TIMEOUT_S)
 
 
 def seed(plan: Plan, size: Size, snapshot: bytes, timeout_s: float) -> None:
-    """Have every replica start from this snapshot, before the first view is decided. Raises ConfigurationError."""
+    """Load the bootstrap snapshot into every replica, before the first view is decided. Raises ConfigurationError."""
     snapshot_ref = ray.put(snapshot)
     names = [plan.actor_name(Role.REPLICA, index) for index in range(size.replicas)]
     try:
         ray.get([get_actor(name).seed.remote(snapshot_ref) for name in names], timeout=timeout_s)
-    except (ValueError, ray.exceptions.RayError) as error:  # A replica is gone, dies, is too slow, or has no room.
+    except (ValueError, ray.exceptions.RayError) as error:  # A replica is gone, dies, is too slow, or is out of space.
         raise ConfigurationError(
             f"Not every replica of {plan.name!r} loaded the initial state within {timeout_s:.0f} s: {error}"
         ) from error
@@ -134,12 +134,12 @@ def read_log(plan: Plan, member: Key, after: LogPosition, level: str) -> LogExce
 
 
 def save_storage(plan: Plan) -> None:
-    """In a run with ``storage=``, stop serving, and wait until every member's disk has all that was acknowledged.
+    """For a graceful shutdown with ``storage=``, stop serving, and wait until all acknowledged slots are on every disk.
 
-    Members that do not answer are skipped. The acceptors' disks have the acknowledged slots in any case.
+    Unresponsive members are skipped. The acceptors' disks have the acknowledged slots in any case.
     """
     members = _members_with_data(plan)
-    # An acceptor is asked only to see whether it answers.
+    # Acceptors get ``describe`` only as a liveness check.
     member_of = {
         (actor.stop_serving if role is Role.REPLICA else actor.describe).remote(): (role, actor)
         for (role, _), actor in find_members(plan, members).items()
@@ -166,7 +166,7 @@ def delete_temp_data(plan: Plan) -> None:
     if plan.config.storage:
         return
     actors = find_members(plan, sorted(_members_with_data(plan))).values()
-    # All stop first: a member that still runs would take the loss of its files for a fault of the disk.
+    # Stop all members first: a running member would treat the loss of its files as a disk fault.
     wait_for_all([actor.stop.remote() for actor in actors], DESCRIBE_TIMEOUT_S)
     wait_for_all([actor.delete_temp_data.remote(of_all=True) for actor in actors], DESCRIBE_TIMEOUT_S)
 

@@ -1,6 +1,9 @@
 """Start and stop the members of an ensemble.
 
-Between the start and the stop, only the ensemble's reconciler starts and stops members.
+A **run** is an ensemble's lifetime from one start to its stop. Its ``Plan`` (identity and settings) and its ``Layout``
+(the members' nodes) are recorded in Ray's GCS. Between start and stop, only the reconciler, a control-loop actor,
+starts and stops members. A run with an archive (a copy in object storage) **claims** its ownership before serving, and
+**releases** it at the end. Gateways are the per-node actors that supply callers' ``ObjectRef``s.
 """
 
 from __future__ import annotations
@@ -37,9 +40,9 @@ from concoord_ray.roles.messaging.member_directory import MemberReport
 logger = logging.getLogger(__name__)
 
 _LOOK_AGAIN_S = 0.1
-#: How long a start waits for room on a node, before it tries another.
+#: How long a start waits for resources on a node, before it tries another node.
 _ROOM_TIMEOUT_S = 10.0
-#: How long a shutdown waits for the gateways to tell all waiting callers.
+#: How long a shutdown waits for the gateways to notify all waiting callers.
 _LEAVE_TIMEOUT_S = 10.0
 _RELEASE_ATTEMPT_S = 5.0
 
@@ -77,7 +80,7 @@ def start_members(plan: Plan, full: set[str], until_s: float) -> Layout:
     if full:
         homeless.update(index for index in apply_layout.find_unplaced(plan, old) if old.nodes[index] in full)
     new = placement.assign_nodes(old.at(dict.fromkeys(homeless, "")), nodes, plan.config)
-    gcs.change_layout(plan, old, new)  # If another process has been first, its layout is used.
+    gcs.change_layout(plan, old, new)  # If another process wins this compare-and-set, its layout is used.
     layout = gcs.find_layout(plan)
     if environment.is_inheritable(plan):
         apply_layout.realize(plan, layout, create_reconciler)
@@ -99,14 +102,14 @@ def build(
     If a node has a member's data, the member starts with those data.
 
     With ``saved``, the new log begins at the slot where the saved state ends, and the restored state is returned.
-    Without it the result is None. Only the process that has ``saved`` builds a recovered ensemble. Other processes wait
+    Otherwise the result is None. Only the process that has ``saved`` builds a recovered ensemble. Other processes wait
     for the first view, since they would otherwise start an empty ensemble.
 
-    ``claim`` is called at the last moment before the members can serve. So a start that fails leaves an archive as it
-    was. ``start_timeout_s`` limits the wait for the members' first answers.
+    ``claim`` is called at the last moment before the members can serve, so that a failed start leaves the archive
+    unchanged. ``start_timeout_s`` limits the wait for the members' first reports.
 
     Raises ConfigurationError if the members do not start in time, or if the ensemble is stopped meanwhile. The actors
-    started here are then removed, unless the run is still active, so that another process can finish the start.
+    are then removed, unless the run is still active, in which case another process can finish the start.
     """
     run = gcs.find_run(plan)
     if run is None or run.phase is Phase.ENDING:
@@ -129,7 +132,7 @@ def build(
 
 
 def await_members(plan: Plan, until_s: float) -> list[MemberReport]:
-    """Start the missing actors of a guest, and return their reports once all answer. Raises ConfigurationError."""
+    """Start a standby cluster's missing actors, and return their reports once all reply. Raises ConfigurationError."""
     environment.learn_about_autoscaler(plan, until_s)
     return list(_await_first_reports(plan, until_s).values())
 
@@ -144,8 +147,11 @@ def _stopped_error(plan: Plan) -> ConfigurationError:
 def _start_and_decide_view(
     plan: Plan, until_s: float, saved: SavedState | None, progress: OnProgress, claim: Claimer, start_timeout_s: float
 ) -> Restored | None:
-    """Start the members, give them the saved state, claim the archive, and decide the first view, in this order."""
-    if gcs.find_view(plan) is not None:  # Its members serve as soon as they start.
+    """Start the members, load ``saved`` into them, claim the archive, and decide the first view, in this order.
+
+    Return the restored state, or None without ``saved``. The view comes last, since members serve once they have one.
+    """
+    if gcs.find_view(plan) is not None:  # With an existing view, the members serve as soon as they start.
         claim(None, ())
     environment.learn_about_autoscaler(plan, until_s)
     reports = _await_first_reports(plan, min(until_s, time.monotonic() + start_timeout_s))
@@ -182,7 +188,7 @@ def _await_recovery(plan: Plan, until_s: float) -> None:
 
 
 def unfinished_recovery(plan: Plan) -> ConfigurationError:
-    """Return the error for a process that has waited in vain for another one to finish a recovery."""
+    """Return the error for a process that has timed out waiting for another process to finish a recovery."""
     state = "" if plan.rescued is None else f"Its state is in {plan.rescued}. "
     again = advise("recover", plan.name, source=...) if plan.rescued is None else advise("recover", plan.name)
     return ConfigurationError(
@@ -192,17 +198,16 @@ def unfinished_recovery(plan: Plan) -> ConfigurationError:
 
 
 def destroy(plan: Plan, following: Run | None = None) -> None:
-    """Stop a run: kill its actors, and then remove its placement groups.
+    """Stop a run: save its state, kill its actors, and then remove its placement groups and its record.
 
-    In the opposite order, Ray would try to restart the actors for ever.
+    If the placement groups were removed first, Ray would try to restart the actors for ever.
 
-    Waiting callers are told first. The gateways go last, after the processes that call through them have learned that
-    the ensemble is gone; a later call would end with Ray's own error. The run ``following``, if given, takes over the
-    name. Safe to repeat at any time: only this run of the ensemble is touched.
+    Waiting callers are notified first. The gateways are killed last, after their clients have learned that the ensemble
+    is gone, since a later call would fail with Ray's own error. Idempotent: only this run is touched.
 
-    Unless ``following`` is given, a release of the run's archive is tried briefly.
+    The run ``following``, if given, takes over the name. Otherwise this briefly tries to release the archive.
     """
-    if not gcs.mark_ending(plan):  # The run that has succeeded this one may have its gateways and its controller.
+    if not gcs.mark_ending(plan):  # Already replaced. The next run may share this run's gateways and controller.
         sweep(plan.name)
         return
     named_actors.kill(plan.controller_name)
@@ -223,13 +228,13 @@ def destroy(plan: Plan, following: Run | None = None) -> None:
     member_requests.wait_for_all([gateway.alone.remote() for gateway in gateways], CLOSE_TIMEOUT_S)
     for actor_name in named_actors.actor_names(plan):
         named_actors.kill(actor_name)
-    gcs_notes.set_saved_in(plan.name, plan.saved_in)  # Whoever finds the name free must find this too.
+    gcs_notes.set_saved_in(plan.name, plan.saved_in)  # Before the name is freed, so that the next start sees this.
     gcs.erase(plan, following)
     sweep(plan.name)
 
 
 def remove_succeeded(old: Plan, new: Plan) -> None:
-    """Remove the actors of a run whose name has passed to the run ``new``. Gateways that both share go on."""
+    """Remove the actors of a run whose name has passed to the run ``new``. Shared gateways keep running."""
     named_actors.kill(old.reconciler_name)
     gateways = [] if old.shares_clients(new) else _announce_shutdown(old, new)
     member_requests.delete_temp_data(old)
@@ -238,13 +243,13 @@ def remove_succeeded(old: Plan, new: Plan) -> None:
 
 
 def sweep(name: str) -> None:
-    """Remove the actors and placement groups of earlier runs with this name.
+    """Garbage-collect the actors and placement groups of earlier runs with this name.
 
     A slow process may have created an actor or a placement group after its run was stopped.
 
-    A run gets actors only after it has become the current run or the one beside it, and an ended run never becomes
-    either again. Actors and placement groups are listed before the records are read. So anything listed that does not
-    belong to these two belongs to an ended run.
+    A run gets actors only after it has become the current run, or the secondary run of a restart, and an ended run
+    never becomes either again. Actors and placement groups are listed before the records are read. So anything listed
+    that belongs to neither run belongs to an ended run.
     """
     actor_names = named_actors.all_names(name)
     groups = placement_groups.group_names(name)
@@ -264,7 +269,7 @@ def sweep(name: str) -> None:
 
 
 def _announce_shutdown(plan: Plan, following: Plan | None) -> list[Any]:
-    """Have the gateways tell waiting callers that the ensemble is gone. Return the gateways that did so in time.
+    """Have the gateways notify waiting callers that the ensemble is gone. Return the gateways that did so in time.
 
     Gateways of lost nodes are not waited for.
     """
@@ -277,6 +282,7 @@ def _announce_shutdown(plan: Plan, following: Plan | None) -> list[Any]:
 
 
 def _unplaced_error(name: str, config: Config) -> ConfigurationError:
+    """Return the error for members that Ray could not place, naming the constraints that exclude nodes."""
     if config.placement == "STRICT_SPREAD":
         reason = "it needs a node for each acceptor and replica. Add nodes, or use placement='SPREAD'."
     else:
@@ -299,10 +305,11 @@ def _unplaced_error(name: str, config: Config) -> ConfigurationError:
 
 
 def _await_first_reports(plan: Plan, until_s: float) -> dict[named_actors.Key, MemberReport]:
-    """Start the members, retrying those that fail to start, and return the first report of each member.
+    """Start the members, and poll until each has sent a status report. Return the reports by member.
 
-    An ensemble that has a view starts without members that have no node, or a broken disk; these join later. If
-    broken disks leave too few members, the error names those disks.
+    Members that get no resources in time are reassigned to other nodes. An ensemble that already has a view starts
+    without members that have no node or a broken disk, which join later. Raises ConfigurationError if broken disks
+    leave too few members, or on timeout.
     """
     full: set[str] = set()
     patient_until_s = time.monotonic() + _ROOM_TIMEOUT_S
@@ -361,7 +368,7 @@ def _with_reasons(faults: Mapping[named_actors.Key, str]) -> str:
 
 
 def is_cluster_ending(config: Config) -> bool:
-    """Return whether a run with these settings has to release its archive now, because its cluster is about to end."""
+    """Return whether node drains are about to end the cluster, so that a run must release its archive now."""
     if not config.archive:
         return False
     nodes = ray_nodes.find_nodes()

@@ -25,7 +25,7 @@ _ALMOST_ZERO = sys.float_info.min
 
 
 class Exporter:
-    """Hands the measurements of one member to Ray, which serves them as ``ray_concoord_*``."""
+    """Passes the measurements of one member to Ray, which serves them as ``ray_concoord_*``."""
 
     def __init__(self, ensemble: str, member: str) -> None:
         self._labels = {"ensemble": ensemble, "member": member}
@@ -57,7 +57,7 @@ class Exporter:
         meter.observed.clear()
 
     def _series_of(self, kind: Any, metric: Metric, label_value: str, **options: Any) -> Any:
-        """Return Ray's object for a metric and a value of its label. ``kind`` is the class for creating it."""
+        """Get or create Ray's metric object, of the class ``kind``, for a metric and a value of its label."""
         if (metric, label_value) not in self._series:
             labels = self._labels | ({metric.label: label_value} if metric.label else {})
             series = kind(f"concoord_{metric.name}", metric.description, tag_keys=tuple(labels), **options)

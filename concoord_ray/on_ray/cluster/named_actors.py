@@ -21,7 +21,7 @@ def get_actor(actor_name: str) -> Any:
     try:
         return ray.get_actor(actor_name, namespace=NAMESPACE)
     except AssertionError as error:
-        # Ray finds the actor, and then loads its class. But an ended job's classes go with its last actor.
+        # Ray finds the actor, and then loads its class. But an ended job's classes are deleted with its last actor.
         if actor_name in _names_in_namespace():
             raise
         raise ValueError(f"The actor {actor_name!r} has just died.") from error
@@ -36,7 +36,7 @@ def find_actor(actor_name: str) -> Any:
 
 
 def find_members(plan: Plan, members: Iterable[_K]) -> dict[_K, Any]:
-    """Return the actors of these members, without those that are not created yet, or gone for good."""
+    """Return the actors of these members, omitting actors that are not created yet or are permanently dead."""
     actors = {member: find_actor(plan.actor_name(*member)) for member in members}
     return {member: actor for member, actor in actors.items() if actor is not None}
 
@@ -78,7 +78,7 @@ def spare(actor_name: str) -> None:
 
 
 def kill(actor_name: str) -> None:
-    """Kill an actor for good, if it exists."""
+    """Kill an actor permanently, if it exists."""
     if actor_name in _spared:
         return
     with contextlib.suppress(ValueError):  # It is gone.

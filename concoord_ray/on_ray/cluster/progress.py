@@ -1,4 +1,4 @@
-"""Report the progress of slow work, such as a restore, to whoever shows it."""
+"""Report the progress of slow work, such as a restore, through a callback."""
 
 from __future__ import annotations
 

@@ -1,13 +1,14 @@
-"""Keep an ensemble's members where they belong: observe, take the next step of ``placement.placement``, and repeat.
+"""The reconciler: a Kubernetes-style control loop that keeps an ensemble's members on the right nodes.
 
-The loop runs in a detached actor, one for each ensemble; calls never depend on it. Each decision is recorded in GCS, by
-compare-and-set, before any actor is started or stopped for it. So the loop may die at any point: the next one reads the
-record and goes on. It forgets only how long members have been silent.
+Each round observes the members and nodes, and takes the next step of ``placement.placement``. The desired state is the
+**layout** (the map from member index to node) in the GCS. The loop runs in one detached actor per ensemble, and calls
+never depend on it. Each decision is recorded by compare-and-set before any actor is started or stopped for it. So the
+loop may crash at any point, and its successor continues from the record, losing only how long members have been silent.
 
-While all is well the loop reads the registries' directory, which costs the members nothing. It asks the members through
-Ray as soon as one is missing or late there, and before it takes any step.
+While all members are healthy, the loop reads their reports from the directory that the registries push, which costs the
+members nothing. It polls the members through Ray if a report is missing or late, and before it takes any step.
 
-Only this loop puts sizes into the log. Otherwise a resize could add members to the view while they are being stopped.
+Only this loop logs resizes. Otherwise a resize could add members to the view while they are being stopped.
 """
 
 from __future__ import annotations
@@ -66,9 +67,9 @@ _REVIVE_S = 3.0
 #: How long a member may be silent on a live node before it is moved. Its old node is then avoided for the same time,
 #: and for twice as long after each further failure.
 _FAILING_AFTER_S = 60.0
-#: A node's failure is forgotten after this many times the period for which the node was avoided.
+#: A node's failure record expires after this many times the period for which the node was avoided.
 _FORGOTTEN_AFTER = 4
-#: Time without a leader before the nodes are asked where the members' data are, and between such scans.
+#: How long the ensemble must be leaderless before the disks are scanned, and the interval between such scans.
 _SCAN_AFTER_S = 5.0
 _CALL_TIMEOUT_S = 5.0
 
@@ -80,7 +81,7 @@ class _Avoidance(NamedTuple):
     duration_s: float
 
     def is_over(self, now_s: float, times: int = 1) -> bool:
-        """Return whether so many ``times`` the duration have passed."""
+        """Return whether ``times`` multiples of the duration have elapsed."""
         return now_s >= self.failed_at_s + times * self.duration_s
 
 
@@ -92,9 +93,10 @@ class Failures:
         self._by_node: dict[str, _Avoidance] = {}
 
     def update(self, silent: set[tuple[int, str]], now_s: float) -> set[int]:
-        """Record which members do not answer now, given as (index, node id) pairs in ``silent``.
+        """Record the members that are unresponsive now, given as (index, node id) pairs in ``silent``.
 
-        Return the indices that have been silent for longer than ``_FAILING_AFTER_S``.
+        Return the indices that have been silent for longer than ``_FAILING_AFTER_S``. Their nodes are avoided, with
+        exponential backoff if members fail there again.
         """
         self._silent_since_s = {place: self._silent_since_s.get(place, now_s) for place in silent}
         failing = {
@@ -107,7 +109,7 @@ class Failures:
         }
         for node in failing.values():
             last = self._by_node.get(node, _Avoidance(now_s, _FAILING_AFTER_S))
-            has_failed_again = last.is_over(now_s)  # Otherwise the same failure goes on.
+            has_failed_again = last.is_over(now_s)  # Otherwise this is still the same failure.
             self._by_node[node] = _Avoidance(now_s, 2 * last.duration_s if has_failed_again else last.duration_s)
         return set(failing)
 
@@ -132,7 +134,7 @@ class Reconciler:
         self.woken = threading.Event()
         self._plan = plan
         self._exporter = Exporter(plan.name, "reconciler")
-        #: The layout that the actors were last made to match, and when.
+        #: The layout that was last applied to the actors, and when.
         self._realized: Layout | None = None
         self._realized_at_s = 0.0
         self._busy_until_s = 0.0
@@ -145,7 +147,7 @@ class Reconciler:
         self._requested: int | None = None
 
     def run(self) -> None:
-        """Reconcile until this actor is killed."""
+        """Run rounds until this actor is killed: faster after a recent change, and logging each distinct error once."""
         last_error = ""
         has_looked = False
         while True:
@@ -155,7 +157,7 @@ class Reconciler:
                     has_looked = True
                 self._round()
                 last_error = ""
-            except Exception as error:  # Ray raises various errors while its GCS is away, or a member dies.
+            except Exception as error:  # Ray raises various errors while its GCS is down, or when a member dies.
                 if repr(error) != last_error:
                     logger.warning("%r: cannot reconcile now, and tries again: %r", self._plan.name, error)
                     logger.info("where that happened", exc_info=True)
@@ -164,15 +166,16 @@ class Reconciler:
             self.woken.clear()
 
     def _round(self) -> None:
+        """Apply the recorded layout, observe, and take at most one placement step. Then revive missing actors."""
         plan = self._plan
         run = gcs.find_run(plan)
         if run is None or run.phase is Phase.ENDING:
             named_actors.kill(plan.reconciler_name)
             return
-        if not run.has_members:  # This actor only creates the run's gateways.
+        if not run.has_members:  # The cluster only calls another cluster. This actor just creates its gateways.
             return
         layout = run.layout or Layout.first(plan.config)
-        if run.phase is Phase.STARTING:  # The process that starts the run chooses the layout until then.
+        if run.phase is Phase.STARTING:  # Until the run has started, the starting process chooses the layout.
             self._realize(layout)
             return
         if layout != self._realized and self._realize(layout) is None:  # The layout has changed again.
@@ -183,7 +186,7 @@ class Reconciler:
         step = placement.next_step(seen)
         if step is not None:
             self._take(step, layout)
-        if isinstance(step, NewLayout):  # The next round follows at once, and realizes it.
+        if isinstance(step, NewLayout):  # The next round follows at once, and applies the new layout.
             return
         self._request_nodes(seen)
         self._revive_members(seen)
@@ -191,7 +194,7 @@ class Reconciler:
         self._dispatchers.update((job for report in leaders for job in report.unserved_jobs), time.monotonic())
 
     def _revive_members(self, seen: Observed) -> None:
-        """If members do not answer, create anew the actors that Ray has stopped restarting."""
+        """If members do not respond, recreate the actors that Ray has stopped restarting."""
         is_any_silent = len(seen.reports) < len(seen.layout.members(seen.config))
         if is_any_silent and time.monotonic() > self._realized_at_s + _REVIVE_S:
             for role, index in self._realize(seen.layout) or ():
@@ -205,7 +208,11 @@ class Reconciler:
         return started
 
     def _observe_if_well(self, layout: Layout) -> Observed | None:
-        """Return what the directory shows, if that is a leader, all members in time, and no step to take."""
+        """Observe the ensemble through the directory, without polling the members.
+
+        Return None if a report is missing, no replica leads, a step is needed, or a step was taken recently. The caller
+        then polls the members, so that no step is based on stale reports.
+        """
         self._watch = self._watch or DirectoryWatch(self._plan)
         reports = self._watch.reports(layout)
         now_s = time.monotonic()
@@ -219,7 +226,7 @@ class Reconciler:
         return seen
 
     def _observe(self, layout: Layout) -> Observed:
-        """Ask the members through Ray. If they have had no leader for a while, also scan the disks."""
+        """Observe by polling the members through Ray. After a while without a leader, also scan the disks for data."""
         plan = self._plan
         members = layout.members(plan.config)
         reports = member_requests.describe(plan, members).reports
@@ -238,6 +245,7 @@ class Reconciler:
         return seen
 
     def _take(self, step: Step, layout: Layout) -> None:
+        """Carry out a placement step: record a new layout, transfer the leadership, or log a resize."""
         plan = self._plan
         if isinstance(step, NewLayout):
             if gcs.change_layout(plan, layout, step.layout):
@@ -253,7 +261,7 @@ class Reconciler:
         self.woken.set()
 
     def _log_size(self, request: PendingResize, layout: Layout) -> None:
-        """Put a resize into the log, and record in the layout which size the log has, and from which slot."""
+        """Commit a resize to the log, and record the resulting size and its slot in the layout."""
         boot = self._plan.boot(Role.CLIENT, 0)
         client = Client(boot, discovery.RayDiscovery(boot), "the reconciler", lambda: True)
         client.start()
@@ -279,7 +287,7 @@ class Reconciler:
 
 
 class ReconcilerActor:
-    """The Ray actor around ``Reconciler``. It has the members' environment, and the actors it creates inherit that."""
+    """The Ray actor that hosts ``Reconciler``. It has the members' environment, which the actors it creates inherit."""
 
     def __init__(self, boot: bytes) -> None:
         raise_priority()

@@ -1,6 +1,10 @@
-"""The Ray actor around a dispatcher.
+"""The Ray actor that hosts a dispatcher, which submits Ray tasks and actor calls on behalf of replicated methods.
 
-Processes of the next release call it by its class's name, so the class stays in this module, and keeps its methods.
+There is one dispatcher per Ray job and ensemble. It fetches call requests from the replicated state, and logs the
+results. It also holds the ``ObjectRef``s that the state contains, each under a string key, so that Ray keeps their
+values.
+
+Processes of the next release call the actor by name, so its class must stay in this module, and keep its method names.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ from typing import Any
 import ray
 from ray.util.placement_group import PlacementGroup, placement_group_table
 
-import concoord_ray.on_ray.caller.handle  # noqa: F401  # It teaches the picklers to make handles.
+import concoord_ray.on_ray.caller.handle  # noqa: F401  # It registers the picklers' factories for handles.
 from concoord_ray.client.pending_call import PARKS
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, NoSuchObject, SessionExpired
@@ -50,12 +54,12 @@ from concoord_ray.runtime.pickling.ray_types.ray_tasks import is_task_of_ray
 
 logger = logging.getLogger(__name__)
 
-#: How long one wait for the results that nobody awaits lasts: at least, and for each of them. Newer calls wait for it.
+#: The duration of one wait for unawaited results: a base time, plus a time per ref. New refs join the next wait.
 _MEASURE_S = 0.02
 _MEASURE_S_PER_REF = 2e-5
-#: A dispatcher restarts if one result takes this long to unpickle. That may have to import a large library.
+#: A dispatcher restarts if one result takes this long to unpickle. Unpickling may have to import a large library.
 _UNPICKLING_S = 60
-#: How often a dispatcher asks whether it is still needed, and whether results still come.
+#: How often a dispatcher checks whether it is still needed, and whether unpickling is stuck.
 _CHECK_UP_S = 10.0
 
 
@@ -72,7 +76,7 @@ class _RayBackend:
         self._shelf = shelf
         self._to_measure: queue.SimpleQueue[tuple[Any, Callable[[int], None]]] = queue.SimpleQueue()
         self._measuring: dict[Any, list[Callable[[int], None]]] = {}
-        #: Ray passes this value through the queue of its submissions, and then through that of results to unpickle.
+        #: A marker. A future of this ref passes through Ray's submission queue, and then through its unpickling queue.
         self._probe = ray.put(None)
         self._n_fetched = 0
         self._known_groups: set[Any] = set()
@@ -81,12 +85,12 @@ class _RayBackend:
         defaults = remote_functions.parts_of(callee)[1] if is_task_of_ray(type(callee)) else {}
         self._check_placement_group(defaults | options)
         returned = (callee.options(**options) if options else callee).remote(*args, **kwargs)
-        if isinstance(returned, ray.actor.ActorHandle):  # Ray tells of an actor's end only those that have called it.
+        if isinstance(returned, ray.actor.ActorHandle):  # Ray reports an actor's death only to its past callers.
             returned.__ray_ready__.remote().future()
         return returned
 
     def _check_placement_group(self, options: dict[str, Any]) -> None:
-        """Raise for a placement group that this cluster has never had. Ray would wait for it for ever."""
+        """Raise for a placement group that never existed in this cluster, since Ray would wait for it for ever."""
         group = getattr(options.get("scheduling_strategy"), "placement_group", options.get("placement_group"))
         if not isinstance(group, PlacementGroup) or group.is_empty or group.id in self._known_groups:
             return
@@ -111,12 +115,12 @@ class _RayBackend:
         return stored_refs.describe(ref, self._job)
 
     def rebuild(self, sent: SentRef) -> Any:
-        # A result in the log counts, even if a later execution of its call has had another.
+        # A result in the log takes precedence, even if a later execution of its call has produced another.
         is_in_log = sent.result is not None and sent.result.kind is not ResultKind.STORED
         ref = None if is_in_log else self._shelf.get(sent.key)
         is_stored_result = bool(sent.result_id) and sent.result is not None and not is_in_log
         if ref is None and is_stored_result and RefKey.parse(sent.key).job == self._job:
-            return ray.put(stored_refs.lost_error(sent.key))  # Ray's own error would not have the remedy.
+            return ray.put(stored_refs.lost_error(sent.key))  # Ray's own error would not explain the remedy.
         return stored_refs.rebuild(sent) if ref is None else ref
 
     def fetch(self, ref: Any, then: Callable[[Future[Any]], None]) -> None:
@@ -127,7 +131,7 @@ class _RayBackend:
         ref.future().add_done_callback(count)
 
     def flush(self) -> None:
-        """Raises TimeoutError if unpickling a result hangs. Ray unpickles one at a time, so no other could come."""
+        """Wait until Ray has processed all submissions. Raises TimeoutError if a hung unpickling blocks all results."""
         probe = self._probe.future()
         n_fetched = self._n_fetched
         stuck_s = 0
@@ -141,7 +145,7 @@ class _RayBackend:
         self._to_measure.put((ref, then))
 
     def measure_some(self) -> None:
-        """Wait a moment for results to measure. Ray's callbacks would not do, since they fetch the value."""
+        """Wait briefly for unawaited results, and report their sizes. Ray's callbacks would fetch the values."""
         while not (self._measuring and self._to_measure.empty()):
             ref, then = self._to_measure.get()
             self._measuring.setdefault(ref, []).append(then)
@@ -173,13 +177,13 @@ class _RayLink:
     def find_site(self) -> str | None:
         try:
             run = gcs.find_record(self._name).run
-        except ray.exceptions.RayError as error:  # The GCS is away.
+        except ray.exceptions.RayError as error:  # The GCS is down.
             logger.info("cannot tell whether this cluster has %r: %r", self._name, error)
             return None
         return None if run is None or run.is_guest else run.plan.first_run_id
 
     def find_environment(self, job: str) -> JobEnvironment | None:
-        # This process may have inherited files from the reconciler, which are not those of a job.
+        # Prefer the recorded environment: this process may have inherited the reconciler's files, which are no job's.
         return environment_of_dispatcher(job, self.ensemble) or own_environment()
 
     def is_gone(self) -> bool:
@@ -196,9 +200,10 @@ class _RayLink:
 
 
 class DispatcherActor:
-    """Runs a ``Dispatcher`` on threads of its own. Its methods serve the processes that store and read refs."""
+    """Runs a ``Dispatcher`` on dedicated threads. Its methods serve the processes that store and read refs."""
 
     def __init__(self, name: str, ensemble: str, job: str) -> None:
+        """Start the threads: the main loop, the long poll for requests, result sizing, and the health check."""
         raise_priority()
         gc.freeze()
         self._job = job
@@ -207,23 +212,23 @@ class DispatcherActor:
         self._backend = backend = _RayBackend(job, ensemble, self._shelf)
         ray_refs.of_ray = ray_refs.RefFunctions(backend.describe, backend.rebuild, stored_refs.deposit)
         self._dispatcher = Dispatcher(job, self._link, self._shelf, backend)
-        #: The calls of ``result_of`` that are running. Their results may come from another job's dispatcher.
+        #: The number of running ``result_of`` calls. Their results may come from another job's dispatcher.
         self._n_readers = 0
         self._own_actor = ray.get_runtime_context().current_actor
         for step in (self._dispatcher.turn, self._await_orders, backend.measure_some, self._check_up):
             threading.Thread(target=_repeat, args=(step,), name="concoord-dispatcher", daemon=True).start()
 
     async def keep(self, refs: dict[str, Any]) -> None:
-        """Keep the values of these refs, given by their keys, while the state has them."""
+        """Hold these refs, given by their keys, while the replicated state contains them."""
         self._shelf.keep(refs)
 
     async def lend(self, wanted: set[str], leased: set[str]) -> dict[str, Any]:
-        """Keep the refs with all these keys for a while more, and return those ``wanted`` that are here."""
+        """Renew the refs with any of these keys, and return the ``wanted`` refs that this dispatcher holds."""
         self._shelf.renew(wanted | leased)
         return {key: ref for key in wanted if (ref := self._shelf.get(key)) is not None}
 
     async def result_of(self, key: str) -> Any:
-        """Return the result of an outgoing call, or raise its error."""
+        """Return the result of an outgoing call, or raise its error. This backs a stored ref of an unfinished call."""
         found: Future[Any] = Future()
         found.set_running_or_notify_cancel()
         self._dispatcher.hand_out(key, found.set_result)
@@ -247,7 +252,7 @@ class DispatcherActor:
         return os.getpid()
 
     def _await_orders(self) -> None:
-        """Wake the dispatcher when another caller's command, or a timer, has made orders."""
+        """Long-poll the ensemble, and wake the dispatcher when another caller's command or a timer creates requests."""
         self._dispatcher.wake().wait()
         try:
             if term := self._dispatcher.term:
@@ -263,7 +268,7 @@ class DispatcherActor:
         self._retire_if_unused()
 
     def _retire_if_unused(self) -> None:
-        """End this actor for good if its ensemble is gone, or if its job has ended and has left nothing to serve."""
+        """Kill this actor permanently if its ensemble is gone, or if its job has ended and left nothing to serve."""
         try:
             if not self._link.is_gone():
                 is_needed = self._dispatcher.is_needed or self._n_readers
@@ -273,12 +278,12 @@ class DispatcherActor:
                     return
             forget_dispatcher(self._job, self._link.ensemble)
             ray.kill(self._own_actor, no_restart=True)
-        except Exception as error:  # Ray raises various errors while its GCS is away.
+        except Exception as error:  # Ray raises various errors while its GCS is down.
             logger.info("the dispatcher of job %s cannot tell whether it is needed: %r", self._job, error)
 
 
 def _repeat(step: Callable[[], None]) -> None:
-    """Run a step for ever. If it raises, end the process, so that Ray starts another dispatcher."""
+    """Run a step for ever. If it raises, exit the process, so that Ray restarts the dispatcher."""
     try:
         while True:
             step()

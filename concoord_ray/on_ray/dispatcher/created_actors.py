@@ -1,8 +1,13 @@
-"""The actors that a dispatcher has created for methods in one term. ``outgoing.actors`` has the other side.
+"""Track the Ray actors that a dispatcher has created for replicated methods. ``outgoing.actors`` is the replicas' side.
 
-The dispatcher owns them, so Ray kills them when it dies. Otherwise it ends each itself, and does not merely drop the
-handle: a task or a caller that has borrowed that must not keep the actor alive. An actor that the state has dropped is
-asked to exit, so that it closes its files as it would in Ray. All others are killed.
+The dispatcher is the actor that calls Ray on behalf of replicated objects, and a **term** is one period in which it
+serves its job. Creating an actor is one outgoing call with two results for the log: the handle, and later the actor's
+death.
+
+The dispatcher owns the actors, so Ray kills them when it dies. Otherwise it stops each actor explicitly instead of
+dropping the handle, because a task or a caller that has borrowed the handle must not keep the actor alive. An actor
+that the replicated state no longer references is asked to exit, so that it closes its files as it would in Ray. All
+other actors are killed.
 """
 
 from __future__ import annotations
@@ -26,7 +31,7 @@ from concoord_ray.runtime.pickling.values.values import encode
 logger = logging.getLogger(__name__)
 
 _ENDED = RefResult(ResultKind.VALUE, encode(None))
-#: An actor is killed if it takes longer to exit. Ray gives its actors as long.
+#: An actor is killed if it takes longer than this to exit. Ray uses the same grace period.
 _EXIT_S = 30.0
 
 
@@ -34,26 +39,26 @@ class ActorBackend(Protocol):
     """The part of the ``Backend`` that actors need."""
 
     def put(self, value: Any) -> Any:
-        """Return a ref with this value. One of Ray's errors is raised where the ref is read."""
+        """Return a ref with this value. If the value is a Ray error, reading the ref raises it."""
 
     def rebuild(self, sent: SentRef) -> Any:
-        """Return the ref for one of the replicated state."""
+        """Return Ray's ref for a ref from the replicated state."""
 
     def kill(self, actor: Any, *, no_restart: bool) -> None:
         """Do ``ray.kill``."""
 
     def is_dead(self, actor: Any) -> bool:
-        """Return whether an actor is known to have ended for good."""
+        """Return whether an actor is known to be permanently dead."""
 
 
 @dataclass
 class _Actor:
     object_id: int
     call_id: str
-    #: Ray's handle, or the error for which there is none.
+    #: Ray's handle, or the error that prevented the actor's creation.
     outcome: Any
     has_ended: bool = False
-    #: Set once it has been asked to exit.
+    #: The deadline for killing the actor. Set once it has been asked to exit.
     kill_at_s: float | None = None
 
 
@@ -65,7 +70,11 @@ def died(text: str) -> BaseException:
 
 
 def limit_restarts(call: CallSpec, defaults: dict[str, Any], options: dict[str, Any]) -> None:
-    """Leave an actor the restarts that lost dispatchers have not used up. Raises ActorDiedError if it has had all."""
+    """Charge each lost dispatcher against a recreated actor's ``max_restarts``, by lowering that in ``options``.
+
+    An actor dies with the dispatcher that owns it, so creating it again is a restart. Raises ActorDiedError if none is
+    left.
+    """
     if not call.is_repeat:
         return
     restarts = (defaults | options).get("max_restarts") or 0
@@ -79,26 +88,26 @@ def limit_restarts(call: CallSpec, defaults: dict[str, Any], options: dict[str, 
 
 
 class CreatedActors:
-    """The actors of one term, by the keys of their first results. All methods run on the dispatcher's thread."""
+    """The actors of one term, by the key of their handle's result. All methods run on the dispatcher's thread."""
 
     def __init__(self, ensemble: str, ledger: Ledger, shelf: Shelf, backend: ActorBackend) -> None:
         self._ensemble = ensemble
         self._ledger = ledger
         self._shelf = shelf
         self._backend = backend
-        #: One that has ended stays until the state knows that, since calls for it may come meanwhile.
+        #: A dead actor stays until the state has dropped it, since calls for it may still arrive.
         self._actors: dict[str, _Actor] = {}
 
     @property
     def keys(self) -> list[str]:
-        """The keys to ask the ensemble about."""
+        """The keys of all tracked actors, for asking the ensemble which of them are still referenced."""
         return list(self._actors)
 
     def _key_of(self, order: Order) -> str:
         return key_of_result(self._ledger.job, self._ensemble, order.object_id, f"{order.call_id}.0")
 
     def create(self, order: Order, call: CallSpec, submit: Callable[[], Any]) -> None:
-        """Create an actor by ``submit``, and tell the ensemble its handle, or why it has none."""
+        """Create an actor by calling ``submit``, and queue its handle or the error as the call's result for the log."""
         try:
             if order.cancel is not None:
                 raise died(f"The actor {call.name} was killed by ray.kill.")  # noqa: TRY301
@@ -117,14 +126,18 @@ class CreatedActors:
             self._end(key)
 
     def find(self, sent: SentRef) -> Any:
-        """Return Ray's handle for a ``CreatedActor``. Raises the error for which the actor has none."""
+        """Return Ray's handle for an actor that a replicated method created (a ``CreatedActor``).
+
+        If another job's dispatcher has yet to create the actor, return a handle that waits for it. Raises the
+        creation's error, or ActorDiedError if the actor cannot be reached.
+        """
         if sent.key in self._actors:
             found = self._actors[sent.key].outcome
         elif sent.result is not None:
             found = value_of(sent.result)
         elif RefKey.parse(sent.key).job != self._ledger.job:
             found = AwaitedActor("Actor", self._backend.rebuild(sent))
-        else:  # To wait for it would block the one thread that could create it.
+        else:  # Waiting would block the only thread that could create the actor.
             found = died("The actor is not created yet, since it is another object's. Await one of its calls first.")
         if type(found) is ActorHandle:
             found = died(f"{found!r} has ended with its job, or was in another Ray cluster.")
@@ -133,18 +146,21 @@ class CreatedActors:
         return found
 
     def cancel(self, order: Order) -> None:
-        """Kill the actor of an order, if it is one's."""
+        """Kill the actor that a cancelled call has created, if it has created one."""
         if self._actors and (key := self._key_of(order)) in self._actors:
             self._end(key)
 
     def end_all(self, object_ids: Container[int] | None = None) -> None:
-        """Kill the actors of objects that are deleted, or all, since the term is over."""
+        """Kill the actors of these deleted objects, or with None all actors, at the end of the term."""
         for key, actor in self._actors.items():
             if object_ids is None or actor.object_id in object_ids:
                 self._end(key)
 
     def sweep(self, in_use: Container[str], now_s: float) -> None:
-        """End the actors of which the state has no handle, and report those that Ray will not restart."""
+        """Stop the actors whose keys are not ``in_use`` by the state, and report those that Ray will not restart.
+
+        An unreferenced actor is first asked to exit, and is killed after a grace period.
+        """
         for key, actor in list(self._actors.items()):
             is_overdue = actor.kill_at_s is not None and now_s >= actor.kill_at_s
             if actor.has_ended:

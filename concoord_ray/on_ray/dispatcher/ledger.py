@@ -1,4 +1,9 @@
-"""A dispatcher's side of the exchanges in one term: what it has yet to tell the ensemble."""
+"""Buffer what a dispatcher has yet to report to the ensemble, and batch it into ``Exchange`` commands.
+
+The dispatcher submits Ray calls for replicated objects. Each exchange logs acknowledgements and call results, and its
+reply carries the next requests (calls to submit, cancel or fetch). A buffer lasts for one **term**, the period from a
+dispatcher's ``Attach`` until it is replaced.
+"""
 
 from __future__ import annotations
 
@@ -11,17 +16,17 @@ from concoord_ray.config import Config
 from concoord_ray.protocol.commands import Exchange
 from concoord_ray.protocol.outgoing import EXCHANGE_BYTES, EXCHANGE_CALLS, CallNews, Orders, RefResult
 
-#: The code of so many tasks is kept, and is not sent again.
+#: The code of this many tasks is cached, so that the ensemble need not send it again.
 _KNOWN_TASKS = 32
 
 _decode_orders = msgspec.msgpack.Decoder(Orders).decode
 
 
 class Ledger:
-    """Makes one ``Exchange`` after another.
+    """Builds the sequence of ``Exchange`` commands of one term.
 
-    Each confirms all orders of the last answer, so no order comes twice. A confirmation alone is not worth a command,
-    and waits for the next result.
+    Each exchange acknowledges all requests of the previous reply, so no request is delivered twice. An acknowledgement
+    alone is not worth a command, and is piggybacked on the next result.
     """
 
     def __init__(self, job: str, term: int, config: Config) -> None:
@@ -31,7 +36,7 @@ class Ledger:
         self._news: defaultdict[int, CallNews] = defaultdict(CallNews)
         self._results: deque[tuple[int, str, int, RefResult]] = deque()
         self._code: dict[bytes, bytes] = {}
-        #: The exchange that has no answer yet. It is sent again as it is, whether or not it was executed.
+        #: The exchange in flight. It is retried unchanged, whether or not it was executed.
         self._unanswered: Exchange | None = None
         self._is_called_for = True
 
@@ -46,7 +51,7 @@ class Ledger:
         return bool(self._results) or self._unanswered is not None
 
     def call_for_exchange(self) -> None:
-        """Record that the ensemble has new orders."""
+        """Record that the ensemble has new requests."""
         self._is_called_for = True
 
     def add_result(self, object_id: int, call_id: str, index: int, result: RefResult) -> None:
@@ -59,7 +64,7 @@ class Ledger:
         self._is_called_for = True
 
     def next_exchange(self) -> Exchange:
-        """Return the command to send. It is the same until ``take_answer`` is called."""
+        """Return the next exchange, with a bounded batch of results. Retries get the same one until ``apply_reply``."""
         if self._unanswered is None:
             size_bytes = n_results = 0
             while self._results and size_bytes < self._most_bytes and n_results < EXCHANGE_CALLS:
@@ -73,7 +78,10 @@ class Ledger:
         return self._unanswered
 
     def take_answer(self, answer: bytes) -> Orders:
-        """Return the orders in the answer to the last exchange, with the code of all their tasks."""
+        """Decode the requests in the reply to the last exchange, and queue their acknowledgements for the next.
+
+        The ensemble omits task code that this dispatcher has cached, so that code is added to the returned requests.
+        """
         orders = _decode_orders(answer)
         self._unanswered = None
         self._is_called_for |= orders.has_more

@@ -1,4 +1,10 @@
-"""The dispatcher's one thread: exchange results for orders, and now and then ask which refs are still in use."""
+"""The main loop of a dispatcher, the actor that submits Ray tasks and actor calls on behalf of replicated methods.
+
+The dispatcher attaches to the ensemble for a **term**, which lasts until another dispatcher replaces it. It then sends
+**exchanges**: commands that log the results of calls, and return new call requests. It also holds the ``ObjectRef``s
+that the replicated state contains (``ref_store``), and periodically **scans** the state to learn which are still in
+use. A **reader** is another process that waits here for the ref of an unfinished call.
+"""
 
 from __future__ import annotations
 
@@ -24,16 +30,16 @@ logger = logging.getLogger(__name__)
 
 #: The pause after a command has failed, and between two attempts to attach.
 RETRY_S = 0.5
-#: The pauses between two questions about refs: while any may go, and otherwise.
+#: The interval between two scans: while there is anything that a scan could release, and otherwise.
 _SURVEY_S = 1.0
 _IDLE_SURVEY_S = 15.0
-#: A ref in a cycle of garbage is found only by a collection, which holds up the leader's executor.
+#: The minimum interval between scans that collect garbage. That finds refs in cycles, but stalls the leader's executor.
 _COLLECT_S = 5.0
-#: The pause after a question, and that after a collection, is at least so many times as long as it took.
+#: The pause after a scan, and after a collection, is at least this many times its duration.
 _SURVEY_PAUSE_FACTOR = 10
 _COLLECT_PAUSE_FACTOR = 100
 _LONGEST_PAUSE_S = 60.0
-#: So many keys are remembered of results that other processes have asked for.
+#: How many keys of the results that readers have requested are remembered.
 _HANDED_OUT = 100_000
 
 
@@ -47,7 +53,7 @@ class EnsembleLink(Protocol):
         """The ensemble's settings."""
 
     def find_site(self) -> str | None:
-        """Return the ``Attach.site``, or None while another cluster has the ensemble."""
+        """Return ``Attach.site``, which identifies this cluster, or None while another cluster runs the ensemble."""
 
     def find_environment(self, job: str) -> JobEnvironment | None:
         """Return the ``Attach.environment``."""
@@ -61,7 +67,7 @@ def _most_result_bytes(config: Config) -> int:
 
 
 class Dispatcher:
-    """Serves one job. One thread calls ``turn`` again and again, and any thread may call the other methods."""
+    """Serves one job. One thread calls ``run_once`` in a loop, and any thread may call the other methods."""
 
     def __init__(self, job: str, link: EnsembleLink, shelf: Shelf, backend: Backend) -> None:
         self._job = job
@@ -74,21 +80,21 @@ class Dispatcher:
         self._submitter: Submitter | None = None
         self._has_left = False
         self._has_running_calls = False
-        #: The results of ``wake`` that are not set yet.
+        #: The events from ``wake`` that are not set yet.
         self._wakings: set[threading.Event] = set()
-        #: Those of them to set after the next exchange.
+        #: The events to set after the next exchange.
         self._after_exchange: list[threading.Event] = []
         self._surveyed_s = monotonic()
         self._survey_pause_s = _SURVEY_S
         self._collect_at_s = 0.0
         self._last_survey = RefsInUse(set(), [], has_objects=True)
-        #: For each result that readers wait for, and whose call has not come: the functions that tell them.
+        #: By key, the callbacks of the readers that wait for a result whose call has not been submitted yet.
         self._readers: dict[str, list[Callable[[Any], object]]] = {}
         self._handed_out: dict[str, None] = {}
 
     @property
     def term(self) -> int:
-        """The present term, or 0."""
+        """The current term, or 0 if the dispatcher is not attached."""
         submitter = self._submitter
         return 0 if submitter is None else submitter.ledger.term
 
@@ -107,7 +113,10 @@ class Dispatcher:
         return bool(self._wakings) or self._has_running_calls
 
     def wake(self) -> threading.Event:
-        """Have the dispatcher ask for orders. The result is set when it has carried out the first."""
+        """Make the dispatcher's thread send an exchange, to fetch new requests. Any thread may call this.
+
+        The returned event is set once the first batch of requests has been executed.
+        """
         is_done = threading.Event()
         self._wakings.add(is_done)
 
@@ -120,7 +129,7 @@ class Dispatcher:
         return is_done
 
     def hand_out(self, key: str, tell: Callable[[Any], object]) -> None:
-        """Call ``tell`` with the ref of a result when its call is submitted, or with None if it never will be."""
+        """Call ``callback`` with a result's ref once its call is submitted, or with None if it never will be."""
 
         def add_reader() -> None:
             self._readers.setdefault(key, []).append(tell)
@@ -131,7 +140,7 @@ class Dispatcher:
         self._steps.put(add_reader)
 
     def leave(self, done: Callable[[], object]) -> None:
-        """Log the results so far, end the term in order, and begin no other. Then call ``done``."""
+        """Log the results so far, end the term gracefully, and start no new term. Then call ``done``."""
 
         def end_term() -> None:
             self._has_left = True
@@ -143,12 +152,12 @@ class Dispatcher:
         self._steps.put(end_term)
 
     def turn(self) -> None:
-        """Wait a while for something to do, and do it."""
+        """Run one iteration: attach if needed, run queued steps, exchange results for requests, and scan when due."""
         try:
             if self._submitter is None and not self._has_left:
                 self._attach()
             self._take_steps(0.0 if self._is_due else RETRY_S)
-            # Further orders wait for the next turn. Else no result would be taken while 100,000 calls are submitted.
+            # Fetch one batch of requests per iteration, so that results are still handled while 100,000 calls start.
             if self._is_due:
                 self._exchange()
             while self._submitter is not None and self._submitter.ledger.has_untold:
@@ -158,10 +167,10 @@ class Dispatcher:
                 self._wakings.discard(self._after_exchange[-1])
                 self._after_exchange.pop().set()
             self._tell_readers([key for key in self._readers if self._shelf.get(key) is not None])
-            # All results are in the log now, so the state has every ref of theirs that it will ever have.
+            # All results are in the log now, so the scan cannot miss a ref that one of them is about to add.
             if monotonic() >= self._surveyed_s + self._pause_before_survey_s():
                 self._survey()
-        except ConcoordError as error:  # Every command here is safe to repeat.
+        except ConcoordError as error:  # Every command here is idempotent.
             logger.info("the dispatcher of job %s tries again: %s", self._job, error)
             threading.Event().wait(RETRY_S)
 
@@ -219,7 +228,11 @@ class Dispatcher:
         return [] if self._submitter is None else self._submitter.actors.keys
 
     def _survey(self) -> None:
-        """Ask which refs and actors the state has. Drop the others, and have errors reported that nobody can read."""
+        """Ask the ensemble which refs and actors its state still references, and release all others.
+
+        Also resolve the readers whose calls have moved to another job or will never be submitted here, and report each
+        failed call whose ref is gone, so that its unread error is logged. The interval adapts to the scan's duration.
+        """
         began_s = monotonic()
         collects = began_s >= self._collect_at_s and bool(self._last_survey.keys or self._last_survey.unread)
         answer = self._link.call(FindRefs(self._job, (*self._readers, *self._actor_keys), collects), readonly=True)
@@ -229,7 +242,7 @@ class Dispatcher:
             self._submitter.actors.sweep(in_use.keys, monotonic())
         self._surveyed_s = monotonic()
         took_s = self._surveyed_s - began_s
-        # One slow answer, as in a failover, must not put off the next for long.
+        # At most double the interval: one slow reply, as in a failover, must not delay the next scan for long.
         self._survey_pause_s = min(max(_SURVEY_S, _SURVEY_PAUSE_FACTOR * took_s), 2 * self._survey_pause_s)
         if collects:
             self._collect_at_s = began_s + min(max(_COLLECT_S, _COLLECT_PAUSE_FACTOR * took_s), _LONGEST_PAUSE_S)
@@ -237,7 +250,7 @@ class Dispatcher:
         for key, present_key in in_use.moved.items():
             for tell in self._readers.pop(key, ()):
                 tell(self._backend.rebuild(SentRef(present_key, None)))
-        # Without a term, another cluster makes the calls, and none will come here.
+        # Without a term, another cluster makes the calls, so no reader's call will be submitted here.
         self._tell_readers([key for key in self._readers if key not in in_use.keys or self._submitter is None])
         for object_id, ref_id, is_gone in in_use.unread:
             key = key_of_result(self._job, self._link.ensemble, object_id, ref_id)

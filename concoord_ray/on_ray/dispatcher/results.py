@@ -1,4 +1,7 @@
-"""Encode the value or the error of a ref for the log. That never fails: any trouble becomes the error at the await."""
+"""Encode the outcome of a Ray call that a replicated method made, for the log.
+
+Encoding never raises: any failure becomes the error that the method's ``await`` raises.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +16,15 @@ from concoord_ray.runtime.pickling.references import Reference
 from concoord_ray.runtime.pickling.values.values import encode
 from concoord_ray.runtime.safe_repr import summary_of, text_of
 
-#: A longer traceback is cut to its end.
+#: Only this many characters of the end of a traceback are kept.
 _TRACEBACK_CHARACTERS = 16_000
 
 
 def encode_outcome(outcome: Future[Any], referred: list[Reference], most_bytes: int) -> RefResult:
-    """Encode what the future of a ref has. The refs inside of that are appended to ``referred``."""
+    """Encode the value or error in a ref's completed future, and append the refs nested in it to ``referred``.
+
+    A value that cannot be pickled, or exceeds ``max_bytes``, is replaced by an error that says so.
+    """
     error = outcome.exception()
     if error is None:
         kind, value = ResultKind.VALUE, outcome.result()

@@ -1,4 +1,12 @@
-"""Carry out the orders of one term: submit calls to Ray, cancel them, and put their results into the ledger."""
+"""Execute a dispatcher's requests: submit and cancel the Ray calls of replicated methods, and queue their results.
+
+The dispatcher is the actor that calls Ray for replicated objects. A **term** is one period in which it serves its job.
+If it is lost, the next term gets all unfinished calls again, as repeats. A call that was lost repeatedly is a
+**suspect**: it may be what crashes the dispatcher, so its unpickling is isolated (``poison_calls``).
+
+A result goes into the log if it is small, or if a method awaits it. Otherwise it stays in Ray's object store, the
+dispatcher holds its ref (``ref_store``), and only its location is logged.
+"""
 
 from __future__ import annotations
 
@@ -45,17 +53,17 @@ logger = logging.getLogger(__name__)
 
 #: Ray's default for ``max_retries``.
 TASK_RETRIES = 3
-#: So many tasks and handles of actors are kept unpickled.
+#: How many unpickled tasks and actor handles are cached.
 _CACHED = 4096
-#: So many of an object's calls are taken to have begun, when all are cancelled.
+#: When all of an object's calls are cancelled, this many of the oldest are assumed to be running rather than queued.
 _OLDEST = 1000
-#: How long the dispatcher waits for a suspect's result alone. If unpickling it hangs, the process ends before that.
+#: How long the dispatcher blocks for a suspect's result. If unpickling hangs, the health check exits the process first.
 _ALONE_S = 90.0
 _LOST = "the process that had submitted this call for a replicated object was lost, or its cluster"
 
 
 class Backend(ActorBackend, Protocol):
-    """The part of Ray that a local ensemble replaces."""
+    """The part of Ray that ``testing.local()`` replaces."""
 
     crashes: CrashCounts
 
@@ -72,20 +80,20 @@ class Backend(ActorBackend, Protocol):
         """Cancel a call, with the keywords and the errors of ``ray.cancel``."""
 
     def measure(self, ref: Any, then: Callable[[int], None]) -> None:
-        """Call ``then`` on any thread, with the size of a call's result, when that is there. Do not fetch it."""
+        """Call ``then``, on any thread, with the size of a call's result once that is ready, without fetching it."""
 
     def fetch(self, ref: Any, then: Callable[[Future[Any]], None]) -> None:
-        """Call ``then`` on any thread, with the future of a ref, when that is done."""
+        """Call ``then``, on any thread, with the future of a ref once that is done."""
 
     def flush(self) -> None:
-        """Wait until Ray has taken up all calls that were submitted."""
+        """Wait until Ray has processed all submissions so far."""
 
     def describe(self, ref: Any) -> SentRef:
         """Return a ref as the replicas store it."""
 
 
 class _Expected(NamedTuple):
-    """One result that the ensemble waits for. It has the ref, since Ray aborts if that is freed before its callback."""
+    """A result that the ensemble waits for. It holds the ref, since Ray aborts if that is freed before its callback."""
 
     object_id: int
     call_id: str
@@ -96,7 +104,7 @@ class _Expected(NamedTuple):
 
 
 class Submitter:
-    """Has the running calls. All its methods run on the dispatcher's thread, and ``post`` passes a step to that."""
+    """Tracks the running calls. All methods run on the dispatcher's thread, and ``post`` queues a step for it."""
 
     def __init__(
         self,
@@ -127,7 +135,7 @@ class Submitter:
         return not self._running
 
     def carry_out(self, orders: Orders) -> None:
-        """Carry out the orders of one answer, in their order."""
+        """Execute one exchange's requests in order: submit, cancel or fetch. Then clean up after deleted objects."""
         for order in orders.orders:
             if order.submission is not None:
                 self._start(order, order.submission, orders.code)
@@ -150,16 +158,16 @@ class Submitter:
 
     def _cancel_calls_of(self, object_id: int, *, force: bool = False) -> None:
         running = list(self._running.get(object_id, {}).values())
-        # The oldest calls go last, or each would make room for the next. The others go in their order, since Ray
-        # searches its queue from the front.
+        # Cancel the oldest calls last, or each would free a worker for the next queued call. Cancel the queued calls in
+        # order, since Ray searches its queue from the front.
         for refs in (*running[_OLDEST:], *reversed(running[:_OLDEST])):
-            if not (force and self._cancel(refs, {"force": True})):  # Ray refuses that for the call of an actor.
+            if not (force and self._cancel(refs, {"force": True})):  # Ray refuses ``force`` for an actor's call.
                 self._cancel(refs, {})
 
     def _cancel(self, refs: dict[int, Any], keywords: dict[str, bool]) -> bool:
-        """Cancel a call by any of its refs. Return False if Ray refuses."""
+        """Cancel a call through one of its ``refs``, which cancels all of its results. Return False if Ray refuses."""
         for ref in list(refs.values())[:1]:
-            # Ray 2.61 aborts the process if a task with a ref among its arguments is cancelled before it is taken up.
+            # Ray 2.61 aborts the process if a task with a ref argument is cancelled before its submission is processed.
             if not self._is_flushed:
                 self._backend.flush()
                 self._is_flushed = True
@@ -173,6 +181,10 @@ class Submitter:
     # Submitting.
 
     def _start(self, order: Order, call: CallSpec, code: dict[bytes, bytes]) -> None:
+        """Submit a call or create an actor, pin the call's refs, and start watching for their results.
+
+        A submission error becomes the call's result. An awaited result is fetched, and any other is measured first.
+        """
         if call.creates_actor:
             self.actors.create(order, call, lambda: self._checked(order, call, lambda: self._create_actor(call, code)))
             return
@@ -184,13 +196,13 @@ class Submitter:
         for position, (ref, is_awaited) in enumerate(zip(refs, call.awaited, strict=True)):
             expected = _Expected(order.object_id, order.call_id, position, ref, is_awaited, is_suspect(call))
             self._shelf.pin(self._key_of(expected), ref)
-            if is_awaited and not expected.is_suspect:  # A suspect's result is fetched only once it is there.
+            if is_awaited and not expected.is_suspect:  # A suspect's result is fetched only once it is ready.
                 self._fetch(expected)
             else:
                 self._backend.measure(ref, functools.partial(self._measured, expected))
 
     def _checked(self, order: Order, call: CallSpec, submit: Callable[[], Any]) -> Any:
-        """Return the result of ``submit``, unless the call is a suspect that is to be given up."""
+        """Return ``submit()``. For a suspect, raise if it is to be abandoned, and blame it for a crash meanwhile."""
         if not is_suspect(call):
             return submit()
         self._backend.crashes.check(order.call_id, call)
@@ -198,11 +210,11 @@ class Submitter:
             return submit()
 
     def _submit(self, order: Order, call: CallSpec, code: dict[bytes, bytes]) -> list[Any]:
-        """Submit a call, and return its refs. Raises the call's error if it cannot or must not run."""
+        """Unpickle a task or actor call, submit it to Ray, and return its refs. Raises if it cannot or must not run."""
         if order.cancel is not None:
             raise ray.exceptions.TaskCancelledError(None, f"The call of {call.name} was cancelled.")
         resolve = functools.partial(self._resolve, call)
-        # The callee is unpickled first, since it brings the classes that its arguments must have.
+        # Unpickle the callee first, since it carries the classes that the arguments must be instances of.
         if isinstance(call.target, bytes):
             callee, used_code = self._task_of(code[call.target])
             args, kwargs, options = CalleesTypes(used_code).load(call.arguments, resolve)
@@ -216,7 +228,7 @@ class Submitter:
                     self._backend.kill(actor, **kwargs)
                 return [self._backend.put(None)]
             callee = self._find_method(call, actor, actor_id, class_name, options)
-        if options.get("num_returns") == 0:  # Only a ref tells when the call has ended.
+        if options.get("num_returns") == 0:  # A ref is the only way to learn when the call has finished.
             options["num_returns"] = 1
         self._is_flushed = False
         returned = self._backend.submit(callee, args, kwargs, options)
@@ -237,21 +249,25 @@ class Submitter:
         return self._backend.submit(cls, args, kwargs, options)
 
     def _resolve(self, call: CallSpec, ensemble: Any, which: Any) -> Any:
-        """Return the value for a persistent id in a call's arguments: a ref, or the handle of an actor or an object."""
+        """Return the value for a pickle's persistent id in a call's arguments: a ref, or an actor's or object's handle.
+
+        ``ensemble`` is None for a ref and ``ACTOR_ARGUMENT`` for a created actor, and ``which`` is then an index into
+        ``call.refs``. Otherwise ``which`` is the ``ObjectInfo`` of a replicated object.
+        """
         if ensemble is None:
             return ref_for_caller(*call.refs[which])
         if ensemble != ACTOR_ARGUMENT:
-            # The arguments name the objects and the ensemble that have made the call, and these may be their copies.
+            # The caller may have been copied since it pickled the arguments. Its handles must then point at the copies.
             if which.object_id in call.copies:
                 which = msgspec.structs.replace(which, **call.copies[which.object_id]._asdict())
             return calls.make_handle(self._ensemble, which)
         try:
             return self.actors.find(call.refs[which])
-        except ray.exceptions.RayError:  # As in Ray, only the calls of a dead actor fail.
+        except ray.exceptions.RayError:  # As in Ray, passing a dead actor's handle works, and only its calls fail.
             return dead_actor("Actor")
 
     def _load_task(self, code: bytes) -> tuple[Any, Callable[[], list[Any]]]:
-        """Return a task, and a function that lists the classes and functions that have come with it."""
+        """Unpickle a task. Also return a function that lists the classes and functions that were sent with it."""
         task = self._backend.load_task(code)
         function, _ = parts_of(task)
         is_code = inspect.isfunction(function) or inspect.isclass(function)
@@ -260,12 +276,12 @@ class Submitter:
     def _find_method(
         self, call: CallSpec, actor: Any, actor_id: bytes, class_name: str, options: dict[str, Any]
     ) -> Any:
-        """Return the method of an actor. Raises if the actor is gone, or if the call must not be repeated."""
+        """Return the method of an actor. Raises if the actor is gone, or if this is a repeat that allows no retry."""
         if call.is_repeat:
             retries = options.get("max_task_retries")
             if retries is None:
                 retries = 0 if actor is None else retries_of(getattr(actor, call.name))
-            # Unlike a task, the first execution has not ended with its dispatcher, even if that has left in order.
+            # Unlike a task, an actor's call may outlive its dispatcher, even one that has stopped gracefully.
             if retries == 0:
                 raise ray.exceptions.ActorUnavailableError(_LOST, actor_id)
         if actor is None:
@@ -284,7 +300,7 @@ class Submitter:
         self._post(functools.partial(fetch if is_wanted else self._leave_stored, expected))
 
     def _fetch_alone(self, expected: _Expected) -> None:
-        """Fetch a result that is ready, and do nothing else until it is unpickled."""
+        """Fetch a suspect's result, and block until it is unpickled, so that a crash is blamed on the right call."""
         is_fetched = threading.Event()
 
         def then(outcome: Future[Any]) -> None:
@@ -299,11 +315,13 @@ class Submitter:
         self._backend.fetch(expected.ref, lambda outcome: self._post(lambda: self._fetched(expected, outcome)))
 
     def _fetched(self, expected: _Expected, outcome: Future[Any]) -> None:
+        """Encode a fetched result for the log. An unawaited value that is too large or unreadable stays in Ray."""
         referred: list[Reference] = []
         result = encode_outcome(outcome, referred, self.most_bytes)
         # Our pickle of a small result may be somewhat larger than Ray's.
         is_unfit = result.kind is not ResultKind.VALUE or len(result.payload) >= 2 * LARGE_RESULT_BYTES
-        # This error says that the value cannot be unpickled here. A task with other libraries, or a GPU, may do that.
+        # RaySystemError means that the value cannot be unpickled here. A task with other libraries or a GPU may
+        # succeed.
         has_value = outcome.exception() is None or type(outcome.exception()) is ray.exceptions.RaySystemError
         if is_unfit and has_value and not expected.is_awaited:
             self._leave_stored(expected)
@@ -319,10 +337,11 @@ class Submitter:
         self._finish(expected, result)
 
     def _finish(self, expected: _Expected, result: RefResult) -> None:
+        """Queue a result for the log, remove it from the running calls, and unpin its ref."""
         object_id, call_id, position, ref, *_ = expected
         self.ledger.add_result(object_id, call_id, position, result)
         of_object = self._running.get(object_id, {})
-        if of_object.get(call_id, {}).pop(position, None) is None:  # Only a value was fetched.
+        if of_object.get(call_id, {}).pop(position, None) is None:  # This only fetched a finished call's value.
             return
         if not of_object[call_id]:
             del of_object[call_id]
@@ -334,7 +353,7 @@ class Submitter:
 
 
 def _check_repeatable(task: Any, call: CallSpec, options: dict[str, Any]) -> None:
-    """Raise WorkerCrashedError if a task may have run, and allows no retry. Any other keeps all of its retries."""
+    """Raise WorkerCrashedError if a task may already have run, and allows no retry. A repeat uses up no retries."""
     if not call.n_losses:
         return
     _, defaults = parts_of(task)

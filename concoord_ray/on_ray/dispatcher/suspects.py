@@ -1,11 +1,12 @@
-"""Find the call that keeps killing a dispatcher, so that it is given up and the others are not.
+"""Poison-message detection: find the call that keeps killing a dispatcher, so that only that call is abandoned.
 
-A dispatcher runs a user's code only when it unpickles a call or a result. For a **suspect**, a call that was lost
-twice, it does that for one call at a time, and first notes the call in a place that outlives the process. If it
-survives, it takes the note back. So the next dispatcher finds how often each call has killed one.
+The dispatcher, which submits Ray calls for replicated methods, runs user code only when it unpickles a call or a
+result. A **suspect** is a call that was unfinished when two dispatchers were lost. Suspects are unpickled one at a
+time. The dispatcher first persists an incremented crash count for the call, and undoes that if it survives. So the next
+dispatcher knows how many crashes each call has caused.
 
-A call may also kill in ways that leave no note, as by using up the head node's memory. It is then given up by its
-number of losses, together with the calls that could not finish meanwhile.
+A call may also kill the dispatcher without being blamed, as by exhausting the head node's memory. It is then abandoned
+after too many consecutive losses, together with the calls that could not finish meanwhile.
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ import ray
 from concoord_ray.protocol.outgoing import CallSpec
 
 _LOSSES_OF_SUSPECT = 2
-#: A call is given up when so many dispatchers have died while they unpickled for it. One may have died by chance.
+#: A call is abandoned when this many dispatchers have died while unpickling for it. One death may be a coincidence.
 MOST_CRASHES = 3
-#: It is also given up after so many ``CallSpec.n_fruitless_losses``.
+#: It is also abandoned when ``CallSpec.n_fruitless_losses`` reaches this number.
 MOST_FRUITLESS_LOSSES = 10
-#: The crashes of so many calls are remembered.
+#: The crash counts of this many calls are remembered.
 _REMEMBERED = 100
 
 
@@ -36,14 +37,14 @@ class CrashCounts:
     """How many dispatchers of one job each call has killed."""
 
     def __init__(self, saved: bytes | None = None, save: Callable[[bytes], object] = lambda _: None) -> None:
-        """``saved`` is what an earlier process has last given to ``save``."""
+        """``saved`` is what the previous process last passed to ``save``."""
         counts = {} if saved is None else msgspec.msgpack.decode(saved, type=dict[str, int])
         self._counts = dict(list(counts.items())[-_REMEMBERED:])
         self._save = save
 
     @contextmanager
     def blaming(self, call_id: str) -> Iterator[None]:
-        """Count it against a call if this process dies within the block."""
+        """Count a crash against a call if this process dies within the block."""
         self._save(msgspec.msgpack.encode({**self._counts, call_id: self._counts.get(call_id, 0) + 1}))
         try:
             yield
@@ -51,7 +52,7 @@ class CrashCounts:
             self._save(msgspec.msgpack.encode(self._counts))
 
     def check(self, call_id: str, call: CallSpec) -> None:
-        """Raise WorkerCrashedError if a call is to be given up."""
+        """Raise WorkerCrashedError, as the call's result, if the call has caused too many crashes or losses."""
         if (n_crashes := self._counts.get(call_id, 0)) >= MOST_CRASHES:
             reason = (
                 f"{n_crashes} dispatchers have crashed or hung while they unpickled its code, its arguments or its "

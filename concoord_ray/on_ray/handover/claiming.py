@@ -1,4 +1,9 @@
-"""Claim an archive for a run, and find out whether its last owner still runs."""
+"""Claim an archive for a new run, and find out whether its last owner is still alive.
+
+An archive is an ensemble's copy in object storage: a **chain** of numbered manifests, each written by put-if-absent. A
+run (an ensemble from one start to its stop) becomes the owner by writing a **claim** manifest, and ends with a
+**release** manifest, which may name a successor cluster.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +31,7 @@ from concoord_ray.storage.archive.manifest import Contact, Manifest, ManifestKin
 
 logger = logging.getLogger(__name__)
 
-#: The name of the file with an earlier release's last snapshot.
+#: The name of the rollback backup: an earlier release's last snapshot.
 WAY_BACK = f"before-{RELEASE}.backup"
 _PROGRESS_INTERVAL_S = 0.5
 _PROBE_TIMEOUT_S = 3.0
@@ -38,7 +43,7 @@ class ClaimLost(ConfigurationError):
 
 
 def members_answer(members: Iterable[Contact], ensemble: str) -> bool:
-    """Return whether any of these members of an ensemble still listens."""
+    """Probe these members of an ensemble in parallel over TCP, and return whether any of them responds."""
     pool = ThreadPool(_PROBES_AT_ONCE, "concoord-probe")
     try:
         probes = [
@@ -51,12 +56,13 @@ def members_answer(members: Iterable[Contact], ensemble: str) -> bool:
 
 
 def download_state(plan: Plan, chain: Chain, last: Manifest) -> SavedState:
-    """Return the state with which a run goes on after ``last``. Raises OtherVersion if this release cannot.
+    """Download the state from which a run continues after ``last``. Raises OtherVersion if this release cannot use it.
 
-    An earlier release's last snapshot is copied first, since that release cannot read what follows (Rule A11).
+    An earlier release's last snapshot is first copied as a rollback backup, since that release cannot read what this
+    release writes (Rule A11).
     """
     saved = chain.state(last).without_older_log(f"The state in the archive {chain}")
-    if last.successor is None:  # A hand-over cannot be taken back, and ``resume`` refuses such calls.
+    if last.successor is None:  # A hand-over cannot be undone. ``resume`` refuses such calls later instead.
         check_kept_calls(saved, f"the archive {chain}")
     if last.snapshot is not None and is_older(last.owner.release, RELEASE):
         record_way_back(plan, chain.keep(last.snapshot, WAY_BACK))
@@ -83,7 +89,7 @@ def log_start(plan: Plan, last: Manifest, state: Restored) -> None:
 
 
 def record_way_back(plan: Plan, place: str) -> None:
-    """Tell operators where the earlier release's last snapshot is kept."""
+    """Record and log how to roll back an update: where the earlier release's last snapshot is stored."""
     text = (
         f"The last snapshot before {RELEASE} is kept in {place}. To go back, give it to the old release's recover(), "
         f"which loses all calls since the update."
@@ -94,7 +100,7 @@ def record_way_back(plan: Plan, place: str) -> None:
 
 @contextlib.contextmanager
 def callers_waiting(plan: Plan, after_manifest: int) -> Iterator[None]:
-    """Have the run's replicas tell clients to keep waiting, while the block gives them their state."""
+    """While the block bootstraps the run, have its replicas tell clients to keep waiting instead of timing out."""
     is_done = threading.Event()
 
     def keep_telling() -> None:
@@ -109,10 +115,10 @@ def callers_waiting(plan: Plan, after_manifest: int) -> Iterator[None]:
 
 
 def claim(plan: Plan, previous: Manifest | None, state: Restored | None, reports: Iterable[MemberReport]) -> None:
-    """Make the run the owner of its archive, before it serves. Safe to repeat, from any process.
+    """Make the run the owner of its archive, before it serves. Idempotent, and any process may call it.
 
-    The run begins with ``state``. If ``state`` is None, a run that has a first view continues from the nodes' disks,
-    and any other run begins empty.
+    The run starts from ``state``. If that is None, a run that has a first view continues from the nodes' disks, and any
+    other run starts empty.
 
     Raises ClaimLost if another run has written the manifest after ``previous``, whose state is then stale (Rule A3).
     """

@@ -1,10 +1,15 @@
-"""Take the steps that ``archive.ownership`` chooses for a cluster with an archive.
+"""The control loop that hands an archive over between clusters. It executes the steps of ``archive.ownership``.
 
-The process that calls ``init`` or ``recover`` takes the first ones, so that it gets their errors: it begins the first
-run (``new_runs``) and, if that may claim, makes it the owner. Then the **controller** goes on, an actor on the head
-node that outlives the cluster's runs. Other processes only record a ``DesiredState`` for it, and wait.
+An archive is an ensemble's copy in object storage, with one **owner** cluster at a time. A run (an ensemble from one
+start to its stop) becomes the owner by writing a **claim**, and gives that up by writing a **release**. A **guest** is
+a standby cluster that calls the owner and has members ready to take over. Each cluster's ownership record is in its
+GCS.
 
-The controller is not a part of the reconciler, because it starts and stops whole runs, reconcilers included.
+The process that calls ``init`` or ``recover`` executes the first steps, so that it sees their errors: it creates the
+first run (``new_runs``) and claims the archive if allowed. Then the **controller** continues, an actor on the head node
+that outlives the cluster's runs. Other processes only record a ``DesiredState`` for it, and wait.
+
+The controller is separate from the reconciler, because it starts and stops entire runs, reconcilers included.
 """
 
 from __future__ import annotations
@@ -63,34 +68,34 @@ logger = logging.getLogger(__name__)
 _ROUND_S = 0.5
 _HURRIED_S = 0.2
 _RESTING_S = 2.0
-#: The time for starting members, and for downloading and restoring the state. After it the controller tries again.
+#: The timeouts for starting members, and for downloading and restoring the state. The controller then retries.
 _START_TIMEOUT_S = 30.0
 _CLAIM_TIMEOUT_S = 3600.0
-#: Callers stop waiting for a hand-over once so many attempts to claim have failed.
+#: Callers stop waiting for a hand-over once this many attempts to claim have failed.
 _AWAITED_CLAIMS = 3
 
 
 class Controller:
-    """Takes one cluster's steps. A new instance goes on after any crash, from the record in Ray's GCS."""
+    """Executes one cluster's steps. After any crash, a new instance continues from the record in Ray's GCS."""
 
     def __init__(self, plan: Plan, saved: SavedState | None = None, progress: OnProgress = ignore_progress) -> None:
-        """``saved`` is the state of a recovery."""
+        """Create a controller for the plan's cluster. In a recovery, ``saved`` is the state to start from."""
         self.woken = threading.Event()
-        #: The state with which the last claim has begun.
+        #: The state from which the last claim started.
         self._restored: Restored | None = None
         self._plan = plan
         self._saved = saved
         self._progress = progress
-        #: How long a claim waits for its members. Only the actor limits that, since it then tries again.
+        #: How long a claim waits for its members. Only the actor sets a limit, since it then retries.
         self._start_timeout_s = math.inf
         self._observer = Observer(plan.name, plan.config)
         self._inbox = self._observer.inbox
         self._outbox = self._observer.outbox
-        #: How often the current run has begun to claim.
+        #: The number of the current run's attempts to claim.
         self._attempts = 0
 
     def run(self) -> None:
-        """Take steps until the cluster has no run any more."""
+        """Execute steps until the cluster has no run any more. Errors are logged, recorded in the GCS, and retried."""
         last_error = ""
         has_swept = False
         self._start_timeout_s = _START_TIMEOUT_S
@@ -106,17 +111,17 @@ class Controller:
                 self._observer.watch_directory(run)
                 pause_s = self.step(run, time.monotonic() + _CLAIM_TIMEOUT_S)
                 last_error = ""
-            except Exception as error:  # The store, Ray's GCS and the members may all be away for a while.
+            except Exception as error:  # The object store, Ray's GCS and the members may all be down for a while.
                 level = logging.INFO if str(error) == last_error else logging.WARNING
                 logger.log(level, "the controller of %r tries again: %s", self._plan.name, error)
                 last_error = str(error)
-                with contextlib.suppress(Exception):  # It is in the log.
+                with contextlib.suppress(Exception):  # The error has been logged already.
                     _record_obstacle(run, "", last_error)
             self.woken.wait(pause_s)
             self.woken.clear()
 
     def claim(self, until_s: float) -> Restored | None:
-        """Take steps while this run is claiming. Return the state with which it has begun, if that was restored."""
+        """Execute steps while this run is claiming. Return the state that it has restored, if any."""
         while (run := gcs.find_run(self._plan)) is not None and run.is_claiming:
             if run.phase is Phase.ENDING:
                 break
@@ -124,7 +129,7 @@ class Controller:
         return self._restored
 
     def step(self, run: Run, until_s: float) -> float:
-        """Take the next step, and return how long to wait before the one after it."""
+        """Observe, choose the next ownership step, and execute it. Return the seconds to wait before the next step."""
         record = run.ownership
         assert record is not None
         if run.phase is Phase.ENDING:
@@ -154,7 +159,10 @@ class Controller:
         return 0.0
 
     def _perform(self, run: Run, step: Follow | ClaimAfter | Release, seen: Observation, until_s: float) -> float:
-        """Take a step that is recorded already, and return how long to wait. A ``Follow`` needs only the record."""
+        """Execute a claim or release that is already recorded in the GCS, and return the seconds to wait.
+
+        A ``Follow`` step (start calling another owner) needs nothing beyond its record.
+        """
         if isinstance(step, ClaimAfter):
             self._attempts += 1
             self._outbox.forget_request()
@@ -171,14 +179,14 @@ class Controller:
         return 0.0
 
     def _wait(self, run: Run, step: Wait, seen: Observation) -> float:
-        """Record why the cluster waits, renew its offer if it makes one, and return how long to wait."""
+        """Record why the cluster waits, renew a guest's join request, and return the seconds until the next step."""
         assert run.ownership is not None
         reason = step.reason
         obstacle = seen.explain(step.reason, run.ownership.desired)
         if step.offers:
             try:
                 self._outbox.offer_members(seen.owner_run_id, run.plan)
-            except ConfigurationError as error:  # Its clients are served all the same.
+            except ConfigurationError as error:  # The owner still serves this cluster's clients.
                 obstacle = f"This cluster is not ready to take over. {error}"
         _record_obstacle(run, reason, obstacle)
         if reason is Reason.SUCCESSOR:
@@ -195,6 +203,7 @@ class Controller:
             members.remove_succeeded(run.plan, new.plan)
 
     def _end(self, run: Run, step: End, seen: Observation) -> None:
+        """Stop the cluster's run. Raises ClaimLost if the reason is that a recovery can no longer claim the archive."""
         assert run.ownership is not None
         if step.reason is EndReason.RECOVERY_FAILED:
             members.destroy(run.plan)
@@ -210,11 +219,14 @@ class Controller:
             members.destroy(run.plan)
 
     def _claim(self, run: Run, step: ClaimAfter, last: Manifest | None, until_s: float) -> None:
-        """Give the members their state, write the claim unless an earlier attempt has, and let them serve."""
+        """Bootstrap the members, write the claim unless an earlier attempt has, and let the members serve.
+
+        ``last`` is the archive's newest manifest. The state comes from the archive, a recovery's source, or the disks.
+        """
         assert run.ownership is not None
         plan = run.plan
         previous = last
-        if step.is_written and step.after_manifest:  # The last manifest is this run's own then.
+        if step.is_written and step.after_manifest:  # ``last`` is then this run's own claim.
             previous = self._observer.chain.read(step.after_manifest)
         needs_archived_state = run.ownership.source is Source.ARCHIVE and run.view is None
         origin = previous if needs_archived_state else None
@@ -240,7 +252,7 @@ def _record_obstacle(run: Run | None, reason: str, obstacle: str) -> None:
 
 
 class ControllerActor:
-    """The Ray actor around ``Controller``."""
+    """The Ray actor that hosts ``Controller``."""
 
     def __init__(self, boot: bytes) -> None:
         raise_priority()

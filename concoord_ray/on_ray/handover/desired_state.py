@@ -1,4 +1,10 @@
-"""Record what a user wants of a cluster with an archive, and wait until its controller has brought that about."""
+"""Record a user's desired state for a cluster with an archive, and wait until the controller has reached it.
+
+An archive is an ensemble's copy in object storage. One cluster **owns** it and runs the ensemble, from its **claim** to
+its **release**. A **guest** is a standby cluster that calls the owner. The **controller** is the actor that moves a
+cluster between these states, by replacing its run (an ensemble from one start to its stop). A claiming run without a
+controller is **unattended**: only users' processes drive it.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +36,7 @@ _LIST_AGAIN_S = 0.5
 
 
 def _change_desired(plan: Plan, change: Callable[[OwnershipRecord, str], DesiredState]) -> DesiredState:
-    """Set the desired state to ``change(record, waits_for)``, unless the run is ending. Return the earlier one."""
+    """Set the desired state to ``change(record, waits_for)``, unless the run is stopping. Return the previous state."""
     while (run := gcs.find_current(plan)) is not None and run.ownership is not None and run.phase is not Phase.ENDING:
         desired = change(run.ownership, run.waits_for)
         if desired is run.ownership.desired or gcs.change_ownership(run, replace(run.ownership, desired=desired)):
@@ -60,10 +66,10 @@ def _is_unattended(run: Run) -> bool:
 
 
 def settle(plan: Plan, desired: DesiredState | None, until_s: float, *, is_ours: bool) -> Plan | None:
-    """Wait until the cluster serves the ensemble or calls the one that does, and return the plan of its run then.
+    """Wait until the cluster either serves the ensemble or calls its owner, and return the plan of its run then.
 
-    ``desired`` is what the caller has asked for, if anything. It never takes from a cluster the right to take over.
-    ``is_ours`` says whether this process has begun the run. Returns None if the cluster's run is stopped meanwhile.
+    ``desired`` is what the caller has asked for, if anything. It never revokes a cluster's right to take over.
+    ``is_ours`` says whether this process created the run. Returns None if the cluster's run is stopped meanwhile.
     """
     with _requesting(plan, desired):
         if is_ours:
@@ -72,7 +78,7 @@ def settle(plan: Plan, desired: DesiredState | None, until_s: float, *, is_ours:
 
 
 def _start_own(plan: Plan, until_s: float) -> None:
-    """Start the members of a cluster's first run here, so that the caller gets the errors. Remove it if that fails."""
+    """Start a cluster's first run from this process, so that the caller sees any error. Roll back a failed start."""
     try:
         controller.Controller(plan).claim(until_s)
         if (run := gcs.find_run(plan)) is not None and run.is_guest and run.has_members:
@@ -87,7 +93,10 @@ def _start_own(plan: Plan, until_s: float) -> None:
 
 
 def _await_settled(plan: Plan, desired: DesiredState | None, until_s: float, *, is_ours: bool) -> Plan | None:
-    """Wait as ``settle`` does. A start that no controller looks after yet is finished here, if that is possible."""
+    """Poll until the cluster has reached ``desired``, and return its run's plan, or None if the run is stopped.
+
+    This wakes the controller, or finishes an unattended start itself if possible. Raises ConfigurationError on timeout.
+    """
     is_woken = False
     while (run := gcs.find_current(plan)) is not None and run.phase is not Phase.ENDING and not run.is_leaving:
         assert run.ownership is not None
@@ -108,7 +117,7 @@ def _await_settled(plan: Plan, desired: DesiredState | None, until_s: float, *, 
 
 
 def _goes_on_serving(plan: Plan, until_s: float, *, must_write: bool) -> bool:
-    """Return False if an owner has stopped serving for good. With ``must_write``, first wait for its first manifest."""
+    """Return False if an owner has stopped serving permanently. ``must_write`` first waits for its first manifest."""
     if must_write:
         outcome = "It runs, and goes on trying. Every node needs the package obstore, and access to the store."
         with contextlib.suppress(QuorumLost):  # The wait for a leader comes next, and says why there is none.
@@ -117,6 +126,7 @@ def _goes_on_serving(plan: Plan, until_s: float, *, must_write: bool) -> bool:
 
 
 def _not_ready_error(run: Run, *, must_own: bool) -> ConfigurationError:
+    """Return the timeout error for a cluster that has not reached its desired state, explaining where it is stuck."""
     assert run.ownership is not None
     name = run.plan.name
     if _is_unattended(run):
@@ -143,13 +153,14 @@ def _not_ready_error(run: Run, *, must_own: bool) -> ConfigurationError:
 
 
 def stop(plan: Plan, until_s: float, guest_timeout_s: float = 0.0) -> None:
-    """Stop a cluster's run in order. If it has an archive, its members go only once that has the whole state.
+    """Stop a cluster's run gracefully. With an archive, the members are removed only once it has the full state.
 
-    If the ensemble goes on in another cluster, this one stays its client for as long as its processes hold anything.
-    For their sake, it first waits up to ``guest_timeout_s`` for a guest whose members are starting.
+    If the ensemble continues in another cluster, this cluster stays its client for as long as local processes hold
+    locks or other grants. To preserve those grants, it first waits up to ``guest_timeout_s`` for a guest whose members
+    are starting.
 
-    Raises ArchiveUnavailable or QuorumLost if the state cannot be archived. The run then goes on serving, unless its
-    release has begun. Safe to repeat.
+    Raises ArchiveUnavailable or QuorumLost if the state cannot be archived. The run then continues to serve, unless its
+    release has started. Idempotent.
     """
     run = gcs.find_current(plan)
     if run is None or run.ownership is None or run.phase is Phase.ENDING or _is_unattended(run):
@@ -170,7 +181,11 @@ def stop(plan: Plan, until_s: float, guest_timeout_s: float = 0.0) -> None:
 
 
 def _await_guest(run: Run, timeout_s: float) -> bool:
-    """Return whether a guest is ready to take over. Wait for one that is starting, if this cluster holds anything."""
+    """Return whether a guest is ready to take over.
+
+    Wait up to ``timeout_s`` for a guest that is starting, if this cluster's processes hold grants that a plain shutdown
+    would lose.
+    """
     plan = run.plan
     until_s = time.monotonic() + timeout_s
     has_logged_wait = False
@@ -191,7 +206,7 @@ def _await_guest(run: Run, timeout_s: float) -> bool:
 
 
 def _await_stop(plan: Plan, until_s: float) -> Run | None:
-    """Wait until the cluster's run is gone. Return the run if it stays, as it does for its holders."""
+    """Wait until the cluster's run is gone. Return the run if it stays, as while local processes hold grants."""
     while (run := gcs.find_current(plan)) is not None and (run.is_leaving or run.phase is Phase.ENDING):
         if time.monotonic() > until_s:
             raise _not_stopped_error(run)
@@ -205,6 +220,7 @@ def _not_stopped(plan: Plan) -> str:
 
 
 def _not_stopped_error(run: Run) -> Exception:
+    """Return the timeout error for a graceful stop, which says whether forcing the stop would lose calls."""
     plan = run.plan
     if run.is_owner:
         return archive_requests.lag_error(plan, archive_requests.find_report(plan), _not_stopped(plan))
@@ -219,9 +235,9 @@ def _not_stopped_error(run: Run) -> Exception:
 
 
 def kill(plan: Plan) -> None:
-    """Stop a cluster's run now, whatever its archive lacks."""
+    """Stop a cluster's run now, even if that loses calls that are not archived yet."""
     run = gcs.find_current(plan)
-    while run is not None and not gcs.mark_ending(run.plan):  # First, or other threads would attach again.
+    while run is not None and not gcs.mark_ending(run.plan):  # Before detaching, or other threads would reattach.
         run = gcs.find_current(plan)
     if run is not None:
         detach(plan.name)

@@ -1,12 +1,13 @@
-"""Bring the saved state of a cluster up to date before a driver ends, because the cluster may end with it.
+"""Bring a cluster's saved state up to date before a driver exits, because the cluster may end with the driver.
 
-A driver whose one-node Ray ends with it stops the ensembles that have ``storage=`` or an archive, as ``shutdown`` does.
-That releases the archives, and leaves a final snapshot, without which a later release could not start. Any other driver
-waits until the archives have a snapshot that includes its calls, and leaves the ensembles running.
+An ensemble may save its state on the nodes' disks (``storage=``), or asynchronously in an **archive** in object
+storage. A driver whose one-node Ray ends with it stops such ensembles, as ``shutdown`` does. That releases the
+archives, and leaves a final snapshot, without which a later release could not start. Any other driver waits until the
+archives have a snapshot that includes its calls, and leaves the ensembles running.
 
 ``on_ray.exit_hook`` runs ``leave`` in ``ray.shutdown``, and at exit after the program's hooks, which may make calls.
-They may also stop the cluster, so ``save_archives`` runs before them. At exit Python may refuse new threads, so nothing
-here may attach to an ensemble, or use another pool than ``interpreter.thread_pool``.
+Those hooks may also stop the cluster, so ``save_archives`` runs before them. At exit Python may refuse new threads, so
+nothing here may attach to an ensemble, or use any pool but ``interpreter.thread_pool``.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ logger = logging.getLogger(__name__)
 
 _RELEASE_TIMEOUT_S = 120.0
 _FLUSH_TIMEOUT_S = 30.0
-#: A server that is silent for this long is not probed further.
+#: The timeout of a liveness probe.
 _PROBE_S = 0.5
 _ADVICE = "Call concoord.flush() or concoord.shutdown() before you stop the cluster."
 #: A driver that does not end the run waits for a snapshot only if the state is no larger than this.
@@ -53,7 +54,7 @@ _SAVE_WITHIN_S = 30
 _watched_id = b""
 #: The id of the connection that this process has left. At exit, Ray calls ``ray.shutdown`` after our own handler.
 _left_id = b""
-#: The id of the connection on which ``save_archives`` has saved all archives of the cluster.
+#: The id of the connection on which ``save_archives`` has saved all of the cluster's archives.
 _saved_id = b""
 
 
@@ -85,7 +86,10 @@ def _has_used_archive() -> bool:
 
 
 def save_archives() -> None:
-    """Bring the archives up to date, and end nothing. Failures are left for ``leave`` to retry and report."""
+    """Before the program's exit hooks, flush and snapshot the archives, but stop nothing.
+
+    Failures are only logged at debug level, since ``leave`` retries and reports them.
+    """
     global _saved_id  # noqa: PLW0603
     if not (_may_leave() and _has_used_archive()):
         return
@@ -105,7 +109,7 @@ def save_archives() -> None:
 
 
 def leave() -> None:
-    """Bring the saved state up to date, once for each connection to Ray. Failures are logged, and not raised."""
+    """Flush the archives, and stop or snapshot the ensembles, once per connection to Ray. Failures are only logged."""
     global _left_id  # noqa: PLW0603
     if not _may_leave():
         return
@@ -133,7 +137,7 @@ def leave() -> None:
 def _flush_archives(gcs_address: str, level: int) -> bool:
     """Flush the archives of this process's ensembles, and return whether all succeeded. Log failures at ``level``.
 
-    This needs no Ray, which the same signal may be ending.
+    This does not use Ray, which the same signal may be shutting down.
     """
     archived = _archived_connections()
     n_flushed = 0
@@ -146,7 +150,10 @@ def _flush_archives(gcs_address: str, level: int) -> bool:
 
 
 def _flush(connection: EnsembleConnection, gcs_address: str) -> None:
-    """Wait for an archive while its ensemble exists. If that is gone, raise unless the last call was flushed."""
+    """Wait until the archive has all acknowledged calls.
+
+    If the ensemble has died with its cluster, raise OutcomeUnknown unless this process's last call was already flushed.
+    """
 
     def is_gone() -> bool:
         replicas = (report for report in connection.directory.members if report.member.role is Role.REPLICA)
@@ -165,11 +172,11 @@ def _flush(connection: EnsembleConnection, gcs_address: str) -> None:
 
 
 def _is_gcs_gone(address: str) -> bool:
-    """Return whether the GCS has ended. A request to it would then block for 60 s, and end this process."""
+    """Probe whether the GCS has exited. A request to it would then block for 60 s, and terminate this process."""
     host, _, port = address.rpartition(":")
     try:
         with socket.create_connection((host.strip("[]"), int(port)), _PROBE_S) as connection:
-            # A killed process may accept a connection for a moment. A live one greets, except with TLS.
+            # A killed process may accept a connection for a moment. A live GCS sends a greeting, except with TLS.
             return not connection.recv(1)
     except OSError as error:
         return isinstance(error, ConnectionError)
@@ -177,7 +184,7 @@ def _is_gcs_gone(address: str) -> bool:
 
 def _leave_runs(*, is_last: bool) -> None:
     for plan in gcs.find_plans():
-        last_saved_in[plan.name] = plan.saved_in  # Perhaps only this driver's tasks have used it.
+        last_saved_in[plan.name] = plan.saved_in  # Perhaps only this driver's tasks have used the ensemble.
         if plan.config.archive:
             with _logged(f"ends before the archive of {plan.name!r} has all that was acknowledged"), time_to_save():
                 _leave_run(plan, is_last=is_last)
@@ -189,7 +196,7 @@ def _leave_runs(*, is_last: bool) -> None:
 
 
 def _leave_run(plan: Plan, *, is_last: bool) -> None:
-    """Stop an ensemble, or have it save a snapshot. No step depends on the success of those before it."""
+    """Stop an archived ensemble if ``is_last``, or else have it save a snapshot. Each step runs even if one failed."""
     with _logged(f"cannot close its session in {plan.name!r}, which ends with its lease"):
         detach(plan.name)
     if is_last:
@@ -202,10 +209,10 @@ def _leave_run(plan: Plan, *, is_last: bool) -> None:
 
 
 def _is_still_saved(plan: Plan) -> bool:
-    """Return whether the snapshot of ``save_archives`` still has all calls, even those of hooks' tasks and actors."""
+    """Return whether the snapshot of ``save_archives`` still covers all calls, even those that exit hooks caused."""
     if _saved_id != connection_id() or not archive_requests.has_current_snapshot(plan):
         return False
-    _checkpoint(plan, most_bytes=-1)  # Wait for the rest of the log, and take no snapshot.
+    _checkpoint(plan, most_bytes=-1)  # Wait for the remainder of the log, and take no snapshot.
     return archive_requests.has_current_snapshot(plan)
 
 
@@ -216,13 +223,14 @@ def _checkpoint(plan: Plan, most_bytes: int = _SNAPSHOT_BYTES) -> None:
 
 @contextlib.contextmanager
 def time_to_save() -> Iterator[None]:
-    """After SIGTERM, put off Ray's alarm for the block, and let a second signal end the process. Else do nothing.
+    """Extend the deadline after SIGTERM, at which Ray's SIGALRM aborts the driver, so that the block can save state.
 
-    The alarm is never cancelled, and the search for ensembles stays outside of such blocks: a request to the GCS hangs
-    if that is frozen, or if the same signal has ended it.
+    A second signal then kills the process at once. Without such an alarm this does nothing. The alarm is never
+    cancelled, and the search for ensembles stays outside such blocks: a GCS request hangs if the GCS is frozen, or the
+    same signal has killed it.
     """
     left_s, _ = signal.getitimer(signal.ITIMER_REAL)
-    # Ray sets its alarm in C++. One with a handler in Python is the program's own.
+    # Ray sets its alarm in C++. An alarm with a Python handler belongs to the program.
     is_rays = 0 < left_s <= _ABORT_AFTER_S and signal.getsignal(signal.SIGALRM) is signal.SIG_DFL
     with contextlib.ExitStack() as afterwards:
         if is_rays and threading.current_thread() is threading.main_thread():
@@ -235,7 +243,7 @@ def time_to_save() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _logged(failure: str, level: int = logging.CRITICAL) -> Iterator[None]:
-    """Log an exception of the block as "this driver <failure>", and go on after the block."""
+    """Log an exception from the block as "this driver <failure>", and suppress it."""
     try:
         yield
     except Exception as error:
@@ -243,5 +251,5 @@ def _logged(failure: str, level: int = logging.CRITICAL) -> Iterator[None]:
 
 
 def _is_released(plan: Plan) -> bool:
-    """Return whether the archive's last owner has ended in order, so that the archive has every call."""
+    """Return whether the archive's last owner has stopped gracefully, so that the archive has every call."""
     return (last := archive_requests.chain_of(plan).last()) is not None and last.kind is ManifestKind.RELEASE

@@ -1,4 +1,4 @@
-"""Wait until the archive has every call that has returned."""
+"""Wait until the archive, the ensemble's asynchronous copy in object storage, has every acknowledged call."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ _PROBE_INTERVAL_S = 0.5
 
 
 def await_archive(client: Client, timeout_s: float, is_gone: Callable[[], bool] = lambda: False) -> None:
-    """Wait until the archive has every call that has been acknowledged so far, and is whole: see ``flush``.
+    """Wait until the archive has every call acknowledged so far, and is verified to be complete, as ``flush`` promises.
 
-    It needs no Ray, because the leader's reports on the archive reach the client in the directory. While it
-    waits, it polls ``is_gone``, and raises OutcomeUnknown if that returns True.
+    This needs no Ray, because the leader's archive reports reach the client in the member directory. While it waits, it
+    polls ``is_gone``, and raises OutcomeUnknown if that returns True.
     """
     name = client.boot.name
     if not client.boot.config.archive:
@@ -43,6 +43,10 @@ def await_archive(client: Client, timeout_s: float, is_gone: Callable[[], bool] 
 
 
 def _await_flush(client: Client, call: PendingCall, timeout_s: float, is_gone: Callable[[], bool]) -> None:
+    """Wait for the ``Flush`` command's slot, and then until the leader reports the archive as verified up to that slot.
+
+    Raises OutcomeUnknown if the ensemble is gone or another cluster has fenced it, and ArchiveUnavailable on timeout.
+    """
     until_s = time.monotonic() + timeout_s
     name = client.boot.name
     while not call.wait(_PROBE_INTERVAL_S):

@@ -1,7 +1,9 @@
-"""The exchange between an archive's owner and its guests: the secret, offers of members, and requests to hand over.
+"""The messages between the cluster that owns an archive and its **guests**, the standby clusters that may take over.
 
-All of it goes through the bucket, in the formats of ``archive.join_requests``. This module decides when to write and
-when to read. It imports that one only when it is needed, since its ciphers would slow every start.
+A guest asks for the ensemble's secret, sends a **join request** that lists its waiting members, and may ask for a
+hand-over. Each message names the owner's run, and goes through the archive's bucket, in the formats of
+``archive.join_requests``. This module decides when to write and when to read. It imports that module lazily, since its
+ciphers would slow every start.
 """
 
 from __future__ import annotations
@@ -32,14 +34,14 @@ logger = logging.getLogger(__name__)
 
 #: How long a cluster waits for the owner's secret.
 _ANSWER_TIMEOUT_S = 30.0
-#: How long it waits if the owner has the archive at another URL, so that this one is probably a copy.
+#: The same if the owner uses another URL for the archive, which suggests that this archive is only a copy.
 _COPY_TIMEOUT_S = 10.0
 _ANSWER_POLL_S = 0.25
 #: How often a cluster repeats a request, since another cluster's request may have replaced it.
 _ASK_AGAIN_S = 5.0
-#: How often a guest writes its offer, whose addresses may change.
+#: How often a guest rewrites its join request, since its members' addresses may change.
 _OFFER_INTERVAL_S = 15.0
-#: How long an offer waits for members that start for the first time, and for those that have run.
+#: How long a join request waits for members that start for the first time, and for members that have run before.
 _START_TIMEOUT_S = 30.0
 _RESTART_TIMEOUT_S = 2.0
 #: How often the owner reads the requests.
@@ -50,9 +52,9 @@ _READ_INTERVAL_S = 2.0
 
 
 def ask_for_secret(chain: Chain, url: str, manifest: Manifest, step: Begin) -> bytes:
-    """Ask a manifest's owner for its secret. Return nothing if it does not answer soon, or is no longer the owner.
+    """Ask a manifest's owner for the ensemble's secret, which a guest needs to call it, and poll for the reply.
 
-    ``url`` is this cluster's ``archive=``.
+    Return ``b""`` if the owner does not reply soon, or is no longer the owner. ``url`` is this cluster's ``archive=``.
     """
     from concoord_ray.storage.archive.join_requests import JoinRequest  # noqa: PLC0415
 
@@ -83,7 +85,7 @@ def ask_for_secret(chain: Chain, url: str, manifest: Manifest, step: Begin) -> b
 
 
 class _WrittenOffer(NamedTuple):
-    """An offer that this cluster has written."""
+    """A join request that this cluster has written."""
 
     owner_run_id: str
     guest: Successor
@@ -91,7 +93,7 @@ class _WrittenOffer(NamedTuple):
 
 
 class Outbox:
-    """Writes this cluster's offers and requests to the owner, and does not repeat them too often."""
+    """Writes this cluster's join and hand-over requests to the owner, and rate-limits their repetition."""
 
     def __init__(self, chain: Chain) -> None:
         self._bucket = chain.bucket
@@ -105,13 +107,13 @@ class Outbox:
         return self._ask_at_s is not None
 
     def announce(self, owner_run_id: str, cluster: str) -> None:
-        """Tell a run that this cluster is about to start a guest, so that a shutdown there can wait for it."""
+        """Notify the owner that this cluster is about to start a guest, so that a shutdown there can wait for it."""
         from concoord_ray.storage.archive.join_requests import offer  # noqa: PLC0415
 
         offer(self._bucket, owner_run_id, Successor(cluster))
 
     def offer_members(self, owner_run_id: str, plan: Plan) -> Successor:
-        """Start the guest's members, and tell the owner where they are, unless that was done just now."""
+        """Start the guest's members, and publish their addresses in a join request, unless the last one is recent."""
         from concoord_ray.storage.archive.join_requests import offer  # noqa: PLC0415
 
         timeout_s = _START_TIMEOUT_S
@@ -133,7 +135,7 @@ class Outbox:
         return self._ask_at_s is None or time.monotonic() >= self._ask_at_s
 
     def ask_for_hand_over(self, owner_run_id: str, plan: Plan) -> None:
-        """Offer the guest's members, and ask the owner to release the archive to them."""
+        """Publish the guest's members, and ask the owner to release the archive to them."""
         from concoord_ray.storage.archive.join_requests import ask_for_hand_over  # noqa: PLC0415
 
         guest = self.offer_members(owner_run_id, plan)
@@ -148,7 +150,7 @@ class Outbox:
         self.forget_request()
 
     def forget_request(self) -> None:
-        """Take the request for a hand-over as settled. It names the last owner's run, so no later run acts on it."""
+        """Treat the hand-over request as settled. It names the last owner's run, so no later run acts on it."""
         self._ask_at_s = None
 
 
@@ -171,7 +173,7 @@ class Inbox:
         return None if self._handler is None else self._handler.asked_by
 
     def read(self, plan: Plan) -> None:
-        """Read the request to the owner's run, unless that was done just now. Answer it if it is for the secret."""
+        """Poll, at a limited rate, for a request to the owner's run. Reply if it asks for the secret."""
         from concoord_ray.storage.archive.join_requests import JoinHandler  # noqa: PLC0415
 
         if time.monotonic() < self._read_at_s:
@@ -186,12 +188,12 @@ class Inbox:
 
 
 def is_guest_starting(plan: Plan) -> bool:
-    """Return whether a cluster has told this run that it is starting members. Raises ArchiveUnavailable."""
+    """Return whether a cluster has announced to this run that it is starting members. Raises ArchiveUnavailable."""
     return any(not guest.members for guest in _find_offers(plan))
 
 
 def find_ready_guest(plan: Plan) -> Successor | None:
-    """Return a guest that has made an offer to this run, and whose members answer. Raises ArchiveUnavailable."""
+    """Return a guest that has sent this run a join request, and whose members respond. Raises ArchiveUnavailable."""
     guests = _find_offers(plan)
     with ThreadPool() as threads:
         answering = threads.map(lambda guest: claiming.members_answer(guest.members, plan.ensemble), guests)

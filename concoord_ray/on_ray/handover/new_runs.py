@@ -1,6 +1,12 @@
-"""Plan the runs of a cluster with an archive: its first, that of a recovery, and those that replace its current one.
+"""Plan the runs of a cluster with an archive: its first run, a recovery's run, and replacements of its current run.
 
-``archive.ownership`` says when a run may begin, and how, by a ``Begin``. Nothing here starts members or stores the run.
+A **run** is an ensemble's lifetime from one start to its stop, and its ``Plan`` is its identity and settings. The
+archive is a chain of manifests in object storage, which one cluster owns at a time. A cluster that joins a live owner
+needs the owner's **secret**, with which connections authenticate. A run's **generation** is where its fencing tokens
+start.
+
+``archive.ownership`` decides when and how a run may start, as a ``Begin`` step. Nothing here starts members or stores
+the run.
 """
 
 from __future__ import annotations
@@ -55,9 +61,10 @@ _NOT_INHERITED = ("acceptors", "replicas", "registries")
 
 
 def first_run(name: str, config: Config, given: Mapping[str, Any], desired: DesiredState, until_s: float) -> Run | None:
-    """Return the run with which this cluster begins, or None if another process has begun one meanwhile.
+    """Plan this cluster's first run, from the disks or the archive. Return None if another process has started one.
 
-    ``given`` has the settings that the user has named. Raises ConfigurationError if no run may begin by ``until_s``.
+    ``given`` has the settings that the user set explicitly. Raises ConfigurationError if no run may start by
+    ``until_s``.
     """
     record = OwnershipRecord(run_plan.new_run_id(), desired)
     observer = Observer(name, config)
@@ -88,7 +95,7 @@ def _run_from_disks(on_disks: Run, step: Begin, record: OwnershipRecord, given: 
 
 
 def _is_asking_in_vain(observer: Observer, asked: Manifest, until_s: float) -> bool:
-    """Return whether the owner that was asked still runs, but does not seem to use this archive, as with a copy."""
+    """Return whether the ``asked`` owner is alive but does not seem to use this archive, which may then be a copy."""
     seen = Observation(observer, None, until_s)
     if seen.last is None or seen.last.owner != asked.owner or seen.last.kind is ManifestKind.RELEASE:
         return False
@@ -96,7 +103,7 @@ def _is_asking_in_vain(observer: Observer, asked: Manifest, until_s: float) -> b
 
 
 def _unanswered_error(observer: Observer, last: Manifest) -> ConfigurationError:
-    """Return the error for an owner that runs, and has not answered a request to join."""
+    """Return the error for an owner that is alive, but has not replied to the request for its secret."""
     name = observer.name
     url = observer.config.archive
     finding = (
@@ -136,7 +143,11 @@ def following_run(run: Run, step: Begin, last: Manifest | None, until_s: float) 
 def _await_begin(
     record: OwnershipRecord, observer: Observer, until_s: float, is_wanted: Callable[[], bool]
 ) -> tuple[Begin, Observation] | None:
-    """Wait until a cluster without a run may begin one. Return None if that is no longer wanted."""
+    """Poll until a cluster without a run may start one, and return that step with the observation behind it.
+
+    Return None once ``is_wanted`` returns False. Raises ConfigurationError on timeout, if the cluster is being drained,
+    or if it can neither call nor replace the archive's owner.
+    """
     logged_wait = None
     while is_wanted():
         seen = Observation(observer, None, until_s)
@@ -171,7 +182,7 @@ def _inherited(config: Config, given: Mapping[str, Any], last: Manifest) -> Conf
 
 
 def _generation(step: Begin, *known: int) -> int:
-    """Return a generation for the new run, above that of the archive's owner and above those that are ``known``."""
+    """Return a generation for the new run, above that of the archive's owner and above all that are ``known``."""
     return next_generation(time.time(), (step.above_generation, *known))
 
 
@@ -184,10 +195,10 @@ def _with_record(run: Run, record: OwnershipRecord, step: Begin, last: Manifest 
 def _plan_of(
     step: Begin, name: str, config: Config, *, cluster: str, kept_secret: bytes, last: Manifest | None, until_s: float
 ) -> Plan | None:
-    """Return the plan of the run that ``step`` begins, or None if the owner has not handed over its secret.
+    """Return the plan of the run that ``step`` starts, or None if the owner has not sent its secret.
 
-    ``kept_secret`` is that of the run that is replaced. Raises ConfigurationError if there are no nodes for the
-    members, or if the nodes' disks have an ensemble that is later than the archive's.
+    ``previous_secret`` is the secret of the run being replaced. Raises ConfigurationError if there are no nodes for the
+    members, or if the nodes' disks have an ensemble that is newer than the archive's.
     """
     chain = Chain(config.archive, name)
     replaced: tuple[str, ...] = ()
@@ -220,7 +231,7 @@ def _plan_of(
         generation=_generation(step),
         run_id=run_id,
         replaced=replaced,
-        # A run that keeps the id must not take the data that an earlier run has left on the disks for its own.
+        # A run that keeps the ensemble's id needs new directories, or it would adopt an earlier run's data.
         data_name=f"{ensemble}.{run_id}" if step.ensemble else "",
         first_run_id=cluster,
         is_first=step.source is Source.NOTHING,

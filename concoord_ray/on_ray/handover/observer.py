@@ -1,4 +1,9 @@
-"""Find out what ``archive.ownership`` needs to know, from the bucket, the network, the disks and Ray."""
+"""Gather the facts that ``archive.ownership`` decides on, from the bucket, the network, the disks and Ray.
+
+An archive is a **chain** of manifests in object storage. The cluster that **owns** it runs the ensemble, and writes
+manifests as heartbeats. An owner whose last manifest is stale is **silent**, and may be replaced. An owner that stops
+gracefully writes a release, which may name a **successor**: a guest (standby) cluster that is to take over.
+"""
 
 from __future__ import annotations
 
@@ -42,14 +47,14 @@ if TYPE_CHECKING:
 _LISTED = 10_000
 #: How many holders a message names.
 _NAMED = 10
-#: The description of every process ends with this label.
+#: The empty label, which matches the description of every process.
 _ANY_CLUSTER = ""
-#: A successor that answers has this many times ``archive_takeover_s`` to claim. Then it counts as stuck.
+#: A responsive successor has this many times ``archive_takeover_s`` to claim. Then it counts as stuck.
 _SUCCESSOR_TIMEOUTS = 20
 
 
 def find_stopped(name: str, config: Config, until_s: float, last: Manifest | None = None) -> Run | None:
-    """Return the run that the nodes' disks can restart, if any. Otherwise wait until there are nodes for a new one."""
+    """Return the run that the nodes' disks can restart. If there is none, wait for enough nodes and return None."""
     size = Size(config.acceptors, config.replicas)
     while True:
         lacks_nodes = missing_nodes(config, size)
@@ -60,7 +65,7 @@ def find_stopped(name: str, config: Config, until_s: float, last: Manifest | Non
 
 
 class Observer:
-    """Keeps what outlasts one observation: the last manifest and its age, the start of a drain, and connections."""
+    """Holds what outlasts one observation: the last manifest and its age, the start of a drain, and connections."""
 
     def __init__(self, name: str, config: Config) -> None:
         self.name = name
@@ -68,7 +73,7 @@ class Observer:
         self.chain = Chain(config.archive, name)
         self.inbox = Inbox(self.chain)
         self.outbox = Outbox(self.chain)
-        #: The directory of this cluster's run, while that owns the archive. It saves asking the replicas.
+        #: The directory of this cluster's run, while that owns the archive. It avoids polling the replicas.
         self._watch: DirectoryWatch | None = None
         self._drained_since_s: float | None = None
         self._last: Manifest | None = None
@@ -76,7 +81,7 @@ class Observer:
 
     @property
     def is_silent(self) -> bool:
-        """Whether the manifest that ``read_last`` has returned no longer shows that its owner is alive."""
+        """Whether the manifest from ``read_last`` is too old to show that its owner is alive."""
         return self._last is not None and self._last.is_stale(time.monotonic() - self._last_since_s)
 
     @property
@@ -86,10 +91,10 @@ class Observer:
         return self._last is not None and self._last.is_stale(watched_s / _SUCCESSOR_TIMEOUTS)
 
     def read_last(self) -> Manifest | None:
-        """Return the last manifest. Raises ArchiveUnavailable or StorageCorrupt.
+        """Return the last manifest, and track how long it has been the last. Raises ArchiveUnavailable, StorageCorrupt.
 
-        A failure starts the watch for silence again, because the owner may not have reached the bucket either. A silent
-        chain is listed, since it may have been deleted and begun anew.
+        A failure restarts the silence timer, because the owner may not have reached the bucket either. A silent chain
+        is listed from scratch instead of followed, since it may have been deleted and restarted.
         """
         known = self._last
         is_silent = self.is_silent
@@ -101,11 +106,11 @@ class Observer:
 
     @property
     def drained_for_s(self) -> float:
-        """How long ago ``look_for_drain`` first found the present drain; infinite if it has found none."""
+        """How long ago ``look_for_drain`` first detected the current drain. Infinite if it has detected none."""
         return math.inf if self._drained_since_s is None else time.monotonic() - self._drained_since_s
 
     def look_for_drain(self) -> bool:
-        """Return whether this cluster is about to end, and note since when."""
+        """Return whether node drains are about to end this cluster, and record since when."""
         if not is_cluster_ending(self.config):
             self._drained_since_s = None
             return False
@@ -114,8 +119,8 @@ class Observer:
         return True
 
     def watch_directory(self, run: Run) -> None:
-        """Stay connected to the directory of this run if it owns the archive, and to no other."""
-        # At the top, this import would slow every start.
+        """Subscribe to this run's member directory if the run owns the archive, and drop any other subscription."""
+        # Imported lazily, to keep starts fast.
         from concoord_ray.on_ray.cluster.directory_watch import DirectoryWatch  # noqa: PLC0415
 
         if self._watch is not None and not self._is_watching(run):
@@ -125,7 +130,7 @@ class Observer:
             self._watch = DirectoryWatch(run.plan)
 
     def find_report(self, run: Run) -> ArchiveReport | None:
-        """Return the leader's report on the archive: from the directory if that says all is well, else by asking."""
+        """Return the leader's archive report: from the directory if that shows it healthy, and otherwise by polling."""
         if self._watch is not None and run.layout is not None and self._is_watching(run):
             listed = archive_requests.best_report(self._watch.reports(run.layout).values())
             if listed is not None and listed.is_working and not listed.is_ending:
@@ -137,7 +142,7 @@ class Observer:
 
 
 class Observation(Facts):
-    """The ``Facts`` for one step. Each fact is found out when it is first read."""
+    """The ``Facts`` for one step. Each fact is determined lazily, when it is first read."""
 
     def __init__(self, observer: Observer, run: Run | None, until_s: float) -> None:
         self._observer = observer
@@ -243,7 +248,7 @@ class Observation(Facts):
 
     @cached_property
     def _uses(self) -> Uses | None:
-        """The ensemble's report of its holders, None if it does not answer."""
+        """The ensemble's lock table, which lists its holders, or None if the ensemble does not reply."""
         try:
             client = connection_to(self._plan.name, self._plan.ensemble, self._plan.clients_id).client
             return all_uses(partial(client.call, readonly=True), ListUses(_LISTED), decode_uses)
@@ -251,7 +256,7 @@ class Observation(Facts):
             return None
 
     def _holders(self, label: str) -> set[str]:
-        """Return a text for each listed hold of a process whose description ends with ``label``."""
+        """Return a text for each listed grant that is held by a process whose description ends with ``label``."""
         if self._uses is None:
             return set()
         return {
@@ -262,7 +267,7 @@ class Observation(Facts):
         }
 
     def _may_hold(self, label: str) -> bool:
-        """Return False only if a complete list shows that none of those processes holds anything."""
+        """Return False only if a complete lock table shows that no process with this ``label`` holds a grant."""
         if (uses := self._uses) is None or len(uses.used) < uses.n_used:
             return True
         return any(len(use.holders) < use.n_holders for use in uses.used) or bool(self._holders(label))
@@ -281,7 +286,7 @@ class Observation(Facts):
         return self._may_hold(cluster_label(self._plan))
 
     def explain(self, reason: Reason, desired: DesiredState) -> str:
-        """Return what the cluster waits for, as a sentence or two."""
+        """Describe for operators what the cluster is waiting for, in a sentence or two. Empty if there is nothing."""
         chain = self._observer.chain
         if reason is Reason.HOLDERS:
             return self._about_holders(cluster_label(self._plan) if desired is DesiredState.LEAVE else _ANY_CLUSTER)
@@ -299,7 +304,7 @@ class Observation(Facts):
         return self._about_silence() if reason is Reason.SILENCE else ""
 
     def explain_other_owner(self) -> str:
-        """Return why this cluster can neither call the archive's owner nor replace it."""
+        """Return the error text that says why this cluster can neither call the archive's owner nor replace it."""
         assert self.last is not None
         name = self._observer.name
         hosts = ", ".join(self.last.hosts)
@@ -329,6 +334,7 @@ class Observation(Facts):
         return f"Still held: {'; '.join(held[:_NAMED])}{'; and more' if len(held) > _NAMED else ''}."
 
     def _about_silence(self) -> str:
+        """Describe the wait for an unreachable owner to time out, with a hint if mismatched TLS may be the cause."""
         if self.last is None:
             return f"{self._observer.chain} has been deleted, and its owner has not written it again."
         try:  # A mismatch is only a hint, because another program may have the port of a member that has died.

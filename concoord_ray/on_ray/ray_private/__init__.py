@@ -2,19 +2,19 @@
 
 - ``worker``: a process's connection to Ray, also by Ray Client. ``shutdown``: the end of a driver.
 - ``running_task``: which task a worker runs, and whether that has ended.
-- ``ref_counts``: Ray's counts of ObjectRefs. ``refs_without_tasks``: ObjectRefs that a process resolves itself.
+- ``ref_counts``: Ray's reference counting. ``refs_without_tasks``: ObjectRefs that a process resolves itself.
 - ``actor_handles``: the handles of actors as bytes.
-- ``remote_functions``, ``object_places``: the same for tasks and refs.
+- ``remote_functions``, ``object_locations``: the same for tasks and refs.
 - ``cluster``: nodes, jobs and the GCS. ``key_value_store``: the records in the GCS.
 - ``local_processes``: the raylets, the GCS and the autoscaler that run on this machine.
-- ``self_test`` tries each capability once, so that a user is told what is lost.
+- ``self_test`` probes each capability once, so that users are told which features do not work.
 
-The docstring of each function ends with "If Ray's internals change:", which says how it goes on without the private
-name: by public names, or by reporting that it cannot do the work. Elsewhere ruff refuses Ray's private modules
-(``TID251``), and ``tests/package/test_house.py`` refuses private attributes of Ray's public objects.
+The docstring of each function ends with "If Ray's internals change:", which describes its fallback: public names, or
+reporting that it cannot do the work. Elsewhere ruff refuses Ray's private modules (``TID251``), and
+``tests/package/test_house.py`` refuses private attributes of Ray's public objects.
 
 To add a capability: look the name up with ``find`` at each use, never at import; fall back under
-``except signs_of_change()``; and give it a trial, and a way to break it in
+``except signs_of_change()``; add a probe to ``self_test``; and add a way to break it to
 ``tests/integration/compatibility/test_ray_private.py``.
 """
 
@@ -26,7 +26,7 @@ from typing import Any
 
 from concoord_ray.errors.advice import advice_on_patches
 
-#: True while ``self_test`` runs. Nothing falls back then, so that the trial sees what has failed.
+#: True while ``self_test`` runs. Fallbacks are then disabled, so that the probe sees the failure.
 IN_TRIAL = ContextVar("IN_TRIAL", default=False)
 
 
@@ -39,11 +39,11 @@ def find(module: str, path: str) -> Any:
 
 
 def advice_on_change(*classes: type) -> str:
-    """Return what to do about a failed assumption. A library may have patched Ray, or one of these classes of Ray's."""
+    """Return advice for a failed assumption. A library may have patched Ray, or one of these Ray classes."""
     patches = advice_on_patches(importlib.import_module("ray"), *classes)
     return patches or "Update concoord_ray, or use a Ray that it was tested with."
 
 
 def signs_of_change() -> tuple[type[Exception], ...]:
-    """Return the exceptions to fall back on: those of a name that is gone, or that has another signature or shape."""
+    """Return the exceptions that trigger a fallback: a private name is gone, or has another signature or shape."""
     return () if IN_TRIAL.get() else (ImportError, AttributeError, TypeError, LookupError)

@@ -1,4 +1,4 @@
-"""Assumptions about the handles of Ray actors: how one becomes bytes, and a handle again."""
+"""Assumptions about Ray's actor handles: how to serialize one for the replicated state, and how to rebuild it."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ logger = logging.getLogger(__name__)
 
 
 def fields_of(handle: Any) -> tuple[bytes, str, str, bytes]:
-    """Return the actor's id, its class's name, its cluster, and Ray's bytes for the handle. Ray does not count these.
+    """Return (actor id, class name, cluster, Ray's bytes for the handle). These do not keep the actor alive.
 
-    Raises TypeError for a handle from before ``ray.shutdown``: Ray would end this process if it were pickled.
+    Raises TypeError for a handle from before ``ray.shutdown``: pickling that would make Ray abort this process.
 
     If Ray's internals change: raise TypeError.
     """
@@ -36,7 +36,7 @@ def fields_of(handle: Any) -> tuple[bytes, str, str, bytes]:
 def handle_of(cluster: str, data: bytes) -> Any:
     """Return a handle from its bytes; None if its actor is in another cluster, or has ended with its job.
 
-    Like one from ``ray.get_actor``, the handle does not keep its actor alive.
+    Like a handle from ``ray.get_actor``, it does not keep its actor alive.
 
     If Ray's internals change: return None.
     """
@@ -51,7 +51,7 @@ def handle_of(cluster: str, data: bytes) -> Any:
 
 
 def failed_call(text: str) -> ray.ObjectRef[Any]:
-    """Return a ref that raises ActorDiedError with this text where it is read. Without Ray, raise that error.
+    """Return the ref for a call of an unreachable actor, which raises ActorDiedError. Without Ray, raise that directly.
 
     If Ray's internals change: the error has Ray's default text.
     """
@@ -67,7 +67,7 @@ def failed_call(text: str) -> ray.ObjectRef[Any]:
 def is_actor_alive(handle: Any) -> bool:
     """Return whether an actor that this process has called has a process, and is neither starting nor restarting.
 
-    If Ray's internals change: return True. A dispatcher that is slow to start is then started again.
+    If Ray's internals change: return True. A dispatcher that is slow to start is then restarted.
     """
     try:
         return bool(handle._get_local_state() == find("ray.core.generated.gcs_pb2", "ActorTableData.ALIVE"))
@@ -76,7 +76,7 @@ def is_actor_alive(handle: Any) -> bool:
 
 
 def is_actor_dead(handle: Any) -> bool:
-    """Return whether an actor that this process has called has ended, and will not restart.
+    """Return whether an actor that this process has called is dead, and will not restart.
 
     If Ray's internals change: return False. After the loss of its dispatcher such an actor may then start again.
     """

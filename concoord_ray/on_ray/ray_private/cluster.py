@@ -18,16 +18,16 @@ from concoord_ray.on_ray.ray_private import find, signs_of_change
 HEAD_RESOURCE = "node:__internal_head__"
 #: The label that has each node's id.
 NODE_LABEL = "ray.io/node-id"
-#: The label that KubeRay, and whatever else manages groups of nodes, gives to each node.
+#: The label that KubeRay and other managers of node groups put on each node.
 GROUP_LABEL = "ray.io/node-group"
 #: The label that is not empty on a node with GPUs or the like.
 ACCELERATOR_LABEL = "ray.io/accelerator-type"
 
 
 def session_directory(node: Mapping[str, Any]) -> Path:
-    """Return the directory in which a node, an entry of ``ray.nodes()``, has its logs and sockets.
+    """Return the directory in which a node, an entry of ``ray.nodes()``, stores its logs and sockets.
 
-    If Ray's internals change: return the directory that Ray has by default, whatever its ``--temp-dir`` is.
+    If Ray's internals change: return Ray's default directory, regardless of ``--temp-dir``.
     """
     try:
         return Path(node["RayletSocketName"]).parents[1]  # The socket is SESSION/sockets/raylet.
@@ -139,17 +139,18 @@ def knows_job_variables() -> bool:
     return of_config in JOB_VARIABLES and find("ray._private.ray_constants", UV_VARIABLE) is not None
 
 
-#: The detached actors of these packages serve all jobs. They have no user's handles, and keep no job from ending.
+#: The detached actors of these packages serve all jobs. They hold no user's handles, and so keep no job alive.
 _SERVICES = ("concoord_ray.", "ray.data.", "ray.train.", "ray.util.collective.")
 
 
 def ended_among(names: list[str]) -> list[str]:
-    """Return those that have ended for certain, of jobs and processes as ``worker.own_job`` and ``own_process`` give.
+    """Return the jobs and processes in ``names`` that have certainly ended, so that their references can be dropped.
 
-    A job has ended when its driver and its detached actors have. Those may have handles that they have never used, or
-    get them from a waiting call, or anew at a restart. Other actors end with one of these, or are a dispatcher's.
+    Names have the form of ``worker.current_job`` or ``current_process``. A job has ended when its driver and its
+    detached actors have exited. Those actors may hold handles that they have never used, or get handles from a pending
+    call or on a restart. All other actors die with the driver or a detached actor, or belong to a dispatcher.
 
-    If Ray's internals change: return none. An unnamed object that a job has passed on then exists until it is deleted.
+    If Ray's internals change: return []. An unnamed object that a job has passed on then exists until it is deleted.
     """
 
     def has_ended(_session: str, job_id: str, worker_id: str = "") -> bool:

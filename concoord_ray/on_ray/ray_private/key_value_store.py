@@ -1,4 +1,4 @@
-"""Assumptions about the key-value store in Ray's GCS, which has the records that a whole cluster shares."""
+"""Assumptions about the key-value store in Ray's GCS, which holds the records that a whole cluster shares."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Records:
 
 
 def records() -> Records:
-    """Return the package's records: Ray's internal key-value store.
+    """Return the store for the package's cluster-wide records: Ray's internal key-value store.
 
     Raises ConfigurationError in a fork, where any request would hang.
 

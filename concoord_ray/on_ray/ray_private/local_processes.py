@@ -1,7 +1,7 @@
 """Assumptions about the command lines of Ray's processes on this machine: raylets, the GCS and the autoscaler.
 
-Importing this module does not import Ray. The ``concoord`` command asks it for ``RAY_AUTH_MODE``, which Ray reads when
-it is imported.
+Importing this module does not import Ray. The ``concoord`` command uses it to determine ``RAY_AUTH_MODE``, which Ray
+reads at import time.
 """
 
 from __future__ import annotations
@@ -120,7 +120,7 @@ class MonitorMode(str, enum.Enum):
 
 
 def monitor_mode(session: str) -> MonitorMode | None:
-    """Read the monitor's mode from the command lines of the head's processes. Return None if these are not visible.
+    """Detect an autoscaler from the command lines of the head's processes. Return None if these are not visible.
 
     ``session`` is the name of Ray's session. The mode can be read as soon as the head has started, long before an
     autoscaler first reports.

@@ -1,6 +1,6 @@
-"""Assumptions about ObjectRefs: how one becomes plain data and a ref again, and how large its value is.
+"""Assumptions about ObjectRefs: how to convert one to plain data and back, and how large its value is.
 
-Ray's own pickle of a ref would keep the value for as long as the process lives. Ray does not count these data at all.
+Ray's own pickle of a ref would pin the value for as long as the process lives. The plain data hold no reference at all.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def _core_worker() -> Any:
 
 
 def place_of(ref: Any) -> ObjectPlace:
-    """Return where a ref's value is. Raises TypeError outside of the cluster.
+    """Return the plain data from which ``ref_at`` rebuilds a ref. Raises TypeError outside the cluster.
 
     If Ray's internals change: this raises, and no ref can be stored.
     """
@@ -39,9 +39,9 @@ def place_of(ref: Any) -> ObjectPlace:
 
 
 def ref_at(place: ObjectPlace) -> ray.ObjectRef[Any] | None:
-    """Return a ref for a value, or None if that was in another cluster. Raises TypeError outside of the cluster.
+    """Rebuild a ref from plain data, or return None if it was in another cluster. Raises TypeError outside the cluster.
 
-    The owner learns of this ref only when the process also gets it from Ray, as in the result of a call.
+    The owner learns of this borrower only when the process also gets the ref from Ray, as in the result of a call.
 
     If Ray's internals change: this raises, and no stored ref can be read.
     """
@@ -50,14 +50,14 @@ def ref_at(place: ObjectPlace) -> ray.ObjectRef[Any] | None:
         return None
     if place.inline:
         return ReadyRef(place.id, place.owner_address, place.inline)
-    address: Any = place.owner_address  # Ray's stubs take it for a text.
+    address: Any = place.owner_address  # Ray's stubs declare it as a string.
     ref: ray.ObjectRef[Any] = ray.ObjectRef(place.id, address, "", skip_adding_local_ref=False)
     core.deserialize_and_register_object_ref(place.id, ray.ObjectRef.nil(), place.owner_address, b"")
     return ref
 
 
 def is_owned_here(ref: Any) -> bool:
-    """Return whether a ref's value ends with this process."""
+    """Return whether this process owns a ref, so that the value is lost when this process exits."""
     return worker_id() in place_of(ref).owner_address
 
 

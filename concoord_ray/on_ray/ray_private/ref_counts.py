@@ -1,4 +1,7 @@
-"""Assumptions about Ray's counts of ObjectRefs: in which pickles it counts them, and how it reports the last drop."""
+"""Assumptions about Ray's reference counting: in which pickles it counts refs, and how it reports the last drop.
+
+The package counts the handles to unnamed replicated objects by pickling a **token**, an ObjectRef, with each handle.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +26,14 @@ _PICKLING = ["dump", "dumps", "_serialize_to_pickle5"]
 #: The same for the code of a remote function or an actor class, and the modules that call the outermost of these.
 _PICKLING_CODE = ["dump", "dumps", "pickle_dumps"]
 _EXPORTING = ("ray.remote_function", "ray._private.function_manager")
-#: The same for all that Ray Client and its server send each other.
+#: The same for everything that Ray Client and its server send each other.
 _PICKLING_FOR_CLIENT = (["dump", "dumps_from_client"], ["dump", "dumps_from_server"])
 #: The method that registers a callback for when an ObjectRef goes out of scope.
 _ADD_DROPPED = "global_worker.core_worker.add_object_out_of_scope_callback"
 
 
 def counts_references() -> bool:
-    """Return whether Ray counts the ObjectRefs in what the calling thread is pickling.
+    """Inspect the stack, and return whether Ray counts the ObjectRefs in what the calling thread is pickling.
 
     Ray counts the refs that its own pickler serializes. It does not count refs in another pickle that is nested in
     Ray's, nor refs in the constructor arguments of an actor that may restart: Ray builds the actor again from the
@@ -57,7 +60,7 @@ def counts_references() -> bool:
 def stays_in_job() -> bool:
     """Return whether the calling thread pickles for Ray itself: arguments, a value, or the code of a task or an actor.
 
-    Ray drops such a pickle at the latest when the job has ended, whether or not it counts the refs in it.
+    Ray drops such a pickle when the job ends at the latest, so a reference by the job can replace a counted token.
 
     If Ray's internals change: return False. An unnamed object that a task has as a global then exists until it is
     deleted.
@@ -102,11 +105,11 @@ def on_drop(ref: ray.ObjectRef[Any], dropped: Callable[[], None]) -> None:
 
 
 class RefAlias(ray.ObjectRef):  # type: ignore[type-arg]
-    """A second ref with the id and the owner of ``original``, so that a subclass can have an await of its own.
+    """A second ref with the id and the owner of ``original``, so that a subclass can override ``__await__``.
 
-    Ray's functions take it for the original, and it is pickled as that.
+    Ray's functions treat it as the original, and it is pickled as the original.
 
-    If Ray's internals change: raise what Ray does. An ordinary ref would keep a lock whose await was cancelled.
+    If Ray's internals change: propagate Ray's error. An ordinary ref would leak a lock whose await was cancelled.
     """
 
     __slots__ = ("original",)

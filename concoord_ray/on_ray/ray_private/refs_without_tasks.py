@@ -1,4 +1,9 @@
-"""Assumptions about Ray's core worker that let a process make ObjectRefs, and give them their values itself."""
+"""Assumptions about Ray's core worker that let a process create ObjectRefs and set their values itself, like promises.
+
+Such a **taskless** ref is cheaper than the result of a Ray task. Its value is set by giving the core worker the
+**status reply** that a ref's owner would send to a reader. Small values are inline in that reply, and large values go
+into the object store.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +26,14 @@ from concoord_ray.on_ray.ray_private.worker import ReadyRef, StoredValue, before
 logger = logging.getLogger(__name__)
 
 
-#: Timeout for reading the trial ref that ``own_refs`` creates. The number also serves as that ref's value.
+#: The timeout for reading the probe ref that ``taskless_refs`` creates. The number is also that ref's value.
 _TRIAL_S = 5.0
-#: Longest wait of ``OwnRefs.close`` for the threads that are using Ray's core worker.
+#: How long ``TasklessRefs.close`` waits for the threads that are using Ray's core worker.
 _CLOSE_TIMEOUT_S = 5.0
-#: Longest wait for another process to put a value into the object store.
+#: How long to wait for another process to put a value into the object store.
 _STORE_WITHIN_S = 60.0
-#: If a value in the object store contains handles, this process keeps them for this long after the value's ref is gone.
-#: That gives the value's last reader time to record its own handles in the log.
+#: If a value in the object store contains handles, this process holds them for this long after the value's ref is gone.
+#: That gives the value's last reader time to register its own references in the log.
 _HANDOVER_S = 5.0
 #: Interval of checks whether a value has been stored, and whether the refs of stored values still exist.
 _POLL_S = 0.2
@@ -52,12 +57,12 @@ def store_for_owner(value: StoredValue) -> None:
 
 
 def status_reply_class() -> Any:
-    """Import and return the message by which an owner tells a ref's value."""
+    """Import and return the protobuf message in which an owner sends a ref's value to a reader."""
     return find("ray.core.generated.core_worker_pb2", "GetObjectStatusReply")
 
 
 class RefBell:
-    """A signal like ``threading.Event``, built on an ObjectRef that gets its value when ``ring`` is called.
+    """A signal like ``threading.Event``, built on an ObjectRef that gets its value when ``fire`` is called.
 
     An ObjectRef is used because Ray gives a task's CPU to other tasks while the task waits for a ref.
     """
@@ -67,9 +72,9 @@ class RefBell:
         self._set_value = set_value
 
     def wait(self, timeout_s: float | None) -> None:
-        """Block until ``ring`` is called, or the time is over."""
+        """Block until ``fire`` is called, or the timeout expires."""
         while not ray.wait([self._ref], timeout=timeout_s)[0] and timeout_s is None:
-            pass  # Without a timeout, Ray gives up after eleven days.
+            pass  # Even without a timeout, ``ray.wait`` returns after eleven days.
 
     def ring(self) -> None:
         """End the wait. Any thread may call this, and it does not block."""
@@ -77,7 +82,7 @@ class RefBell:
 
 
 class _Lingering(NamedTuple):
-    """A stored value whose ref is gone. It is kept for ``_HANDOVER_S`` more."""
+    """A stored value whose ref is gone. It is retained for another ``_HANDOVER_S``."""
 
     since_s: float
     kept: object
@@ -87,8 +92,8 @@ class OwnRefs:
     """Create ObjectRefs that belong to no task: this process sets their values itself.
 
     Ray asks the owner of a ref for its value. Here this process gives its own core worker (the C++ part of Ray in each
-    process) the answer that an owner would send. The core worker passes the value on to every reader, in any process.
-    This class is thread-safe without a lock.
+    process) the status reply that an owner would send. The core worker passes the value on to every reader, in any
+    process. This class is thread-safe without a lock.
 
     ``new`` and ``resolve`` are only for drivers. In a worker process Ray stops the core worker without notice, and the
     process crashes if another thread uses the core worker then. Also, Ray never reports that an actor has dropped such
@@ -102,8 +107,8 @@ class OwnRefs:
         self._in_use: set[object] = set()
         #: The refs that have no value yet. Only ``resolve`` removes them, since dropping a ref uses the core worker.
         self._unresolved: dict[bytes, ray.ObjectRef[Any]] = {}
-        #: For each ref whose value is in the object store: the value's buffer, which keeps the store from evicting it,
-        #: and the ``kept`` argument of ``resolve``.
+        #: For each ref whose value is in the object store: the value's buffer, which prevents its eviction, and the
+        #: ``retained`` argument of ``resolve``.
         self._stored: dict[bytes, object] = {}
         self._releaser: threading.Thread | None = None
         self._core = worker.core_worker
@@ -134,7 +139,7 @@ class OwnRefs:
             self._in_use.discard(use)
 
     def bell(self) -> RefBell:
-        """Return a new ``RefBell``. Unlike ``new``, this is safe in a worker: a bell rings only while a task waits."""
+        """Return a new ``RefSignal``. Unlike ``new``, this is safe in a worker: it fires only while a task waits."""
         ref = self.empty()
         register = functools.partial(self._register, ref.binary(), ray.ObjectRef.nil(), self._address)
         return RefBell(ref, functools.partial(register, self.answer_with(b"rung")))
@@ -154,7 +159,7 @@ class OwnRefs:
         """Return whether a ref still exists in this process, or as an argument of one of its tasks."""
         try:
             self._core.get_owner_address(ray.ObjectRef(key))
-        except ValueError:  # Ray has forgotten the ref.
+        except ValueError:  # Ray has freed the ref.
             return False
         return True
 
@@ -163,7 +168,7 @@ class OwnRefs:
         return self.fill(ray.ObjectRef.from_random().binary(), self.answer_with(value))
 
     def new(self) -> ray.ObjectRef[Any]:
-        """Return a ref without a value yet. Raises ConfigurationError after ``ray.shutdown``."""
+        """Return an unresolved ref, and hold it until ``resolve``. Raises ConfigurationError after ``ray.shutdown``."""
         use = object()
         try:
             self._in_use.add(use)  # Add before reading ``_is_closed``; ``close`` works in the opposite order.
@@ -180,9 +185,9 @@ class OwnRefs:
 
         Call this once per ref. It has no effect after ``ray.shutdown``.
 
-        With ``store`` the value goes into the object store, and ``kept`` lives as long as the ref. ``store`` starts a
-        task on this node that calls ``store_for_owner``. Only one thread may pass ``store``, and that thread waits for
-        the task. The value must contain no ObjectRef: Ray would then never forget this ref.
+        With ``store``, the value goes into the object store, and ``retained`` is kept alive as long as the ref.
+        ``store`` starts a task on this node that calls ``store_for_owner``. Only one thread may pass ``store``, and
+        that thread waits for the task. The value must contain no ObjectRef, or Ray would never free this ref.
         """
         try:
             self._in_use.add(key)
@@ -194,9 +199,9 @@ class OwnRefs:
             self._in_use.discard(key)
 
     def _store(self, key: bytes, value: Any, store: _Store, kept: object) -> bytes | None:
-        """Put a value into the object store by means of the task that ``store`` starts.
+        """Put a value into the object store through the task that ``store`` starts, and pin it while its ref exists.
 
-        Return the encoded reply that points the ref's readers to the object store, or None if storing has failed.
+        Return the encoded status reply that points readers to the object store, or None if storing has failed.
         """
         serialized = self._context.serialize(value)
         buffer = None
@@ -223,7 +228,7 @@ class OwnRefs:
         return bytes(answer.SerializeToString())
 
     def _release_stored(self) -> None:
-        """Release each stored value once its ref is gone. This polls: Ray has a callback only for refs of tasks."""
+        """Unpin each stored value shortly after its ref is gone. This polls: Ray has no callback for taskless refs."""
         lingering: deque[_Lingering] = deque()
         while not self._is_closed:
             time.sleep(_POLL_S)
@@ -237,7 +242,7 @@ class OwnRefs:
                         lingering.append(_Lingering(time.monotonic(), self._stored.pop(key, None)))
 
     def answer_with(self, value: Any) -> bytes:
-        """Return the encoded reply by which an owner tells a reader the value of a ref."""
+        """Return the encoded status reply that carries ``value`` inline."""
         serialized = self._context.serialize(value)
         answer = self._make_answer()
         answer.object.data = value if type(value) is bytes else serialized.to_bytes()
@@ -246,7 +251,7 @@ class OwnRefs:
 
 
 def own_refs() -> OwnRefs | None:
-    """Return an ``OwnRefs``, after checking that it works. Return None if this version of Ray does not support it.
+    """Return a ``TasklessRefs``, after checking that it works. Return None if this version of Ray does not support it.
 
     If Ray's internals change: every ref comes from the gateway, and takes twice as long. A ref that nobody has read
     does not keep the unnamed objects in its value alive. A task keeps its CPU while it waits in a direct call.

@@ -1,4 +1,8 @@
-"""Assumptions about Ray's remote functions, and the classes and methods of actors: where they keep their options."""
+"""Assumptions about Ray's remote functions, actor classes and actor methods: where they store their options.
+
+A replicated class may use Ray tasks, so these are decomposed into a plain function and options for the replicated
+state.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ _PYTHON = bytes(sys.version_info[:2])
 def parts_of(task: Any) -> tuple[Any, dict[str, Any]]:
     """Return the plain function of a remote function, or of the result of its ``.options()``, and the options.
 
-    The same goes for the class of an actor.
+    An actor class is decomposed in the same way.
 
     If Ray's internals change: raise TypeError. A class that uses a task cannot be replicated then.
     """
@@ -41,7 +45,7 @@ def _function_of(task: Any) -> Any:
 
 
 def task_of(function: Any, options: dict[str, Any]) -> Any:
-    """Undo ``parts_of``. If a library has wrapped ``ray.remote``, skip it: the function has been through that."""
+    """Undo ``parts_of``. Bypass any library's wrapper of ``ray.remote``, which has already processed the function."""
     remote = inspect.unwrap(ray.remote)
     return remote(**options)(function) if options else remote(function)
 

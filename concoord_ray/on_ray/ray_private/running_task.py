@@ -1,8 +1,9 @@
-"""Assumptions about the task that a worker of Ray runs: which one it is, and whether it has ended.
+"""Assumptions about the task that a Ray worker is running: which task it is, and whether it has ended.
 
 The locks of a Ray task are released when the task ends: Ray reuses worker processes, and the next task must not own
-them. Ray tells only the main thread which task runs (other threads get meaningless ids of their own), and reports no
-task's end. So ``WorkerTasks`` looks at the stack of the main thread.
+them. So each **attempt** of a task gets a name, which identifies the holder. Ray tells only the main thread which task
+is running (other threads get meaningless ids), and never reports a task's end. So ``WorkerTasks`` inspects the main
+thread's stack, and the process title that Ray sets while a task runs.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _serials = itertools.count(1)
 
 
 def task_attempt() -> int:
-    """Return how often the calling thread's Ray task was started before.
+    """Return how many times the calling thread's Ray task was started before.
 
     If Ray's internals change: a task that Ray retries in the same worker still holds the locks of its first attempt.
     """
@@ -104,11 +105,11 @@ class _TaskAttempt:
         self.generator: weakref.ref[GeneratorType[Any, Any, Any]] | None = None
 
     def has_its_title(self) -> bool:
-        """Return whether the process still has the title of this task."""
+        """Return whether the process title is still this task's."""
         return self.process_title != "" and process_title() == self.process_title
 
     def is_running(self) -> bool:
-        """Return whether the task seems to run. The next task of the same function looks the same."""
+        """Return whether the task appears to be running. The next task of the same function is indistinguishable."""
         if self.generator is not None:
             generator = self.generator()
             return generator is not None and generator.gi_frame is not None
@@ -147,14 +148,14 @@ class WorkerTasks:
             return ""
         if threading.current_thread() is threading.main_thread():
             return self._of_main_thread()
-        # A thread that outlives its task, as one of a pool does, goes on to work for the task that runs then.
+        # A thread that outlives its task, such as a pool's thread, is attributed to the task that is running now.
         task = _thread.task
         if task is None or (task and not self.is_running(task)):
             task = _thread.task = self._of_new_thread()
         return task
 
     def names_of(self, owner: str) -> tuple[str, str]:
-        """Return the names that people know a caller's Ray task and its actor by. Either may be empty."""
+        """Return the display names (Ray task, actor) of the caller ``owner``, for diagnostics. Either may be empty."""
         if self.is_actor:
             self._actor_name = self._actor_name or ray.get_runtime_context().get_actor_name() or actor_class()
             return "", self._actor_name
@@ -167,11 +168,12 @@ class WorkerTasks:
         return attempt.title or function, ""
 
     def is_running(self, name: str) -> bool:
-        """Return whether the task with this name runs. Any thread may call this, and it does not block.
+        """Return whether the task with this name is running. Any thread may call this, and it does not block.
 
-        A task that has ended is forgotten, or the threads of the next task of the same function would take its name.
+        An ended task is discarded here. Otherwise the threads of the next task of the same function would take its
+        name.
         """
-        if self._lock.acquire(blocking=False):  # Or else the next call will look.
+        if self._lock.acquire(blocking=False):  # If the lock is busy, the next call checks instead.
             try:
                 if self._attempt is not None and not self._attempt.is_running():
                     self._attempt = None
@@ -180,7 +182,7 @@ class WorkerTasks:
         return (attempt := self._attempt) is not None and attempt.name == name
 
     def new_bell(self) -> RefBell | None:
-        """Return a ``RefBell``, on which the calling thread can wait while Ray gives the task's CPU to other tasks.
+        """Return a ``RefSignal``, on which the calling thread can wait while Ray gives the task's CPU to other tasks.
 
         Return None if the thread cannot free the CPU. As with ``ray.get``, only the thread that runs the task's
         function can free it.
@@ -194,7 +196,7 @@ class WorkerTasks:
         return own_refs()
 
     def _of_main_thread(self) -> str:
-        """Return the name of the task that Ray says this thread runs, and record that task if it is new."""
+        """On the main thread, return the name of the current task attempt, and record the attempt if it is new."""
         key = f"{ray.get_runtime_context().get_task_id()}.{task_attempt()}"
         _, bottom = bottom_of_task(sys._getframe())
         code = None if bottom is None else bottom.f_code
@@ -209,7 +211,10 @@ class WorkerTasks:
             return attempt.name
 
     def _of_new_thread(self) -> str:
-        """Return the name of the task that the main thread runs. If that has made no call yet, invent a name for it."""
+        """On any other thread, return the name of the main thread's task, or "" if no task is running.
+
+        Only the main thread can get the task's id. If it has made no call yet, generate a name, which it adopts later.
+        """
         is_in_loop, bottom = bottom_of_task(main_threads_frame())
         with self._lock:
             attempt = self._attempt

@@ -1,7 +1,7 @@
-"""Try each capability that rests on Ray's internals, and say what no longer holds for those that fail.
+"""Probe each capability that relies on Ray's internals, and describe the consequence of each probe that fails.
 
-The other functions of this folder fall back in silence, since most are on the path of a call. Instead each
-registry runs ``find_losses`` once, on a thread, when it first starts. All processes of a cluster have the same Ray, so
+The other functions of this folder fall back silently, since most are on the path of a call. Instead, each registry
+actor calls ``run_self_test`` once, on a thread, when it first starts. All processes of a cluster run the same Ray, so
 the result holds for them too.
 """
 
@@ -36,17 +36,17 @@ from concoord_ray.on_ray.ray_private.shutdown import disconnecting_function
 #: The newest release of Ray that the tests have passed with.
 NEWEST_TESTED = (2, 61)
 
-#: How long a trial waits for something that Ray does at once on an idle machine.
+#: How long a probe waits for something that Ray does at once on an idle machine.
 _PATIENCE_S = 30.0
 _POLL_S = 0.02
-#: These errors also come from a busy machine, or from a GCS that is away. A trial that raises one is repeated.
+#: These errors may also come from a busy machine or a GCS outage, so a probe that raises one is retried.
 _TRANSIENT = (ray.exceptions.RayError, ConnectionError, TimeoutError, futures.TimeoutError)
 _ATTEMPTS = 6
 _RETRY_S = 10.0
 
 
 def untested_release() -> list[str]:
-    """Return a text for the user if this Ray is newer than the tested ones, and else none."""
+    """Return a list with a warning for the user if this Ray is newer than the tested releases, or an empty list."""
     release = tuple(map(int, re.findall(r"\d+", ray.__version__)[:2]))
     if release <= NEWEST_TESTED:
         return []
@@ -72,7 +72,7 @@ def find_losses(sees_autoscaler: Callable[[], bool]) -> list[str]:
 
 
 def _failure_of(trial: Callable[[], object], attempts: int = _ATTEMPTS) -> str:
-    """Run a trial. Return why it has failed, or "" if it has passed."""
+    """Run a probe with fallbacks disabled, retrying transient errors. Return why it failed, or "" if it passed."""
     token = IN_TRIAL.set(True)
     try:
         return "" if trial() else "Ray's internals work in another way"
@@ -86,7 +86,7 @@ def _failure_of(trial: Callable[[], object], attempts: int = _ATTEMPTS) -> str:
 
 
 def _eventually(holds: Callable[[], bool]) -> bool:
-    """Return whether a condition comes to hold within ``_PATIENCE_S``."""
+    """Return whether a condition becomes true within ``_PROBE_TIMEOUT_S``."""
     until_s = time.monotonic() + _PATIENCE_S
     while not holds():
         if time.monotonic() >= until_s:
@@ -121,7 +121,7 @@ class _PickledProbe:
 
 
 def _counts_handles() -> bool:
-    """Try all that ``counts_references`` reads: the pickler's frames, and a variable of Ray that creates an actor."""
+    """Probe what ``counts_references`` reads: the pickler's frames, and a local in Ray's code that creates an actor."""
     ray.put(probe := _PickledProbe())
     knows_restarts = "max_restarts" in inspect.unwrap(find("ray.actor", "ActorClass._remote")).__code__.co_varnames
     return probe.is_counted and knows_restarts and worker.before_disconnect(lambda: None)
@@ -145,7 +145,7 @@ def _makes_refs() -> bool:
 
 
 def _stores_values() -> bool:
-    """Only the signatures are tried: storing takes a second process."""
+    """Check only the signatures, since storing a value needs a second process."""
     core = find("ray._private.worker", "global_worker.core_worker")
     inspect.signature(core.put_file_like_object).bind("metadata", "size", "data", "ref", "owner")
     inspect.signature(core.get_if_local).bind("refs")
@@ -198,7 +198,7 @@ _AUTOSCALER = (
     "no autoscaler is noticed, so members keep worker nodes alive; and a script that has started Ray does not release "
     "its archive, so the next start waits for archive_takeover_s"
 )
-#: Each trial, with what no longer holds if it fails. The gravest losses come first.
+#: Each probe, with the consequence of its failure. The most serious consequences come first.
 _TRIALS: dict[Callable[[], object], str] = {
     _sees_tasks_end: "a task that has ended keeps its locks and permits until its worker ends or runs the next task",
     running_task.process_title: "a task that is compiled to C, as by Cython, loses its locks and permits while it runs",

@@ -12,7 +12,7 @@ from concoord_ray.on_ray.ray_private import find, signs_of_change
 
 
 def before_shutdown(leave: Callable[[], None]) -> None:
-    """Call ``leave`` in every ``ray.shutdown``, by whatever name it is called, while all of Ray still works.
+    """Call ``leave`` at the start of every ``ray.shutdown``, however it was imported, while all of Ray still works.
 
     Ray has no hook for that, so this wraps the first function of Ray that ``ray.shutdown`` calls to disconnect.
 

@@ -1,4 +1,4 @@
-"""Assumptions about a process's connection to Ray: its ids, its job, its end, forks, and Ray Client.
+"""Assumptions about a process's connection to Ray: its ids, its job, its shutdown, forks, and Ray Client.
 
 ``ReadyRef`` and ``StoredValue`` serve ``refs_without_tasks``. They are here because the pickles that processes of
 different releases send each other name this module.
@@ -66,10 +66,10 @@ def _session_of_node() -> str:
 
 
 def own_process() -> str:
-    """Return the name of this process, "session/job id/worker id"; empty if ``own_job`` is.
+    """Return the name of this process, "session/job id/worker id", for objects that are to end with the process.
 
-    Through Ray Client the worker's id is empty, and the process counts as ended with its job. From now on Ray does not
-    stop this process for being an idle worker, just as if it had created an actor.
+    It is empty if ``current_job`` is. With Ray Client the worker id is empty, and the process counts as ending with its
+    job. As a side effect, Ray no longer stops this process as an idle worker, just as if it had created an actor.
     """
     job = own_job()
     if not job:
@@ -86,7 +86,7 @@ def _owned_ref() -> ray.ObjectRef[None]:
 
 @functools.lru_cache(maxsize=1)
 def _job_of(connection: bytes) -> str:
-    """Return the job's name. The argument is the key of the cache, so each ``ray.init`` asks anew."""
+    """Return the job's name. The argument is the cache key, so the name is looked up again after each ``ray.init``."""
     if not connection:
         return ""
     context = ray.get_runtime_context()
@@ -94,7 +94,7 @@ def _job_of(connection: bytes) -> str:
 
 
 def _was_forked_before_import() -> bool:
-    """Return whether the log file of this process's connection to Ray is named after another process.
+    """Detect a fork that preceded this import: the log file of the connection to Ray is named after another pid.
 
     If Ray's internals change: a child hangs in its first call if its parent had not used this package before the fork.
     """
@@ -207,7 +207,7 @@ def is_ray_client() -> bool:
 
 
 def address_for_child() -> str:
-    """Return the address by which a new process connects to Ray as this one has; empty if this one has not.
+    """Return the address by which a child can connect to Ray in the same way as this process. Empty if unconnected.
 
     If Ray's internals change: the child of a process that uses Ray Client tries to join the cluster directly.
     """
@@ -264,11 +264,11 @@ class _CallWhenFreed:
 def before_disconnect(leave: Callable[[], None]) -> bool:
     """Call ``leave`` when ``ray.shutdown`` begins, while Ray still counts references. Safe to repeat.
 
-    If Ray's internals change: return False. If a process calls ``ray.shutdown`` while it has handles of unnamed objects
-    that it passed on, these objects exist until they are deleted.
+    If Ray's internals change: return False. If a process calls ``ray.shutdown`` while it has handles to unnamed objects
+    that it has passed on, those objects exist until they are deleted.
     """
     try:
-        # ``ray.shutdown`` empties this mapping early, and so finalizes whatever was put into it.
+        # ``ray.shutdown`` clears this mapping early, and so finalizes whatever was put into it.
         thrown_away = find(RAYS_WORKER, "global_worker.serialization_context_map")
         if leave not in thrown_away.keys():  # noqa: SIM118  # Only a mapping will do.
             thrown_away[leave] = _CallWhenFreed(leave)
@@ -278,7 +278,7 @@ def before_disconnect(leave: Callable[[], None]) -> bool:
 
 
 class ReadyRef(ray.ObjectRef):  # type: ignore[type-arg]
-    """An ObjectRef that has its value from the start. Its pickle has the value, so no process has to keep it."""
+    """An ObjectRef that is resolved from the start. Its pickle contains the value, so no process has to keep it."""
 
     __slots__ = ("_parts",)
 
@@ -294,7 +294,7 @@ class ReadyRef(ray.ObjectRef):  # type: ignore[type-arg]
 
 
 class StoredValue(NamedTuple):
-    """The serialized value of a ref from ``OwnRefs.new``, with what ``store_for_owner`` needs to store it."""
+    """The serialized value of a ref from ``TasklessRefs.new``, with what ``store_for_owner`` needs to store it."""
 
     key: bytes
     owner_address: bytes

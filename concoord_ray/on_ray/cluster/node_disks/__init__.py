@@ -1,5 +1,5 @@
 """Find an ensemble's data on the disks of a cluster's nodes.
 
-``disk_scan`` runs one of the ``node_tasks`` on each node, which reads its ``node_disk``. That serves
-``start_from_disks``, the ``return_to_data`` of running members, and recoveries (``state_on_disks``).
+``disk_scan`` runs one of the ``node_tasks`` on each node, which reads the local disk (``node_disk``). The results serve
+restarts (``start_from_disks``), running members (``return_to_data``), and recoveries (``state_on_disks``).
 """

@@ -1,6 +1,7 @@
 """Scan the disks of all live nodes for an ensemble's data, by one Ray task on each node (``node_disk``).
 
-A node that does not answer may have data, so a scan names such nodes too.
+An unresponsive node may have data, so a scan also lists such nodes, as **silent**. A recovery starts a new ensemble
+under the same name, with a new id and a higher **generation**, and the replaced ensemble's data may stay on the disks.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ logger = logging.getLogger(__name__)
 
 #: How long one node may take to scan its disk.
 _SCAN_TIMEOUT_S = 60.0
-#: How long a node may take to check snapshots, enough for some gigabytes; unchecked ones count as whole.
+#: How long a node may verify snapshots, enough for some gigabytes. Unverified snapshots count as intact.
 READING_PATIENCE_S = 20.0
 _T = TypeVar("_T")
 _decode_scan = msgspec.msgpack.Decoder(list[NodeData]).decode
@@ -48,7 +49,7 @@ class DiskScan(NamedTuple):
 
     @property
     def in_use(self) -> str:
-        """The words for one directory that another process has open, and for that process. Empty if there is none."""
+        """A text that names one directory that another process has open, and that process. Empty if there is none."""
         texts = (f"{path} is in use by {holder}" for _, data in self.finds for path, holder in data.in_use.items())
         return min(texts, default="")
 
@@ -82,9 +83,9 @@ def _is_complete(disks: Collection[NodeData]) -> bool:
 def scan_nodes(
     storage: str, name: str, patience_s: float = 0.0, timeout_s: float | None = None, data_name: str = ""
 ) -> DiskScan:
-    """Ask every live node for its data of the ensembles called ``name``, and keep what ``select_usable`` selects.
+    """Ask every live node for its data of the ensembles called ``name``, and filter the results by ``select_usable``.
 
-    Each node verifies snapshots for at most ``patience_s``, and counts as silent after ``timeout_s``.
+    Each node verifies snapshots for at most ``verify_timeout_s``, and counts as silent after ``timeout_s``.
     """
     alive = alive_nodes()
     results, silent = ask_nodes(_scanned, dict.fromkeys(alive, (storage, name, patience_s)), timeout_s)
@@ -97,10 +98,10 @@ def scan_nodes(
 
 
 def select_usable(finds: Finds, with_room: Collection[str], data_name: str = "") -> Finds:
-    """Return the scan results that a restart can use. Those of nodes ``with_room`` for members come first.
+    """Return the scan results that a restart can use. The ``eligible`` nodes, which can host members, come first.
 
-    Ensembles that a recovery has replaced are left out. So are data on other nodes that equal the data on a node with
-    room, which happens when nodes share a disk. If a ``data_name`` is given, all other data are left out too.
+    Ensembles that a recovery has replaced are omitted. So are data on other nodes that equal the data on an eligible
+    node, which happens when nodes share a disk. If ``data_name`` is given, only that directory's data are returned.
     """
     metadata_by_id = {data.ensemble: data.metadata for _, data in finds if data.metadata is not None}
     recoveries = [metadata.generation for metadata in metadata_by_id.values() if not metadata.is_first]
@@ -129,9 +130,10 @@ class Answers(NamedTuple):
 def ask_nodes(
     function: Callable[..., Any], arguments: Mapping[str, tuple[Any, ...]], timeout_s: float | None = None
 ) -> Answers:
-    """Run ``function`` on each node in ``arguments``, with that node's arguments, and wait for all of these tasks.
+    """Run ``function`` as a task on each node in ``arguments``, with that node's arguments, and gather the results.
 
-    Raises OtherVersion if a node has a release that lacks the function's module.
+    A node that fails or times out is listed as silent, unless it lacks this package, and so cannot have data. Raises
+    OtherVersion if a node has a release that lacks the function's module.
     """
     if not arguments:
         return Answers({}, {})
@@ -151,7 +153,7 @@ def ask_nodes(
                     f"Node {node:.8} has a release of concoord_ray that {RELEASE} cannot work with. Nothing was "
                     f"changed. Install {RELEASE} on every node."
                 ) from error
-            if "No module" in str(error):  # Without concoord_ray it never had any data.
+            if "No module" in str(error):  # Without concoord_ray, the node never had any data.
                 logger.warning("node %s cannot list its data: %s", node, error)
             else:  # For example with another version.
                 silent[node] = f"cannot list its data: {error.cause}"

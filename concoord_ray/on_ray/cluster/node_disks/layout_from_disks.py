@@ -2,19 +2,19 @@
 
 ``plan_restart`` is pure, and decides as follows:
 
-- **What to start**: every index that has data on some node, and every index of the newest view. That may be more than
-  the ensemble needs, if it was being resized or a replica was away. The right size is in the log, which nobody can read
-  before the ensemble runs. Extra members do no harm, while a missing one may be needed for a majority.
-- **Where**: acceptor and replica of one index share a bundle, and so a node. If their data are on different nodes, the
-  acceptor's node is chosen, because votes cannot be replaced, while a replica gets its state from the others. The
-  replica's node is chosen only if the ensemble could not start without its snapshot, but can without this acceptor's
-  data. An acceptor that never joined a view has no votes.
-- **Which data of an acceptor**: of two incarnations, the one that the newest view names, else the one that came to the
-  later epoch. Of two copies of one incarnation, the one with more commits, since the other has forgotten promises.
-- **Whether it suffices**: replicas begin with the newest snapshot, and follow the log from its view to the newest one.
-  Each of these views needs a majority of acceptors that can still show what they accepted from the snapshot's slot on.
-  A view counts even if only its stop-sign was accepted by some acceptor, because the next leader may have to propose it
-  again.
+- **What to start**: every member index that has data on some node, and every index of the newest view. That may be more
+  than the ensemble needs, if it was being resized or a replica was down. The right size is in the log, which cannot be
+  read before the ensemble runs. Extra members do no harm, while a missing member may be needed for a majority.
+- **Where**: the acceptor and the replica with one index share a node. If their data are on different nodes, the
+  acceptor's node is chosen, because votes cannot be replaced, while a replica can get its state from its peers. The
+  replica's node is chosen only if the ensemble needs its snapshot, and can start without this acceptor's data. An
+  acceptor that never joined a view has no votes.
+- **Which data of an acceptor**: of two incarnations, the one that the newest view names, else the one that reached the
+  later epoch. Of two copies of one incarnation, the one with more commits, since the other has lost promises.
+- **Whether it suffices**: replicas start from the newest snapshot, and follow the log from its view to the newest view.
+  Each of these views needs a majority of acceptors that still store their votes from the snapshot's slot on. A view
+  counts even if some acceptor has only accepted its stop-sign (the log entry that changes the membership), because the
+  next leader may have to propose that again.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class RestartPlan(NamedTuple):
     size: Size
     #: The node id for each member index; "" if no node has data for that index.
     nodes: dict[int, str]
-    #: A text that says which data the ensemble lacks to go on; empty if it lacks none.
+    #: A text that says which required data are missing. Empty if the data suffice.
     lack: str
 
 
@@ -48,7 +48,7 @@ def plan_restart(known: Collection[View], finds: Finds, present: Mapping[int, st
 
     ``known`` must contain at least one view of the ensemble.
 
-    If the members are running, ``present`` maps each member index to its node. Members stay on that node unless another
+    If the members are running, ``current`` maps each member index to its node. Members stay on that node unless another
     node has better data.
     """
     present = present or {}
@@ -71,9 +71,10 @@ def plan_restart(known: Collection[View], finds: Finds, present: Mapping[int, st
 
 
 def _follow_a_snapshot(views: Sequence[View], by_node: Mapping[str, NodeData], nodes: dict[int, str]) -> dict[int, str]:
-    """Return ``nodes`` with one index moved to its replica's snapshot, if nothing is lacking then. Else as they are.
+    """Try to make the data suffice by moving one member index to the node that has its replica's snapshot.
 
-    The newest snapshot is tried first. The acceptor with that index moves too, and so leaves its votes behind.
+    Return the changed assignment, or ``nodes`` if no single move helps. The newest snapshot is tried first. The
+    acceptor with that index moves too, and so loses access to its votes.
     """
     left_behind = [
         (slot, index, node)
@@ -102,7 +103,7 @@ def views_of(known: Collection[View], disks: Collection[NodeData]) -> list[View]
 
 
 class _Worth(NamedTuple):
-    """How good one node's data are for the members with one index. Greater is better, and earlier fields count more."""
+    """The quality of one node's data for one member index. Ranks compare lexicographically, and greater is better."""
 
     #: The acceptor's epoch; -1 if it has no votes there.
     epoch: int
@@ -113,8 +114,8 @@ class _Worth(NamedTuple):
 def _best_node(index: int, newest: View, by_node: Mapping[str, NodeData], present: str | None) -> str:
     """Return the node that has the best data for the members with this index. Other members are not considered.
 
-    Several nodes may be equally good, because they share a disk. Then the ``present`` node is preferred, and otherwise
-    indices are spread over them.
+    Several nodes may be equally good, because they share a disk. Then the ``current`` node is preferred, and otherwise
+    the indices are spread over those nodes.
     """
     worths = {
         node: _worth_of(data, index, newest)
@@ -165,7 +166,7 @@ def find_lack(views: Sequence[View], by_node: Mapping[str, NodeData], nodes: Map
 
 
 def _find_lack_of_view(view: View, by_node: Mapping[str, NodeData], nodes: Mapping[int, str], from_slot: int) -> str:
-    """Return why no majority of the view can show its votes from ``from_slot`` on, or "" if one can."""
+    """Return why no majority of the view's acceptors has its votes from ``from_slot`` on, or "" if a majority does."""
     truncated = {}
     missing = []
     for member in view.acceptors:

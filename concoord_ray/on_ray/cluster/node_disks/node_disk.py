@@ -1,4 +1,4 @@
-"""Read what one node's disk has of the ensembles with a name: the acceptors' votes and the replicas' snapshots.
+"""Read an ensemble's data from one node's disk: the acceptors' votes and the replicas' snapshots.
 
 This runs in a Ray task on that node. ``disk_scan`` sends such a task to every node, and collects the results.
 """
@@ -24,7 +24,7 @@ from concoord_ray.storage.disk.snapshot_format import OtherFormat, read_file
 
 #: The name of a member's directory. Its groups are the role and the index.
 _MEMBER = re.compile(rf"({Role.ACCEPTOR}|{Role.REPLICA})-(\d+)(?:\.\d+)?")
-#: Stands for the slot of the newest snapshot if a replica has no snapshot.
+#: The snapshot slot of a replica that has no snapshot.
 NO_SNAPSHOT = -1
 
 
@@ -37,9 +37,9 @@ class NodeData(msgspec.Struct, frozen=True):
     acceptors: dict[int, Votes | None]
     #: By index, the slot of the newest usable snapshot.
     replicas: dict[int, int]
-    #: Whether the ensemble may have begun: there are votes, a snapshot that is no seed, or data that cannot be read.
+    #: Whether the ensemble may have served: there are votes, a snapshot after the bootstrap, or unreadable data.
     may_have_begun: bool
-    #: Directories that other processes have open, each with the words for its process.
+    #: Directories that other processes have open, each with a description of its process.
     in_use: dict[str, str] = {}
     #: The error text for each damaged or unreadable file or directory, by path. The restart does not use these data.
     faults: dict[str, str] = {}
@@ -73,7 +73,7 @@ def scan_disk(storage: str, name: str, patience_s: float = 0.0) -> list[NodeData
     while the last one is still ending. Data that another process has open are reported as ``in_use``, not as damaged,
     so that the scan can be repeated later.
 
-    Snapshots are verified for at most ``patience_s`` seconds. Whatever is unverified by then counts as undamaged.
+    Snapshots are verified for at most ``verify_timeout_s``. Whatever is unverified by then counts as intact.
     """
     root = Path(storage, name)
     until_s = time.monotonic() + patience_s
@@ -111,12 +111,13 @@ class _DataReader:
         )
 
     def _read_members(self) -> None:
+        """Read the directories of every acceptor and replica of this ensemble, and accumulate the results."""
         members = set()
         for path in self._directory.iterdir():
             if match := _MEMBER.fullmatch(path.name):
                 members.add((match[1], int(match[2])))
             elif path.name.startswith(Role.ACCEPTOR):
-                # An acceptor's directory that was set aside (renamed) is not read, but it may have votes.
+                # A renamed acceptor directory is not read, but it may have votes.
                 self._may_have_begun = True
         for role, index in sorted(members):  # Acceptors come first, which ``_read_replica`` relies on.
             directories = [path for _, path in directories_of(self._directory / f"{role}-{index}") if path.is_dir()]
@@ -129,7 +130,7 @@ class _DataReader:
         copies = [votes for directory in directories for votes in self._votes_in(directory)]
         if not copies:
             return
-        # The acceptor will choose in the same way: the highest reach, and then the latest directory.
+        # Choose the copy as the acceptor will: the highest epoch and commit, and then the latest directory.
         readable = [votes for votes in reversed(copies) if votes is not None]
         self._acceptors[index] = max(readable, key=lambda votes: Reach.of(votes.epoch, votes.commit), default=None)
         if any(votes.joined for votes in readable):
@@ -146,7 +147,7 @@ class _DataReader:
             self._may_have_begun = True
 
     def _votes_in(self, directory: Path) -> list[Votes | None]:
-        """Return a list with the acceptor's votes: ``[None]`` if they cannot be read, ``[]`` if there are no data."""
+        """Return ``[votes]`` for an acceptor's directory: ``[None]`` if it is unreadable, and ``[]`` if it is empty."""
         if self._note_if_in_use(directory):
             return [None]
         try:
@@ -162,10 +163,10 @@ class _DataReader:
         return [] if votes is None else [votes]
 
     def _newest_in(self, directory: Path) -> list[Path]:
-        """Return the newest snapshot that a replica could start from, empty if there is none."""
+        """Return ``[path]`` of the newest intact snapshot that a replica could start from, or ``[]``. Record faults."""
         if self._note_if_in_use(directory):
             return []
-        with contextlib.suppress(FileNotFoundError):  # It was set aside just now.
+        with contextlib.suppress(FileNotFoundError):  # The directory was renamed just now.
             for path in newest_first(directory):
                 try:
                     verify_snapshot(path, self._until_s)
@@ -173,7 +174,7 @@ class _DataReader:
                     raise
                 except StorageError as error:
                     self._faults[str(path)] = str(error)
-                    if not isinstance(error, StorageCorrupt):  # The replica will not look further either.
+                    if not isinstance(error, StorageCorrupt):  # The replica would not try older snapshots either.
                         break
                 else:
                     return [path]
@@ -188,12 +189,12 @@ class _DataReader:
 
 
 def replica_directories(root: Path) -> list[Path]:
-    """Return the directories of the replicas under an ensemble's directory, without those that were set aside."""
+    """Return the directories of the replicas under an ensemble's directory, without those that were retired."""
     return [path for path in root.glob(f"{Role.REPLICA}-*") if _MEMBER.fullmatch(path.name) and path.is_dir()]
 
 
 def read_snapshot_at(root: Path, slot: int) -> tuple[Path, bytes]:
-    """Return the path and the content of a sound snapshot of this slot, from any replica under ``root``."""
+    """Return the path and content of an intact snapshot of this slot under ``root``. Sent by name as a Ray task."""
     for directory in replica_directories(root):
         for path in newest_first(directory):
             if slot_of(path) == slot:

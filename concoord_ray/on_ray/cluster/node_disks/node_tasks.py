@@ -1,7 +1,7 @@
 """The functions that ``disk_scan`` runs as Ray tasks on the nodes.
 
-Ray sends a task's function by its module and name, and during an update a node may have another release than the
-process that asks. So neither this module nor its functions may be renamed.
+Ray sends a task's function by its module and name, and during an update a node may run a different release from the
+calling process. So neither this module nor its functions may be renamed.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Find the nodes to which running members must return, because the data that a leader needs are there.
 
-If the GCS remembers an ensemble, the reconciler restarts the members of lost nodes on any others. Away from their data,
-acceptors have no votes. If no leader can then be elected, ``find_homes`` scans the disks, among them those of nodes
-that have come back.
+While the GCS has an ensemble's record, the reconciler restarts the members of lost nodes on any other nodes. Away from
+their data, acceptors have no votes. If no leader can then be elected, ``find_data_nodes`` scans the disks, including
+those of nodes that have come back.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def find_homes(plan: Plan, layout: Layout) -> dict[int, str]:
     data_name = plan.data_name or plan.ensemble
     scan = disk_scan.scan_nodes(plan.config.storage, plan.name, timeout_s=_SCAN_TIMEOUT_S, data_name=data_name)
     reports = member_requests.describe(plan, layout.members(plan.config)).reports.values()
-    if any(report.is_leader for report in reports):  # One was elected during the scan.
+    if any(report.is_leader for report in reports):  # A leader was elected during the scan.
         return {}
     return _moves_to_data(layout.nodes, reports, dict(scan.finds))
 
@@ -43,9 +43,9 @@ def find_homes(plan: Plan, layout: Layout) -> dict[int, str]:
 def _moves_to_data(
     present: Mapping[int, str], reports: Collection[MemberReport], scanned: Mapping[str, NodeData]
 ) -> dict[int, str]:
-    """Return the new node of each member index that ``plan_restart`` would move off its ``present`` node.
+    """Return the new node of each member index that ``plan_restart`` would move off its ``current`` node.
 
-    Nothing moves if the data on the present nodes suffice, or if those on the planned nodes would not suffice either.
+    Nothing moves if the data on the current nodes suffice, or if those on the planned nodes would not suffice either.
     """
     by_node = _with_running_members(scanned, present, reports)
     known = [report.view for report in reports if report.view is not None]
@@ -98,9 +98,10 @@ def _votes_of(report: MemberReport) -> Votes:
 
 
 def _slots_of_replicas(scanned: Mapping[str, NodeData], reports: Collection[MemberReport]) -> dict[int, int]:
-    """Return, by index, the slot up to which each replica of the running members' views has the state.
+    """Return, by index, the slot up to which each replica in the running members' views has the state.
 
-    A replica that does not answer may have a snapshot, so it is assumed to have one that reaches every acceptor's log.
+    An unresponsive replica may have a snapshot, so it is optimistically assumed to reach the start of every acceptor's
+    log.
     """
     log_starts = [report.dropped_below for report in reports]
     log_starts += [votes.dropped_below for votes in all_votes(scanned.values())]

@@ -1,11 +1,11 @@
 """Find a stopped ensemble by the data on the nodes' disks, when Ray has no record of it, and plan its restart.
 
-Every live node is asked what its disk has. Nodes join a cluster one by one, and a directory may still belong to a
-process that is ending, so missing data and busy directories are waited for. If data are still missing at the deadline,
-an error names them, because an ensemble that started without the data of a majority would wait for them silently.
+Every live node's disk is scanned. Nodes join a cluster one by one, and a directory may still be locked by a process
+that is exiting, so the scan is repeated while data are missing or in use. If data are still missing at the deadline, an
+error names them, because an ensemble that started without the data of a majority would hang silently.
 
-A node that does not answer may have data: no new ensemble begins before it answers, or Ray declares it dead. After a
-restart of Ray's GCS, all earlier nodes count as alive for a while.
+An unresponsive (**silent**) node may have data, so no new ensemble starts until it replies or Ray declares it dead.
+After a restart of Ray's GCS, all earlier nodes count as alive for a while.
 
 ``disk_scan`` asks the nodes, and ``layout_from_disks`` decides where the members go, and whether their data suffice.
 """
@@ -43,7 +43,7 @@ from concoord_ray.storage.disk.data_directories import directory_of
 
 logger = logging.getLogger(__name__)
 
-#: How long to wait for processes to release directories. Members end within about two seconds of their Ray.
+#: How long to wait for processes to release directories. Members exit within about two seconds of their Ray.
 _IN_USE_PATIENCE_S = 10.0
 _LOOK_AGAIN_S = 0.5
 
@@ -51,20 +51,19 @@ _LOOK_AGAIN_S = 0.5
 def find_data(storage: str, name: str, until_s: float, archived: Manifest | None = None) -> Run | None:
     """Scan the nodes' disks for the ensemble called ``name``, and return the ``Run`` that restarts it.
 
-    Return None if there are no data, or if another process has started the ensemble meanwhile. ``archived`` is the
-    last manifest of the ensemble's archive. If it is given, data count only if they are in the directories of that
-    manifest's run, and reach at least the slot at which the archive ends.
+    Return None if there are no data, or if another process has started the ensemble meanwhile. ``archived`` is the last
+    manifest of the ensemble's archive in object storage. If it is given, data count only if they are in the directories
+    of that manifest's run, and reach at least the slot at which the archive ends.
 
-    The run has the ``release`` that has written the data. If that is an earlier one, the run must not be started.
+    ``Run.release`` is the release that wrote the data. If that is an earlier release, the run must not be started.
 
     Raises ConfigurationError:
 
     - if there are two ensembles, and neither was recovered from the other;
     - if the data have another format, or another version of Python wrote them;
-    - if other processes keep directories that are needed, for longer than it takes them to end;
-    - if the data found until ``until_s`` are not enough; at once if damage is the reason and no other node can have
-      more;
-    - if no data are found until ``until_s`` but may exist: a node does not answer, or has left with them.
+    - if other processes lock required directories for longer than an exit takes;
+    - if the data found by ``until_s`` do not suffice; at once if damage is the reason and no other node can have more;
+    - if no data are found by ``until_s``, but some may exist: a node is silent, or has left with them.
     """
     release = _ReleaseWait(name, until_s)
     data_name = "" if archived is None else archived.owner.data_name
@@ -77,7 +76,7 @@ def find_data(storage: str, name: str, until_s: float, archived: Manifest | None
         newest_generation = max(newest_generation, _generation_of(run))
         waits_for_release = release.goes_on(scan)
         if run is not None and not lack and not waits_for_release:
-            # The data suffice unless snapshots are damaged. Reading those is slow, so it is not repeated in vain.
+            # The data suffice unless snapshots are damaged. Verifying those is slow, so reuse the last result.
             if scan != last_quick_scan or thorough_scan.silent:
                 last_quick_scan = scan
                 thorough_scan = disk_scan.scan_nodes(storage, name, READING_PATIENCE_S, data_name=data_name)
@@ -105,7 +104,7 @@ def has_enough_data(storage: str, name: str) -> bool:
 
 
 def await_release(storage: str, name: str, until_s: float) -> None:
-    """Wait for processes that are ending. Raises ConfigurationError if the data of ``name`` stay in use."""
+    """Wait for exiting processes to unlock the data of ``name``. Raises ConfigurationError if they stay in use."""
     release = _ReleaseWait(name, until_s)
     while release.goes_on(scan := disk_scan.scan_nodes(storage, name)):
         time.sleep(_LOOK_AGAIN_S)
@@ -114,7 +113,7 @@ def await_release(storage: str, name: str, until_s: float) -> None:
 
 
 class _ReleaseWait:
-    """The wait for other processes to release directories. It begins when a scan first finds one in use."""
+    """A bounded wait for other processes to release directories. It starts when a scan first finds one in use."""
 
     def __init__(self, name: str, until_s: float) -> None:
         self._name = name
@@ -144,7 +143,7 @@ def _generation_of(run: Run | None) -> int:
 
 
 def _find_doubt(run: Run | None, scan: DiskScan, newest_generation: int) -> str:
-    """Return why there may be newer data than those of ``run``, which the scan has found; "" if there are none."""
+    """Return why data may exist that are newer than those of the ``run`` that the scan found, or "" if none can."""
     has_left = _generation_of(run) < newest_generation  # An earlier scan has seen newer data.
     if scan.silent and (has_left or run is None):
         return "it is unknown whether any data exist"
@@ -193,8 +192,9 @@ def refusal_text(storage: str, name: str, lack: str, scan: DiskScan) -> str:
 def choose_run(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
     """Decide whether an ensemble can restart from the data that a scan has found.
 
-    Return the run to start, or None if no acceptor's data give its settings. Also return a text that says which data
-    are missing, or "" if the data suffice. Raises ConfigurationError for data that waiting would not help.
+    Return (the run to start, a text that says which data are missing). The run is None if no acceptor's data contain
+    the ensemble's settings, and the text is "" if the data suffice. Raises ConfigurationError for problems that waiting
+    cannot fix.
     """
     metadata_by_id = {data.ensemble: data.metadata for _, data in finds if data.metadata is not None}
     check_formats(storage, name, finds)

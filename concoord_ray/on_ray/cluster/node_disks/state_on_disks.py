@@ -1,6 +1,7 @@
 """Fetch an ensemble's saved state from the nodes' disks, for a recovery or an update; or delete it there.
 
-Unlike in ``start_from_disks``, no member goes on with its old data. One state is read, and seeds a new run.
+Unlike in ``start_from_disks``, no member continues with its old data. One state is read, and bootstraps a new run (an
+ensemble's lifetime from one start to its stop).
 """
 
 from __future__ import annotations
@@ -63,10 +64,10 @@ class FoundState(NamedTuple):
 
 
 def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | None:
-    """Scan the nodes' disks for the replica whose snapshot and log reach furthest. Return None if none has any.
+    """For a recovery, fetch the state of the replica whose snapshot and log reach furthest. None if there is none.
 
     ``current`` is the run that has the name now, if any. If that run has a first view, only its own data count. If it
-    has none, as in a recovery that never began, only the data of other ensembles count.
+    has none, as in a recovery that never got that far, only the data of other ensembles count.
 
     Raises ConfigurationError if it is unclear which of several ensembles is the latest.
     """
@@ -117,9 +118,9 @@ def _find_furthest_replica(storage: str, name: str, scan: DiskScan) -> tuple[str
 
 
 def find_last_snapshot(plan: Plan) -> FoundState:
-    """Return the newest snapshot of a stopped run of an earlier release. That release's log is never replayed.
+    """For an update, return the newest snapshot of a stopped run of an earlier release, whose log cannot be replayed.
 
-    Raises OtherVersion if an acceptor has a later call, as after a crash.
+    Raises OtherVersion if an acceptor has a call that the snapshot does not cover, as after a crash.
     """
     storage = plan.config.storage
     root = directory_of(storage, plan.name, plan.data_name or plan.ensemble)
@@ -143,9 +144,9 @@ def find_last_snapshot(plan: Plan) -> FoundState:
 
 
 def find_in_temp_dirs(plan: Plan, known: SavedState) -> SavedState:
-    """Return ``known``, or a later state from the snapshots and journals of a run without ``storage=``.
+    """Return ``known``, or a later state from the temporary snapshots and journals of a run without ``storage=``.
 
-    Tasks read them, because Ray may not have been able to restart the members while the disk was full.
+    Ray tasks read the files, because Ray may have been unable to restart the members while the disk was full.
     """
     alive = alive_nodes()
     boot = plan.boot(Role.REPLICA, 0)
@@ -169,9 +170,10 @@ def _warn_of_silent_nodes(name: str, silent: Mapping[str, str]) -> None:
 
 
 def decided_values(journals: Iterable[set[Stored]], slot: int) -> tuple[bytes, ...]:
-    """Return the values that a majority has accepted in one ballot, from ``slot`` up to the first gap.
+    """Reconstruct the decided log from the acceptors' journals, from ``slot`` up to the first gap.
 
-    ``journals`` has the records of each acceptor.
+    A value is decided if a majority of its epoch's view accepted it in one ballot. A stop-sign (a membership change)
+    ends an epoch.
     """
     counts = Counter(record for journal in journals for record in journal)
     views = {record.view.epoch: record.view for record in counts if type(record) is Joined}
@@ -193,7 +195,7 @@ def decided_values(journals: Iterable[set[Stored]], slot: int) -> tuple[bytes, .
 
 
 def delete_stored(plan: Plan, nodes: Collection[str]) -> None:
-    """Delete the directory of a run with ``storage=`` from those of these nodes that answer."""
+    """Delete the directory of a run with ``storage=`` on each of these nodes that responds."""
     directory = plan.boot(Role.REPLICA, 0).data_directory().parent
     ignore_errors = True
     disk_scan.ask_nodes(shutil.rmtree, dict.fromkeys(alive_nodes().keys() & nodes, (directory, ignore_errors)))

@@ -1,4 +1,4 @@
 """Which nodes get members.
 
-``placement`` decides that from what ``ray_nodes`` has observed, and ``placement_groups`` reserves the places.
+``placement`` decides that from what ``ray_nodes`` has observed, and ``placement_groups`` reserves the resources.
 """

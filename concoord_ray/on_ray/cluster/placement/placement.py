@@ -1,21 +1,23 @@
-"""Decide where members run: a pure function from what is observed to the next single step (``next_step``).
+"""Decide where members run: a pure function from the observed state to the next single step (``next_step``).
 
-The members of one ordinal (``layout``) **move** in three steps: successors with a higher index start on the other node;
-the leader takes the successors into the view once they have caught up (``paxos.membership``); the old members are
-stopped when no replica needs them. So a move adds before it removes, and a new reconciler can continue it from the
-``Layout`` alone.
+An acceptor, a replica and a registry share an index and a node, and form one **ordinal**, like a StatefulSet's pod.
+They **move** in three steps: **successors** with the same ordinal and a higher index start on the other node; the
+leader adds the successors to the view once they have caught up (``paxos.membership``); the old members
+(**predecessors**) are stopped when no replica needs them. So a move adds before it removes, and a new reconciler can
+continue it from the ``Layout`` (the map from index to node) alone.
 
 A node with members never scales down. So under an autoscaler the members stay on the head, unless the user has asked
-for more or the cluster can outlive its head (``saves_nodes``).
+for spreading or the cluster can outlive its head (``minimizes_nodes``).
 
 Invariants:
 
 - Members that may be needed are stopped for one reason only: there can be no leader without their data, which are on
   another node. They are then restarted on that node.
-- A move is forced if the members fail on their node, or may not stay there (``must_leave``). Any other move begins only
-  at full strength, one at a time, and never lowers the number of nodes or failure domains that may be lost.
-- A move that is not forced lowers the ``_cost`` of its ordinal. Costs count pairs of members, so the sum of all costs
-  falls too. So as long as the nodes stay the same, the moves come to an end.
+- A move is forced if the members fail on their node, or may not stay there (``must_leave``). Any other move starts only
+  when all members serve, one at a time, and never lowers the **tolerance**: the number of nodes or failure domains that
+  may be lost.
+- An unforced move lowers the ``_cost`` of its ordinal. Costs count pairs of members, so the sum of all costs falls too.
+  So as long as the nodes stay the same, the moves terminate.
 """
 
 from __future__ import annotations
@@ -45,6 +47,7 @@ class Node(msgspec.Struct, frozen=True):
 
     id: str
     labels: dict[str, str] = {}
+    #: Whether the node has enough memory for one member of each role.
     has_room: bool = True
     has_gpus: bool = False
     is_head: bool = False
@@ -53,8 +56,8 @@ class Node(msgspec.Struct, frozen=True):
     has_failed: bool = False
     #: An autoscaler would remove this node when it is idle.
     may_scale_down: bool = False
-    #: This is the head of a cluster that has an autoscaler, and whose GCS is not fault-tolerant. Members on other nodes
-    #: would cost money, and would still end with this node.
+    #: Whether this is the head of a cluster that has an autoscaler, and whose GCS is not fault-tolerant. Members on
+    #: other nodes would cost money, and would still be lost with this node.
     is_default_node: bool = False
 
     def fits(self, config: Config) -> bool:
@@ -119,9 +122,9 @@ def _tolerance(members: Collection[tuple[Role, Node]], quorum: int, config: Conf
 
 
 def _tolerated_losses(members: Collection[tuple[Role, str]], quorum: int) -> int:
-    """Return how many places may be lost, in the worst case, so that a quorum of acceptors and a replica remain.
+    """Return how many locations may fail, in the worst case, while a quorum of acceptors and a replica remain.
 
-    ``members`` has the role and the place of each member. A place is a node or a failure domain.
+    ``members`` has the role and the location of each member. A location is a node or a failure domain.
     """
     acceptors_by_place = Counter(place for role, place in members if role is Role.ACCEPTOR)
     fullest_first = sorted(acceptors_by_place.values(), reverse=True)
@@ -142,7 +145,7 @@ class Observed:
     #: The indices at which at least one member has not answered for a long time.
     failing: Collection[int] = ()
     #: The members that must return to their data before a leader can be elected: a map from member index to the node
-    #: that has the data (see ``return_to_data.find_homes``).
+    #: that has the data (see ``return_to_data.find_data_nodes``).
     homes: Mapping[int, str] = field(default_factory=dict)
 
     @cached_property
@@ -180,13 +183,13 @@ class Observed:
         return self.nodes.get(self.layout.nodes.get(index, ""))
 
     def serves(self, role: Role, index: int) -> bool:
-        """Return whether a member answers, is in the view and, if it is a replica, has the state and executes."""
+        """Return whether a member responds and is in the view. A replica must also have reached the view's state."""
         report = self.reports.get((role, index))
         if report is None or report.stopped or self.node_of(index) is None:
             return False
         if role is Role.REPLICA:
             # The first view begins at slot 0, which an empty replica has reached too. So once any replica has executed
-            # a slot, this one must have.
+            # a slot, require that of this replica as well.
             has_any_executed = any(other.applied_slot for other in self.replicas.values())
             least_slot = max(self.view.first_slot, 1 if has_any_executed else 0)
             if report.view != self.view or report.applied_slot < least_slot:
@@ -240,7 +243,7 @@ class NewLayout(NamedTuple):
 
 
 class HandOver(NamedTuple):
-    """A step: have the leader pass its leadership to another replica."""
+    """A step: have the leader transfer its leadership to another replica."""
 
     leader: int
     to: int
@@ -262,10 +265,10 @@ def next_step(seen: Observed) -> Step | None:
 
 
 def _cost(index: int, node: Node, layout: Layout, nodes: Mapping[str, Node], config: Config) -> tuple[int, ...]:
-    """Return how bad a node is for some members, as a tuple whose most important element is first.
+    """Return the cost of placing the members with this index on a node, as a tuple. Lower is better.
 
-    The tuple counts the other members that would fail together with these. Its last elements say whether the
-    node is a spot instance, and whether it has GPUs.
+    For each role, the tuple counts the peers that share the node, and then its failure domain. The counts are negated
+    if members should be packed. The last elements say whether the node is a spot instance, and whether it has GPUs.
     """
     ordinal = ordinal_of(index)
     others = {ordinal_of(other): nodes[layout.nodes[other]] for other in layout.newest if layout.nodes[other] in nodes}
@@ -276,7 +279,7 @@ def _cost(index: int, node: Node, layout: Layout, nodes: Mapping[str, Node], con
         peers = [peer for peer_ordinal, peer in others.items() if max(peer_ordinal, ordinal) < n_members]
         shared.append(sum(peer.id == node.id for peer in peers))
         shared.append(sum(peer.domain(config) == node.domain(config) for peer in peers))
-    if config.placement.endswith("PACK") or saves_nodes(nodes, config):  # Sharing is wanted then.
+    if config.placement.endswith("PACK") or saves_nodes(nodes, config):
         shared = [-count for count in shared]
     is_spot = node.labels.get(_MARKET_LABEL, "").lower() == "spot"
     return (*shared, is_spot, node.has_gpus)
@@ -320,7 +323,7 @@ def find_stranded(seen: Observed) -> list[int]:
 
 
 def _return_to_data(seen: Observed) -> NewLayout | None:
-    """Restart members on the nodes that have their data, if there can be no leader otherwise."""
+    """Restart members on the nodes that have their data, if no leader can be elected otherwise."""
     if seen.leader is not None or not seen.homes:
         return None
     text = ", ".join(f"members {index} on node {node:.8}" for index, node in seen.homes.items())
@@ -341,9 +344,10 @@ def _restart_lost(seen: Observed) -> NewLayout | None:
 
 
 def _with_lost_predecessors(layout: Layout, seen: Observed) -> Layout:
-    """Put each replica of the view that was lost during its move on its successor's node.
+    """Place each replica of the view that lost its node during a move on its successor's node.
 
-    Only replicas of the view can lead. The restarted one gets the state from that successor.
+    This is needed when there is no leader, since only replicas of the view can lead. The restarted replica gets the
+    state from its successor.
     """
     for index in layout.newest:
         if not seen.must_leave(index):
@@ -364,9 +368,9 @@ def _move(layout: Layout, index: int, to: Node, reason: str) -> NewLayout:
 
 
 def _evacuate(seen: Observed) -> NewLayout | None:
-    """Begin to move members that may not stay on their node, or that do not answer there.
+    """Start a forced move, of members that may not stay on their node or that do not respond there.
 
-    This move does not wait for other moves to finish, since a drain has a deadline.
+    This does not wait for other moves to finish, since a drain has a deadline.
     """
     layout = seen.layout
     for index in layout.newest:
@@ -398,7 +402,8 @@ def _is_as_safe(new: Tolerance, old: Tolerance) -> bool:
 def _retire(seen: Observed) -> NewLayout | None:
     """Finish a move by stopping the old members.
 
-    Return None while the replicas of the view may still need an earlier epoch, now or after a restart from their disks.
+    Return None while the view's replicas may still need an earlier epoch's log, now or after a restart from their
+    disks: until enough of them have the state durably, and all that respond have caught up.
     """
     view = seen.view
     answering = [index for index in view.replicas if index in seen.replicas]
@@ -432,7 +437,7 @@ def _resize(seen: Observed) -> NewLayout | PendingResize | None:
         grown = assign_nodes(layout.sized(largest, seen.config), seen.nodes, seen.config, request.node)
         return NewLayout(grown, f"growing to acceptors {largest.acceptors}, replicas {largest.replicas}")
 
-    # After a start from disks only the log knows the size. A request that changes nothing finds it out.
+    # After a start from disks, only the log has the desired size. An empty resize request reads it.
     is_size_in_doubt = wanted is None and Size(len(view.acceptors), len(view.replicas)) != layout.size
     if layout.request is not None or is_size_in_doubt:
         return request
@@ -448,7 +453,7 @@ def _resize(seen: Observed) -> NewLayout | PendingResize | None:
 
 
 def _hand_over(seen: Observed, leader: int) -> HandOver | None:
-    """Move the leadership away from a replica that will leave.
+    """Transfer the leadership away from a replica that is about to be removed.
 
     If no other replica can take over, the leader's successor becomes the leader in the next view.
     """
@@ -460,7 +465,7 @@ def _hand_over(seen: Observed, leader: int) -> HandOver | None:
 
 
 def _spread(seen: Observed) -> NewLayout | None:
-    """Begin a move that only makes the ensemble safer. That waits until all members serve, and nothing else changes."""
+    """Start an unforced move that improves the spread, once all members serve and no other change is in progress."""
     layout = seen.layout
     is_moving = len(layout.nodes) > len(layout.newest)
     if layout.is_resizing or is_moving or not all(map(seen.all_serve, layout.nodes)):
@@ -475,7 +480,7 @@ def _spread(seen: Observed) -> NewLayout | None:
 def best_move(seen: Observed, layout: Layout) -> tuple[int, Node] | None:
     """Return the member index and target node of the move that lowers ``_cost`` most, or None if no move does.
 
-    Among equally good moves, prefer a move that leaves the leader where it is.
+    A move must not lower the tolerance. Among equally good moves, prefer one that leaves the leader where it is.
     """
     nodes = seen.nodes
     config = seen.config

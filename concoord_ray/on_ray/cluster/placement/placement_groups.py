@@ -59,7 +59,7 @@ def group_on(name: str, node_id: str) -> PlacementGroup:
         group: PlacementGroup = placement_group(
             [_BUNDLE], name=name, lifetime="detached", bundle_label_selector=[{NODE_LABEL: node_id}]
         )
-    except ray.exceptions.RaySystemError:  # Another process was first.
+    except ray.exceptions.RaySystemError:  # Another process has created it first.
         (group,) = find_groups([name])
     return group
 

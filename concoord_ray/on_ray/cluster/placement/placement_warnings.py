@@ -1,4 +1,7 @@
-"""Tell operators what is amiss in the placement of members, and why a drained node cannot go yet."""
+"""Explain to operators what is wrong with the placement of members, and why a drained node cannot be removed yet.
+
+An **ordinal** is an acceptor, a replica and a registry that share an index and a node, and move together.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,7 @@ def _displaced_or_absent(seen: Observed) -> Iterator[str]:
 
 
 def _badly_spread(seen: Observed) -> Iterator[str]:
-    """Yield a warning if the moves that the reconciler would make, one after the other, lead to a better layout."""
+    """Yield a warning if the sequence of moves that the reconciler would make leads to a better layout."""
     best = seen.layout
     while move := best_move(seen, best):
         index, node = move
@@ -61,7 +64,7 @@ def _badly_spread(seen: Observed) -> Iterator[str]:
 def _catching_up(seen: Observed) -> Iterator[str]:
     """Yield a warning for each replica that lags.
 
-    The leader judges that, because the reports are from different moments, and under load their slots always differ.
+    The leader decides which replicas lag: the reports are from different moments, so under load their slots differ.
     """
     if seen.leader is not None:
         leader = seen.replicas[seen.leader]
@@ -71,7 +74,7 @@ def _catching_up(seen: Observed) -> Iterator[str]:
 
 
 def notes_of(seen: Observed) -> Iterator[str]:
-    """Yield notes for operators on how the ensemble and the autoscaler affect each other. A note is not a fault."""
+    """Yield informational notices on how the ensemble's placement and Ray's autoscaler affect each other."""
     if seen.stays_on_head:
         disk = " Its disk has the only copy of the data." if seen.config.storage and not seen.nodes_kept_alive else ""
         yield (

@@ -41,7 +41,7 @@ def alive_nodes() -> dict[str, Any]:
 
 
 def find_nodes(failed: Collection[str] = ()) -> dict[str, Node]:
-    """Return the live nodes by id. ``failed`` names the nodes on which members have lately failed to work."""
+    """Describe the live nodes for ``placement``, by id. ``failed`` lists the nodes where members recently failed."""
     nodes = alive_nodes()
     draining = draining_nodes() | gcs_notes.drained_nodes()
     head_id = _head_of(nodes)

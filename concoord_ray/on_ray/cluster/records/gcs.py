@@ -1,25 +1,25 @@
 """Store one record for each ensemble name in Ray's GCS: which ensemble has the name, and where its members are.
 
-A **run** is the time from one start of an ensemble to its stop (``run_plan``). The **current** run of a name is the one
-in the record.
+A **run** is an ensemble's lifetime from one start to its stop, identified by its ``Plan`` (``run_plan``). The
+**current** run of a name is the run in the record.
 
 The record is a register with compare-and-set (``gcs_register``). The phase of a run changes only in this way::
 
     nothing ──▶ STARTING ──▶ RUNNING ──▶ ENDING ──▶ nothing, or STARTING of the run that replaces it
-                    └──────── given up ────▲
+                    └─────── abandoned ────▲
 
-So if one process gives up a start while another finishes it, exactly one of them succeeds. A recovered ensemble takes
-the name over in one step, so no other ensemble can take it in between. And the record of a stopped ensemble is not
-deleted: its last value says "nothing".
+So if one process abandons a start while another finishes it, exactly one of them succeeds. A recovered ensemble takes
+over the name atomically, so no other ensemble can take it in between. And the record of a stopped ensemble is not
+deleted: its last value is a tombstone.
 
-The name also passes from one run directly to the next (``succeed``): in a restart, and while a cluster with an archive
-changes its ownership state. These runs have the same ``first_run_id``.
+The name also passes directly from one run to the next (``replace_run``): in a restart, and when a cluster with an
+archive changes its ownership state (whether it owns that archive). These runs have the same ``first_run_id``.
 
-During a restart two runs have members, so a second record has the one **beside** the current run. That is first the
-next run, whose members wait, and then the former run, whose members have the state (``operations.restart_members``).
+During a restart two runs have members, so each name has a **secondary** record. It first holds the next run, whose
+members wait, and then the previous run, whose members have the state (``operations.restart_members``).
 
 A caller or gateway of another release may change the record too, and drops the fields that it does not know. So a run's
-release and settings are also under a key of their own, which only the run's release writes (``_Origin``).
+release and settings, its **origin**, are also stored under a separate key, which only the run's release writes.
 
 Every function here blocks until the GCS answers. Never call one on a role's event loop.
 """
@@ -49,7 +49,7 @@ from concoord_ray.roles.messaging.member_directory import Directory, MemberRepor
 if TYPE_CHECKING:
     from concoord_ray.storage.archive.ownership import OwnershipRecord
 
-#: Events are kept by kind, so that a thousand expired sessions do not hide an election.
+#: Events are capped per kind, so that a thousand expired sessions do not evict an election.
 _EVENTS_PER_KIND = 8
 #: The prefixes of the keys of a name's two records.
 _CURRENT = "plan"
@@ -98,17 +98,17 @@ class Run(msgspec.Struct, frozen=True):
     has_ended: bool = False
     #: ``ownership``, as bytes: its classes would slow the first call of every process, also without an archive.
     encoded_ownership: bytes = b""
-    #: The ``Reason`` why the controller waits, if it does; and a text that explains it or gives the last error.
+    #: The ``Reason`` why the controller waits, if it does; and a text that describes the blocker or the last error.
     waits_for: str = ""
     obstacle: str = ""
     protocol: int = PROTOCOL_VERSION
-    #: The replicas and registries, as each has reported itself at its last start. These are only hints.
+    #: The replicas and registries, as each reported itself at its last start. These are only address hints.
     started: tuple[MemberReport, ...] = ()
     #: The release of the run's members.
     release: str = RELEASE
-    #: The release of the process that has stored this value.
+    #: The release of the process that stored this value.
     writer: str = RELEASE
-    #: If the run has followed one of an earlier release: a text that says where that one's last snapshot is.
+    #: Rollback instructions, if the run replaced a run of an earlier release: where that run's last snapshot is.
     way_back: str = ""
 
     @property
@@ -146,7 +146,7 @@ class Run(msgspec.Struct, frozen=True):
 
     @property
     def has_members(self) -> bool:
-        """Whether the run has members. Only a client of another cluster has none."""
+        """Whether the run has members. It has none if this cluster is only a client of another cluster."""
         return (ownership := self.ownership) is None or ownership.has_members
 
     @property
@@ -156,7 +156,7 @@ class Run(msgspec.Struct, frozen=True):
 
     @property
     def is_leaving(self) -> bool:
-        """Whether a shutdown is under way, and does not only wait for the cluster's holders."""
+        """Whether a shutdown is in progress, other than one that only waits for this cluster's lock holders."""
         return (ownership := self.ownership) is not None and ownership.is_leaving(self.waits_for)
 
 
@@ -164,7 +164,7 @@ class NameRecord(NamedTuple):
     """The record of an ensemble name, as read at one moment. ``run`` is None if no ensemble has the name."""
 
     name: str
-    #: The number of the value that was read; the next change puts the next number.
+    #: The version that was read. The next compare-and-set writes the following number.
     number: int
     run: Run | None = None
     prefix: str = _CURRENT
@@ -193,7 +193,7 @@ class _AnyRun(msgspec.Struct):
 
 
 class _Origin(msgspec.Struct):
-    """The parts of a ``Run`` that must not get lost when another release stores it."""
+    """The parts of a ``Run`` that must survive when another release rewrites the record."""
 
     release: str
     config: Config
@@ -203,10 +203,10 @@ _NO_RUN = msgspec.msgpack.encode(None)
 
 
 def find_record(name: str, prefix: str = _CURRENT) -> NameRecord:
-    """Read the record of an ensemble name.
+    """Read the record of an ensemble name. If another release wrote it, restore the fields that it may have dropped.
 
-    Raises OtherVersion if the ensemble has a release that is too old, or another protocol. This one would
-    misread its record, and could stop it without saving its last calls.
+    Raises OtherVersion if the ensemble's release is too old, or uses another protocol. This release would misread its
+    record, and could stop it without saving its last calls.
     """
     number, value = Register(prefix, name).read()
     header = msgspec.msgpack.decode(value or _NO_RUN, type=_AnyRun | None)
@@ -230,7 +230,7 @@ def _too_far_apart(name: str) -> OtherVersion:
 
 
 def _with_origin(run: Run) -> Run:
-    """Return a run that another release has stored, with the fields that this may have dropped."""
+    """Return a run that another release has stored, with its release and settings restored from its origin."""
     stored = records().get(_origin_key(run.plan))
     origin = _Origin("", run.plan.config) if stored is None else msgspec.msgpack.decode(stored, type=_Origin)
     return replace(run, plan=replace(run.plan, config=origin.config), release=origin.release, writer=RELEASE)
@@ -247,19 +247,19 @@ def check_own_release(name: str, operation: str) -> None:
 
 
 def _change(record: NameRecord, run: Run | None) -> bool:
-    """Store ``run`` as the next value of a record. Return False if the record has changed since it was read.
+    """Compare-and-set: store ``run`` in a record. Return False if the record has changed since it was read.
 
-    This also keeps the keys with the runs' ``_Origin`` up to date.
+    This also writes the origin of a new run, and deletes the origin of a run that is no longer in any record.
     """
     old = record.run
     if run is not None and run.release == RELEASE:
         has_origin = old is not None and old.plan == run.plan and old.release == RELEASE
-        if not has_origin:  # It is written first, so that whoever finds the run also finds its origin.
+        if not has_origin:  # Written first, so that any reader of the run also finds its origin.
             origin = _Origin(RELEASE, run.plan.config)
             records().put(_origin_key(run.plan), msgspec.msgpack.encode(origin), overwrite=True)
     is_stored = Register(record.prefix, record.name).compare_and_set(record.number, msgspec.msgpack.encode(run))
     if _id_of(old) != _id_of(run):
-        if run is None or record.prefix == _CURRENT:  # Otherwise ``old`` has waited, and is about to become current.
+        if run is None or record.prefix == _CURRENT:  # Otherwise ``old`` is a next run, about to become current.
             _forget_origin_if_gone(old)  # It may have ended.
         _forget_origin_if_gone(run)  # It may have lost the race for the name.
     return is_stored
@@ -270,7 +270,7 @@ def _id_of(run: Run | None) -> str | None:
 
 
 def _forget_origin_if_gone(run: Run | None) -> None:
-    """Delete a run's origin if neither record has the run. A former run's members still read the one beside."""
+    """Delete a run's origin unless the run is in either record. A previous run's members still read the secondary."""
     if run is None:
         return
     if all(_id_of(find_record(run.plan.name, prefix).run) != run.plan.run_id for prefix in (_CURRENT, _BESIDE)):
@@ -288,7 +288,7 @@ def find_run(plan: Plan) -> Run | None:
 
 
 def _record_of(plan: Plan) -> NameRecord | None:
-    """Return the record of a run that has its name, or waits for it. A former run has none, so it cannot go on."""
+    """Return the record of a run that is current, or is next in a restart. A previous run gets None, and so stops."""
     current = find_record(plan.name)
     if _id_of(current.run) == plan.run_id:
         return current
@@ -298,12 +298,12 @@ def _record_of(plan: Plan) -> NameRecord | None:
 
 
 def find_beside(name: str) -> Run | None:
-    """Return the run beside the current one: the next run of a restart, which has no view, or the former run."""
+    """Return the secondary run: the next run of a restart, which has no view yet, or the previous run."""
     return find_record(name, _BESIDE).run
 
 
 def replace_beside(name: str, old: Run | None, new: Run | None) -> bool:
-    """Put ``new`` beside the current run in place of ``old``. Return False if the run there is another one."""
+    """Replace the secondary run ``old`` by ``new``. Return False if the secondary run is not ``old``."""
     while True:
         record = find_record(name, _BESIDE)
         if _id_of(record.run) != _id_of(old):
@@ -313,7 +313,7 @@ def replace_beside(name: str, old: Run | None, new: Run | None) -> bool:
 
 
 def find_current(plan: Plan) -> Run | None:
-    """Return the run that ``plan`` identifies, or the one that has succeeded it. Return None after a shutdown."""
+    """Return the run that ``plan`` identifies, or the run that has replaced it. Return None after a shutdown."""
     run = find_record(plan.name).run
     return run if run is not None and run.plan.first_run_id == plan.first_run_id else None
 
@@ -325,11 +325,10 @@ def find_for_clients(plan: Plan) -> Run | None:
 
 
 def propose(run: Run, record: NameRecord) -> bool:
-    """Take an unused ensemble name for ``run``, and return whether that succeeded.
+    """Acquire an unused ensemble name for ``run``, and return whether that succeeded.
 
-    It fails if the name has a run already, or if ``record`` is out of date. A put can succeed and still look like a
-    failure, because another process has at once stored a later value for the same run. So after a failure the record is
-    read again.
+    It fails if the name already has a run, or if ``record`` is stale. A put can succeed and still look like a failure,
+    because another process immediately stored a later value for the same run. So after a failure the record is reread.
     """
     return record.run is None and (_change(record, run) or find_run(run.plan) is not None)
 
@@ -366,10 +365,10 @@ def give_up(plan: Plan) -> bool:
 
 
 def mark_ending(plan: Plan) -> bool:
-    """Mark the run as ending, so that nobody joins it. Return False if it is gone."""
+    """Move the run to the phase ``ENDING``, so that no process joins it. Return False if the run is gone."""
 
     def ended(run: Run) -> Run:
-        # A recovery passes a plan that says where it has put the state. Any other caller must not erase that.
+        # A recovery passes a plan that says where it has saved the state. Other callers must not erase that.
         return replace(run, plan=run.plan if plan.rescued is None else plan, phase=Phase.ENDING)
 
     return _update(plan, ended) is not None
@@ -403,7 +402,7 @@ def check_is_owner(name: str, operation: str) -> None:
 
 
 def succeed(old: Run, new: Run) -> bool:
-    """Replace the run ``old`` by ``new``, which may be the same run with another ownership record.
+    """Atomically replace the run ``old`` by ``new``, which may be the same run with another ownership record.
 
     Return False if the ownership record has changed since ``old`` was read, or if that run is being stopped.
     """
@@ -421,7 +420,7 @@ def succeed(old: Run, new: Run) -> bool:
 
 
 def change_ownership(run: Run, ownership: OwnershipRecord) -> bool:
-    """Change a run's ownership record. Return False in the same cases as ``succeed``."""
+    """Change a run's ownership record. Return False in the same cases as ``replace_run``."""
     return succeed(run, run.with_ownership(ownership))
 
 
@@ -448,7 +447,7 @@ def find_valid_view(plan: Plan) -> View | None:
 
 
 def propose_view(plan: Plan, view: View) -> View:
-    """Decide the view of epoch 0, unless it is decided; return the decided one."""
+    """Decide the view of epoch 0 by put-if-absent, and return the decided view."""
     run = _update(plan, lambda run: run if run.view is not None else replace(run, view=view))
     return view if run is None or run.view is None else run.view
 
@@ -513,9 +512,9 @@ def set_starved(plan: Plan, role: Role, index: int, starved: Starved | None) -> 
 
 
 def set_started(plan: Plan, report: MemberReport) -> None:
-    """Record a member's address instead of its predecessor's, which had the same role and ordinal.
+    """Record a member's address, replacing the address of its predecessor with the same role and ordinal.
 
-    A cluster may have thousands of gateways, so each has a key of its own.
+    A cluster may have thousands of gateways, so each has a separate key.
     """
 
     def place_of(member: Member) -> tuple[Role, int]:

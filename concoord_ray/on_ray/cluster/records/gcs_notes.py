@@ -1,7 +1,7 @@
-"""Small facts that processes leave for one another in Ray's GCS, apart from the records of runs (``gcs``).
+"""Small shared entries in Ray's GCS, separate from the records of runs (``gcs``).
 
-They are about nodes (drains, the autoscaler), Ray itself, ensembles that wait or have left, families, and jobs. Each
-has a key of its own, which needs no compare-and-set. Other releases read and write the same keys.
+They describe nodes (drains, the autoscaler), Ray itself, waiting or departed ensembles, sharded families, and jobs.
+Each has its own key, and needs no compare-and-set. Other releases read and write the same keys.
 
 Every function here blocks until the GCS answers. Never call one on a role's event loop.
 """
@@ -16,7 +16,7 @@ import msgspec
 from concoord_ray.on_ray.ray_private.key_value_store import records
 from concoord_ray.on_ray.ray_private.local_processes import MonitorMode
 
-#: The note of a start that waits for nodes is renewed while it waits. It counts this long, since its process may die.
+#: The entry of a start that waits for nodes is a lease: it expires after this long, in case its process has died.
 _WAITING_VALID_S = 60.0
 
 
@@ -29,7 +29,7 @@ def drained_nodes() -> set[str]:
 
 
 def mark_drained(node_id: str, *, is_drained: bool, patience_s: float = 0.0) -> None:
-    """Add a node to ``drained_nodes``, or remove it. ``patience_s`` is how long the drain may wait for holders."""
+    """Add a node to ``drained_nodes``, or remove it. ``timeout_s`` is how long the drain may wait for holders."""
     _put_or_delete(f"drain:{node_id}", str(patience_s).encode() if is_drained else None)
 
 
@@ -53,7 +53,7 @@ def set_monitor_mode(head_id: str, mode: MonitorMode) -> None:
 
 
 def find_losses() -> list[str]:
-    """Return what fails with this cluster's Ray, as a registry has last found (``ray_private.self_test``)."""
+    """Return the features that fail with this Ray, according to a registry's last ``ray_private.self_test``."""
     encoded = records().get("losses")
     return msgspec.msgpack.decode(encoded, type=list[str]) if encoded else []
 
@@ -67,7 +67,7 @@ def set_losses(losses: list[str]) -> None:
 
 
 def explain_waiting_start(name: str) -> str:
-    """Return the sentences that say for how many nodes a start of this ensemble is waiting; empty if none is."""
+    """Return a message that says how many nodes a pending start of this ensemble waits for, or "" if there is none."""
     encoded = records().get(f"waiting:{name}")
     if encoded is None:
         return ""
@@ -86,12 +86,12 @@ def note_waiting_start(name: str, n_joined: int, n_wanted: int) -> None:
 
 
 def forget_waiting_start(name: str) -> None:
-    """Record that a start waits for nodes no longer."""
+    """Record that a start is no longer waiting for nodes."""
     _put_or_delete(f"waiting:{name}", None)
 
 
 def find_departure(name: str) -> str | None:
-    """Return the archive through which an ensemble has moved to a cluster that this one cannot call, if it has."""
+    """Return the archive through which an ensemble has moved to a cluster that cannot be called from here, or None."""
     archive = records().get(f"departure:{name}")
     return None if archive is None else archive.decode()
 
@@ -118,7 +118,7 @@ class Spread(NamedTuple):
     """The ensembles over which a family was spread."""
 
     ensembles: list[str]
-    #: Those of them that keep their state while they are stopped.
+    #: The subset of ``ensembles`` that keep their state while they are stopped.
     durable: list[str]
 
 
@@ -137,12 +137,12 @@ def mark_spread(family: str, spread: Spread, *, is_spread: bool) -> None:
 
 
 def find_keepers(name: str) -> list[str]:
-    """Return the jobs and processes whose end the ensemble with this name has yet to be told (``ended_jobs``)."""
+    """Return the jobs and processes whose end has yet to be reported to this ensemble (``ended_jobs``)."""
     return [key.removeprefix(f"keeper:{name}:") for key in records().keys(f"keeper:{name}:")]
 
 
 def mark_keeper(name: str, keeper: str, *, is_keeper: bool) -> None:
-    """Add a job or a process to ``find_keepers``, or remove it."""
+    """Add a job or a process to ``find_referrers``, or remove it."""
     _put_or_delete(f"keeper:{name}:{keeper}", b"1" if is_keeper else None)
 
 

@@ -27,10 +27,10 @@ class Register(NamedTuple):
         return 0, None
 
     def compare_and_set(self, read_number: int, value: bytes) -> bool:
-        """Store a value, if the last one still has ``read_number``. Return whether it is the last value now."""
+        """Store a value if the last value still has ``read_number``. Return whether the new value is now the last."""
         number = read_number + 1
         existed = records().put(self._key(number), value, overwrite=False)
-        # Ray repeats a put whose answer was lost, and then finds its own value.
+        # Ray retries a put whose reply was lost, and the retry then finds our own value.
         if existed and records().get(self._key(number)) != value:
             return False
         numbers = self._numbers()

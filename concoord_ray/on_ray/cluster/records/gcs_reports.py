@@ -1,4 +1,4 @@
-"""Record in Ray's GCS what others cannot ask a member in time: its events, its address, and its lack of CPU."""
+"""Publish in Ray's GCS what a member cannot be asked for in time: its events, its address, and its CPU starvation."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _STARVATION_PERIOD_S = 5.0
 class EventRecorder(logging.Handler):
     """Copies the events that this process logs to the ensemble's record, where they outlive the process.
 
-    It writes from a thread of its own, at most once a second, and keeps the events while Ray's GCS is away.
+    It writes from a dedicated thread, at most once a second, and buffers the events while Ray's GCS is down.
     """
 
     def __init__(self, plan: Plan) -> None:
@@ -57,7 +57,7 @@ class EventRecorder(logging.Handler):
             events = [self._unsaved.popleft() for _ in range(len(self._unsaved))]
             try:
                 gcs.add_events(self._plan, events)
-            except Exception as error:  # Ray raises various errors while its GCS is away.
+            except Exception as error:  # Ray raises various errors while its GCS is down.
                 logger.info("cannot record events (%s); trying again", error)
                 self._unsaved.extend(events)
                 self._has_events.set()
@@ -69,14 +69,14 @@ async def report_start(boot: Boot, report: MemberReport) -> None:
     hint = MemberReport(report.member, report.address, report.node_id, report.pid)
     try:
         await asyncio.to_thread(gcs.set_started, Plan.of(boot), hint)
-    except Exception as error:  # Ray raises various errors while its GCS is away.
+    except Exception as error:  # Ray raises various errors while its GCS is down.
         logger.info("cannot record this member's address (%s); new clients get it from a registry", error)
 
 
 async def report_starvation(boot: Boot, node_id: str) -> None:
-    """Keep the run's record up to date on whether this event loop is starved of CPU.
+    """Periodically check whether this member's event loop is starved of CPU, and record each change in the GCS.
 
-    The member cannot say that in its report, because a starved member does not answer in time.
+    The member's status report cannot carry this, because a starved member does not reply in time.
     """
     before = CpuWaits.measure()
     was_starved = None
@@ -85,13 +85,13 @@ async def report_starvation(boot: Boot, node_id: str) -> None:
         waits = CpuWaits.measure()
         is_starved = waits.is_starved_since(before)
         before = waits
-        # The first result is always recorded, since an earlier process may have left its own.
+        # The first result is always recorded, to overwrite whatever an earlier process left.
         if is_starved is was_starved:
             continue
         starved = Starved(node_id, os.getpriority(os.PRIO_PROCESS, 0)) if is_starved else None
         try:
             await asyncio.to_thread(gcs.set_starved, Plan.of(boot), boot.role, boot.index, starved)
-        except Exception as error:  # Ray raises various errors while its GCS is away.
+        except Exception as error:  # Ray raises various errors while its GCS is down.
             logger.info("cannot record whether this member is starved (%s); trying again", error)
         else:
             was_starved = is_starved

@@ -1,9 +1,8 @@
 """The identity and settings of a run, and the names that its actors and placement groups have in Ray.
 
-A **run** is the time from one start of an ensemble to its stop. For example, an ensemble with storage that is shut down
-and started again from its disks has had two runs. Each run has a random ``run_id``, which is in its record (``gcs``)
-and in the names of its actors. So a slow process that is still starting or stopping an earlier run cannot touch a later
-one.
+A **run** is an ensemble's lifetime from one start to its stop. For example, an ensemble with storage that is shut down
+and restarted from its disks has had two runs. Each run has a random ``run_id``, which is in its record (``gcs``) and in
+the names of its actors. So a slow process that is still starting or stopping an earlier run cannot touch a later run.
 """
 
 # Annotations are evaluated at once here. msgspec would look for their names in the module that ``formerly_in`` names.
@@ -66,9 +65,9 @@ class Plan(msgspec.Struct, frozen=True):
     #: The name of the data directories, if that is not the ensemble's id. A run that starts from an archive may keep
     #: the id. It then needs another name, so that it does not mistake an earlier run's data for its own.
     data_name: str = ""
-    #: The first of the runs that have followed one another in this cluster since ``init``; by default this one.
+    #: The first of the consecutive runs in this cluster since ``init``. By default, this run.
     first_run_id: str = ""
-    #: Whether the ensemble has begun without a state, and not by a recovery or from an archive.
+    #: Whether the ensemble started empty, and not from a recovery or an archive.
     is_first: bool = True
 
     def __post_init__(self) -> None:
@@ -88,16 +87,16 @@ class Plan(msgspec.Struct, frozen=True):
 
     @property
     def clients_id(self) -> str:
-        """An id that runs share if their clients go on from one to the next with the same secret and gateways."""
+        """An id that runs share if their clients carry over from one to the next, with the same secret and gateways."""
         return hashlib.blake2b(self.first_run_id.encode(), key=self.secret, digest_size=_TOKEN_BYTES).hexdigest()
 
     def shares_clients(self, other: "Plan") -> bool:
-        """Return whether clients go on from this run to the other, with their sessions."""
+        """Return whether clients carry over from this run to ``other``, with their sessions."""
         return (self.first_run_id, self.ensemble) == (other.first_run_id, other.ensemble)
 
     def actor_name(self, role: Role, index: int | str) -> str:
         """Return the name of a member's or a gateway's actor in Ray."""
-        owner_id = self.clients_id if role is Role.GATEWAY else self.run_id  # Gateways go on from run to run.
+        owner_id = self.clients_id if role is Role.GATEWAY else self.run_id  # Gateways outlive a run.
         return f"{self.name}:{self.ensemble}:{owner_id}:{role}:{index}"
 
     @property
@@ -106,12 +105,12 @@ class Plan(msgspec.Struct, frozen=True):
         return self.actor_name(Role.CLIENT, "reconciler")
 
     def dispatcher_name(self, job: str) -> str:
-        """Return the name of a job's dispatcher in Ray. That actor goes on from run to run."""
+        """Return the name of a job's dispatcher in Ray. That actor outlives a run."""
         return f"{self.name}:{self.ensemble}:dispatcher:{job}"
 
     @property
     def saved_in(self) -> dict[str, str]:
-        """The arguments with which ``init`` finds this run's state again; empty if that ends with the run."""
+        """The arguments with which ``init`` finds this run's state again. Empty if the state is not persistent."""
         return {setting: place for setting in ("storage", "archive") if (place := getattr(self.config, setting))}
 
     @property

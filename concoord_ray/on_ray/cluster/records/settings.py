@@ -66,7 +66,7 @@ def with_environment(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def parse(name: str, text: str, source: str) -> Any:
-    """Return the value of a setting from the text of a variable or option. Raises ConfigurationError."""
+    """Parse and validate a setting's text. Raises ConfigurationError that names the variable or option ``source``."""
     kind = type(getattr(_DEFAULTS, name))
     try:
         if name == "label_selector" and not text.startswith("{"):
@@ -147,7 +147,7 @@ def _port_range(value: Any) -> tuple[int, ...]:
 
 
 def _runtime_env(value: dict[str, Any]) -> Any:
-    """Return a ``runtime_env`` as plain data, with absolute paths: it is used from another working directory."""
+    """Validate a ``runtime_env``, and return it as plain data with absolute paths, for use from another directory."""
     try:
         plain = json.loads(json.dumps(value, default=os.fspath))
         RuntimeEnv(**plain)
