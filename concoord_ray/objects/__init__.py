@@ -1,16 +1,16 @@
-"""The shipped objects: locks, queues, maps and the like. Each is one plain class in a module of this folder.
+"""The built-in objects: locks, queues, maps and the like. Each is one plain class in a module of this folder.
 
-``objects.Lock`` is the plain class, which derives from ``bases.Shipped``. ``concoord.Lock`` is a subclass of it with
+``objects.Lock`` is the plain class, which derives from ``bases.Builtin``. ``concoord.Lock`` is a subclass of it with
 ``@replicated``, from ``api.shipped``. ``tests/package/test_public_names.py`` checks that a class has all its names.
 
 To add a primitive, copy ``CountDownLatch`` in ``events``, or a semaphore if callers *hold* what it grants, and give the
-copy its own tag in ``@stored``. A method calls ``effects.changing()`` before it changes anything, which refuses that in
+copy a new tag in ``@stored``. Before a method modifies anything it calls ``effects.check_writable()``, which raises in
 a read. ``runtime.context.Primitive`` has the hooks for timeouts, cancellations and ended sessions. ``@with_block``
 declares a ``with`` block, which ``client.context_managers`` runs.
 
-Snapshots name a class by its tag, and yet a shipped class must stay in its module. The version of a user's class
-covers the module of each class that it uses, so an unchanged class would count as new, and ``upgrade`` would run its
-``migrate`` again. Private classes and functions may move.
+Although snapshots refer to a class by its tag, a built-in class must stay in its module. The version hash of a user's
+class covers the module of each class that it uses. So after a move, an unchanged class would count as new, and
+``upgrade`` would run its ``migrate`` again. Private classes and functions may move.
 
 Executors load these modules, so they must not import Ray: that takes half a second and starts threads.
 """

@@ -1,9 +1,9 @@
-"""The base classes of the shipped objects.
+"""The base classes of the built-in objects, such as ``Lock`` and ``Queue``.
 
 Each class can be used in two ways. First, ``concoord.Lock.remote()`` creates a replicated object of the class. Second,
-a user's class can keep an instance in an attribute, usually under ConCoord's name ``threadingobject.DLock``. If a call
-has to wait in such an instance, the primitive's method returns ``PARKED``, which the user's method must return too
-(``runtime.last_act``).
+a user's class can store an instance in an attribute, usually under ConCoord's name ``threadingobject.DLock``. If a call
+has to wait in such an instance, it is parked and the primitive's method returns ``PARKED``, which the user's method
+must return too (``runtime.tail_calls``).
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 
 
 class NoSuchMethod:
-    """The type that type checkers give to a misspelled method of a shipped object. It appears in their errors."""
+    """The type that type checkers give to a misspelled method of a built-in object. It appears in their errors."""
 
 
 class Shipped(Typed):
-    """Base of all shipped objects. It adds no behaviour, and only describes their handles to type checkers."""
+    """Base of all built-in objects. It adds no behaviour, and only describes their handles to type checkers."""
 
     if TYPE_CHECKING:
 
@@ -47,7 +47,7 @@ class Shipped(Typed):
 
 
 class ShippedContainer(Shipped):
-    """Base of the shipped objects that have type parameters, such as ``Queue[T]``.
+    """Base of the built-in objects that have type parameters, such as ``Queue[T]``.
 
     Their constructor arguments are not type-checked, because this class replaces the precise signatures of ``Typed``.
     With those signatures, mypy would not infer the type ``Queue[Any]`` for ``Queue.remote()``.
@@ -93,10 +93,10 @@ class Enterable(Generic[T]):
 
 
 def operation(function: _F) -> _F:
-    """Prepare a public method of a primitive for the calls that users' methods make.
+    """Wrap a public method of a primitive to check and normalize the calls that users' methods make.
 
-    It refuses a method that has begun to wait, or that awaits it. And it ignores ``_concoord_command``, in any position
-    or as a keyword: objects that were written for ConCoord pass that, as in ``self.lock.acquire(_concoord_command)``.
+    The wrapper raises TypeError if the call is already parked, or awaits the operation. It also strips the
+    ``_concoord_command`` argument, which objects written for ConCoord pass, as in ``lock.acquire(_concoord_command)``.
     """
     changes = not is_readonly(function)
 
@@ -120,13 +120,13 @@ def attribute(getter: Callable[[Any], T]) -> TypedMethod[[], T]:
 
 
 class ShippedPrimitive(Primitive, Shipped):
-    """Base of the shipped objects in which calls can wait. ``Primitive`` has the hooks that a subclass overrides."""
+    """Base of the built-in objects in which calls can wait. ``Primitive`` has the hooks that a subclass overrides."""
 
-    #: The calls that wait. A class with several queues has its own ``_wait_queues`` instead.
+    #: The waiting calls. A class with several queues overrides ``_wait_queues`` instead.
     _queue: WaitQueue
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Apply ``operation`` to the public methods of our classes. Users' subclasses stay as written."""
+        """Apply ``operation`` to the public methods of built-in classes. Users' subclasses are left unchanged."""
         super().__init_subclass__(**kwargs)
         if cls.__module__.startswith(f"{PACKAGE}.objects."):
             for name, member in list(vars(cls).items()):
@@ -145,6 +145,6 @@ class ShippedPrimitive(Primitive, Shipped):
         return (self._queue,)
 
     def _shown_name(self) -> str:
-        """Return the class's name for a repr. Our classes show ConCoord's names, as in ``<DSemaphore count=0>``."""
+        """Return the class's name for a repr. Built-in classes use ConCoord's names, as in ``<DSemaphore count=0>``."""
         cls = type(self)
         return f"D{cls.__name__}" if cls.__module__.startswith(f"{PACKAGE}.") else cls.__name__

@@ -1,7 +1,8 @@
-"""Refuse the keys and values that ``==`` could never find.
+"""Reject the keys and values of a ``Map``, ``Set`` or ``AtomicReference`` that ``==`` could never match.
 
-Each call brings copies of its arguments. A NaN equals no copy of itself, and nor does an instance of a class without
-``__eq__``. So such a key would be stored again and again, and a loop around ``replace_if_same`` would never end.
+Each call receives unpickled copies of its arguments. A NaN does not equal a copy of itself, and nor does an instance of
+a class without ``__eq__``. Such a key would be stored repeatedly, and a loop around ``replace_if_same`` would never
+end.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ def check_keys(container: object, keys: Iterable[Any]) -> None:
 
 
 def comparable(container: object, value: Any) -> Any:
-    """Return an argument that stored values are to be compared with. Raises TypeError if none could equal it."""
+    """Unpickle and return an argument for comparison with stored values. Raises TypeError if none could equal it."""
     value = opened(value)
     if type(value) in _EQUAL_THEIR_COPIES or not _gets_copies(container):
         return value
@@ -41,7 +42,7 @@ def comparable(container: object, value: Any) -> Any:
     try:
         if copy == value:
             return value
-    except (TypeError, ValueError, RuntimeError) as error:  # Arrays, tables and tensors do not say.
+    except (TypeError, ValueError, RuntimeError) as error:  # ``==`` has no truth value for arrays, tables and tensors.
         cause = error
     raise TypeError(
         f"The {type(container).__name__} compares by ==, and this {type(value).__name__} does not equal a copy of "
@@ -51,7 +52,7 @@ def comparable(container: object, value: Any) -> Any:
 
 
 def _gets_copies(container: object) -> bool:
-    """Return whether a container is the called object. One in a user's attribute gets the values themselves."""
+    """Return whether a container is the called object, and so gets copies, unlike a container in a user's attribute."""
     call = executing()
     # ``Effects.is_object`` would not know an object whose constructor is running.
     info = None if call is None else call.effects.find_object(call.object_id)
@@ -59,6 +60,6 @@ def _gets_copies(container: object) -> bool:
 
 
 def _sent_again(value: Any) -> Any:
-    """Return a value as another call would bring it. ``copy.deepcopy`` would keep the very NaN, which a list finds."""
+    """Copy a value by pickling, as a call does. ``deepcopy`` would reuse a NaN, which a list matches by identity."""
     data = builtin_pickle(value)
     return opened(make_opaque(value)) if data is None else pickle.loads(data)

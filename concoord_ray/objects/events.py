@@ -7,7 +7,7 @@ Waiters are woken in order of arrival.
 **Barrier.** Fewer than ``parties`` calls wait at any time. The call of the last party wakes all waiters in one command,
 so the calls of two rounds never mix. A waiter that times out breaks the barrier for all. A broken barrier has no
 waiters until it is reset. Deviation from ``threading``: a waiter that is cancelled, or whose process ends, does not
-break the barrier (as in ``asyncio.Barrier``), and another caller can take its place.
+break the barrier (as in ``asyncio.Barrier``), and another caller can replace it.
 """
 
 from __future__ import annotations

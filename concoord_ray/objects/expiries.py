@@ -1,13 +1,13 @@
-"""The ``ttl`` of locks and permits, and the records of expired grants.
-
-A grant that ``force_release`` has taken from its holder counts as expired too.
+"""The ``ttl`` of grants (acquisitions of a lock or of permits), and tombstones for the grants that have expired.
 
 Anyone may release a lock or a permit. So a holder that wakes up after its grant has expired would release the next
-holder's grant. To prevent that, an expired grant is remembered until its holder has tried to release it, or has ended.
-``grant_selection`` tells whether a release is for such a grant.
+holder's grant. To prevent that, an expired grant is remembered until its holder has tried to release it, or until the
+holder's *scope* (its process or Ray task) has ended. ``grant_selection`` decides whether a release is for such a grant.
+A grant that ``force_release`` has revoked counts as expired too.
 
-The holder of a detached grant never ends, and its release may never come. So such a record keeps no key of a family
-alive. It only serves to tell the ``Grant`` that it was late: without the record, its release frees nothing either.
+A *detached* grant outlives its caller, so its scope never ends and its release may never come. Its tombstone therefore
+keeps no key of a family alive. It only tells the ``Grant`` that it is late: without it, the release frees nothing
+either.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from concoord_ray.protocol.callers import DETACHED, Owner, Scope
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, Primitive, current
 
-#: The maximum number of expired grants that are remembered for one scope; beyond it the oldest is forgotten. Without a
-#: limit, the records of a holder that never calls ``release`` would pile up.
+#: The maximum number of expired grants that are remembered per scope; beyond it the oldest is evicted. Without a limit,
+#: the records of a holder that never calls ``release`` would accumulate.
 _MOST_EXPIRED = 10_000
 
 TTL_OVER = "its ttl was over. Give a longer ttl, or renew it in time with extend()"
@@ -62,15 +62,15 @@ class Expiring(Protocol):
     object_id: int
 
     def _expire(self, owner: Owner, number: int) -> int:
-        """End a grant whose ``ttl`` is over. Return the amount that its holder may still try to release."""
+        """End a grant whose ``ttl`` has expired. Return the amount that its holder may still try to release."""
 
 
 @stored("Expiries")
 class Expiries(Primitive):
     """The ``ttl`` alarms and the expired grants of one lock or semaphore.
 
-    The lock or semaphore creates this object when it first needs it. The class is a ``Primitive`` so that it
-    gets its own hooks: ``_rings`` when a ``ttl`` is over, and ``_release_scope`` when an expired grant's holder ends.
+    The lock or semaphore creates this object lazily. The class is a ``Primitive`` so that it receives hooks:
+    ``_on_alarm`` when a ``ttl`` expires, and ``_release_scope`` when an expired grant's holder ends.
     """
 
     def __init__(self, granter: Expiring) -> None:
@@ -93,18 +93,18 @@ class Expiries(Primitive):
         return not self._alarms and self._expired.keys() <= {DETACHED.scope}
 
     def start(self, owner: Owner, number: int, ttl_s: float) -> None:
-        """Let a grant expire after ``ttl_s``."""
+        """Schedule a grant to expire after ``ttl_s``."""
         alarm = self._alarms[number] = current().effects.alarm(self, ttl_s)
         self._running[alarm] = UnreleasedGrant(owner, number)
 
     def stop(self, number: int) -> None:
-        """Turn off the alarm of a grant that has ended, if it has one."""
+        """Cancel the alarm, if any, of a grant that has ended."""
         if (alarm := self._alarms.pop(number, None)) is not None:
             del self._running[alarm]
             alarm.deadline_ns = None
 
     def extend(self, numbers: Iterable[int], seconds: float) -> None:
-        """Let those of these grants that have a ``ttl`` expire ``seconds`` from now."""
+        """Reschedule these grants to expire ``seconds`` from now. Grants without a ``ttl`` are skipped."""
         current().effects.changing()
         for number in numbers:
             if number in self._alarms:
@@ -131,7 +131,7 @@ class Expiries(Primitive):
         return [grant for grants in self._expired.values() for grant in grants.values()]
 
     def take_late(self, grants: Iterable[UnreleasedGrant], amount: int) -> int:
-        """Match a release of ``amount`` to grants in order. Forget the part that has expired, and return its amount."""
+        """Match a release of ``amount`` to grants in order. Forget the expired part, and return that part's amount."""
         late = 0
         for grant in grants:
             if amount > 0 and grant.has_expired:
@@ -140,9 +140,9 @@ class Expiries(Primitive):
         return late
 
     def forget(self, number: int, amount: int | None = None) -> int:
-        """Forget the expired grant ``number``: all of it by default, or only ``amount`` of it.
+        """Remove the tombstone of grant ``number``, or only ``amount`` of it, as when its late release has arrived.
 
-        Return the amount forgotten, which is 0 if no expired grant with this number is remembered.
+        Return the amount removed, which is 0 if there is no such tombstone.
         """
         grant = self.find_expired(number)
         if grant is None:
@@ -160,9 +160,9 @@ class Expiries(Primitive):
         return grant.amount
 
     def remember(self, grant: UnreleasedGrant) -> None:
-        """Record a grant that has ended, until its holder tries to release it."""
+        """Add a tombstone for a grant that has ended, so that its holder's late release can be recognized."""
         if grant.owner == DETACHED:
-            if grant.owner.block is None:  # A token or a name needs no record.
+            if grant.owner.block is None:  # A release by token or name is recognized as late without a tombstone.
                 return
             grant = grant._replace(owner=replace(grant.owner, label=None))  # A later grant may have the same name.
         grants = self._expired.setdefault(grant.owner.scope, {})
@@ -185,7 +185,7 @@ class Expiries(Primitive):
 
 
 def prepare_extension(expiries: Expiries | None, grants: list[UnreleasedGrant], seconds: float) -> Callable[[], None]:
-    """Return a function that lets the ``ttl`` of the live ones among ``grants`` end in ``seconds``.
+    """Validate an extension, and return a function that resets the ``ttl`` of the live ``grants`` to ``seconds``.
 
     Nothing changes before that function is called, so a multi-lock can check all its locks before it extends any.
     Raises GrantLost if the first grant has expired or there is none, and RuntimeError if none has a ``ttl``.

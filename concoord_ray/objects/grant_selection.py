@@ -1,14 +1,15 @@
-"""Which grant a call of ``release``, ``extend`` or ``lost`` is for, if it has no token.
+"""Infer which grant (acquisition of a lock or permits) a ``release``, ``extend`` or ``lost`` without a token is for.
 
-These calls choose among the grants that are not released yet, expired or not. A call is *late* if the newest grant that
-it selects has expired. With a ``name``, a call selects the grant that was acquired with that name, in any process.
-Otherwise the caller's ``with`` blocks and its job decide (``client.current_grant``):
+The candidates are the unreleased grants, including expired ones. A call is *late* if the newest grant that it selects
+has expired. With a ``name``, a call selects the grant that was acquired with that name, in any process. Otherwise the
+caller's ``with`` blocks and its *job* decide (``client.current_grant``). A job is one request of a pool's thread, or
+any other caller's lifetime. A *scope* is a process or Ray task, and a *detached* grant outlives its scope.
 
-- The call of a ``Grant``, and the end of a block, are for that grant; or, if the holder has released it and acquired
-  again inside the block, for the new one.
-- Any other release is for what the caller has acquired in its present job. Failing that, it could be the late one of an
-  expired grant of its scope, and so is for those. If there is none, it is a signal, as in ``threading``.
-- ``extend`` and ``lost`` need exactly one candidate, in the caller's blocks or among its own grants.
+- A call of a ``Grant``, or the end of a block, is for that grant; or, if the holder has released it and reacquired
+  inside the block, for the new grant.
+- Any other release is for what the caller has acquired in its current job. Failing that, it could be the late release
+  of an expired grant of its scope, and so selects those. If there are none, it is a signal, as in ``threading``.
+- ``extend`` and ``lost`` need exactly one candidate, in the caller's blocks or among the caller's grants.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from concoord_ray.objects.expiries import NO_GRANT, Expiries, UnreleasedGrant, t
 from concoord_ray.protocol.callers import DETACHED, NO_BLOCK, NO_JOB, BlockId, Owner, Scope
 from concoord_ray.runtime.context import current
 
-#: Returns live grants, among them all those of one caller; or of all callers, if it is given None.
+#: Returns the live grants of one caller, and possibly more; or of all callers, if it is given None.
 LiveGrants = Callable[[Owner | None], Iterable[UnreleasedGrant]]
 
 #: The default of ``BlockId.job``, in a block whose caller has not said which job it is in.
@@ -42,7 +43,7 @@ _OF_ANOTHER_TASK = (
 
 
 def not_owned(text: str, holders: Iterable[Owner | None]) -> RuntimeError:
-    """Return ``not_held(text)``, with an explanation if ``threading`` would take the caller for one of the holders."""
+    """Return ``not_held(text)``, with an explanation if another asyncio task of the caller's thread is a holder."""
     caller = current().owner
     is_same_thread = any(holder and holder != caller and holder.thread == caller.thread for holder in holders)
     return not_held(text + _OF_ANOTHER_TASK if is_same_thread else text)
@@ -56,10 +57,10 @@ def block_of(owner: Owner) -> BlockId:
 def select_grants(
     expiries: Expiries | None, live: LiveGrants, name: str | None, *, is_release: bool = False
 ) -> list[UnreleasedGrant]:
-    """Return the grants that the current call is for, the newest first.
+    """Return the grants that the current ``release``, ``extend`` or ``lost`` refers to, the newest first.
 
-    Raises RuntimeError instead of guessing, and GrantLost for a release whose named or exact grant is gone. If that
-    grant is detached, the result is empty instead: each attempt of a retried task releases it.
+    Raises RuntimeError if the call is ambiguous, and GrantLost for a release whose named or exact grant has ended. If
+    that grant is detached, the result is empty instead, because each attempt of a retried task releases it.
     """
     caller = current().owner
     candidates = _Candidates(expiries, live, caller)
@@ -69,6 +70,7 @@ def select_grants(
     in_blocks = candidates.of_open_blocks()
     if is_release and block.names_detached_grant:
         return in_blocks
+    # An *exact* call may affect only its block's grant. A *named* call comes from the block or ``Grant`` itself.
     if block.is_exact and not in_blocks:
         raise too_late("call", "the grant was released, or its holder's session or Ray task has ended")
     if block.is_named and in_blocks:
@@ -77,7 +79,7 @@ def select_grants(
 
 
 class _Candidates:
-    """The unreleased grants of one lock or semaphore, as one caller sees them: its own first, and then the newest."""
+    """The unreleased grants of one lock or semaphore, ordered with the caller's grants first, and then newest first."""
 
     def __init__(self, expiries: Expiries | None, live: LiveGrants, caller: Owner) -> None:
         self._expiries = expiries
@@ -100,12 +102,12 @@ class _Candidates:
         return self._in_order([grant for grant in grants if grant.owner == holder])
 
     def of_job(self) -> list[UnreleasedGrant]:
-        """Return the caller's own grants, except for those that are known to be from another of its jobs."""
+        """Return the caller's grants, except those that are known to belong to another of its jobs."""
         jobs = _UNKNOWN_JOB, NO_JOB, block_of(self._caller).job
         return [grant for grant in self.of_holder(self._caller) if block_of(grant.owner).job in jobs]
 
     def of_open_blocks(self) -> list[UnreleasedGrant]:
-        """Return the grants of the blocks that the call is in; failing those, what was acquired inside the blocks."""
+        """Return the grants of the ``with`` blocks that enclose the call, or else the grants acquired inside them."""
         block = block_of(self._caller)
         if not block.holder or not block.is_open:
             return []
@@ -134,6 +136,7 @@ class _Candidates:
 
 
 def _select_by_name(candidates: _Candidates, name: str, *, is_release: bool) -> list[UnreleasedGrant]:
+    """Return the one grant with this name, if any. Raises if there are several, or if a release finds none."""
     grants = [grant for grant in candidates.of_everyone() if grant.owner.label == name]
     if len(grants) > 1:
         raise RuntimeError(
@@ -154,21 +157,21 @@ def _select_for_release(candidates: _Candidates) -> list[UnreleasedGrant]:
 
 
 def _select_only_one(candidates: _Candidates, caller: Owner, in_blocks: list[UnreleasedGrant]) -> UnreleasedGrant:
-    """Return the grant for an ``extend`` or ``lost`` that names none. Raises if there is none, or if it is in doubt."""
+    """Return the grant for an ``extend`` or ``lost`` that names none. Raises unless exactly one is plausible."""
     block = block_of(caller)
     own = candidates.of_job()
-    # The holder of a block goes by that block. A task that was merely started in it goes by its own grants first.
+    # The caller that entered a block prefers that block's grant. A task started inside it prefers its job's grants.
     is_holder = block.holder == caller.name
     if in_blocks and (is_holder or not own):
         grants = in_blocks
-        # Code in several blocks may be a generator in any of them, so even the newest grant is in doubt.
+        # Code inside several blocks may be a generator in any of them, so even the newest grant is ambiguous.
         rivals = grants if len(grants) > 1 else []
     else:
         grants = own
-        rivals = grants[1:]  # A caller may leave its older grants behind once they have expired.
+        rivals = grants[1:]  # Older grants cause no ambiguity if they have expired.
 
     if not grants and not block.holder and len(candidates.of_scope()) == 1:
-        # A pool's thread may have the grant from its last job. Outside of blocks, ``number`` is that job's.
+        # A pool's thread may still hold a grant from its last job. Outside of blocks, ``block.number`` is that job.
         grants = [grant for grant in candidates.of_holder(caller) if block_of(grant.owner).job == block.number]
 
     if grants and all(grant.has_expired for grant in rivals):

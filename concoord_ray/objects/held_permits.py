@@ -1,25 +1,27 @@
-"""The record of who holds the permits of a semaphore. It decides which grant a release gives back.
+"""Track who holds a semaphore's permits, and match each release to a grant (the permits of one ``acquire``).
 
-**Releases.** Suppose that process A acquires a permit and process B releases it. When A ends, its permit must not come
-back a second time. So each release is matched to an outstanding grant, and only unmatched grants come back when their
-process ends. A release is matched to the oldest of the grants that it is for (``grant_selection``). If there is none,
-it is matched to the oldest grant of the caller, or else of the caller's process or Ray task. Failing that, and if
-anyone may release, it is matched to the oldest detached grant, or else to the oldest of all. Wherever grants have a
-``ttl``, the one that expires first is matched instead of the oldest. So a holder never loses a permit earlier than its
-own ``ttl`` says. The permit of a block or a ``Grant`` is matched last, since it will get its own release.
+A grant is freed when its holder's *scope* (process or Ray task) ends, unless it is *detached*. A *named* grant belongs
+to a ``with`` block or a ``Grant`` object, and will get a release of its own.
 
-**Reclaimed permits.** Suppose that A ends first. Its permit is then *reclaimed*: it is free again, although B's release
-may still come. The same goes for a permit whose ``ttl`` is over. So a release that matches no grant first **settles** a
-reclaimed permit, and frees nothing. Only a release beyond those adds a permit. The permit of a block or a ``Grant``
-comes back without being counted so: only that would have released it, and its release is known to be late.
+**Releases.** Suppose that process A acquires a permit and process B releases it. When A ends, the permit must not be
+freed a second time. So each release is matched to an outstanding grant, and only unmatched grants are freed with their
+scope. A release is matched to the oldest grant that it selects (``grant_selection``), or else of the caller, or else of
+the caller's scope. Failing that, and if anyone may release, it is matched to the oldest detached grant, or else to the
+oldest of all. Among grants with a ``ttl``, the first to expire is matched instead of the oldest, so that no holder
+loses a permit before its ``ttl``. Named grants are matched last.
 
-A busy semaphore always has some grant to match, and must get back under its limit all the same. So another's release
-settles a reclaimed permit instead of taking that of a block. It does take any other grant, which may be waiting for
-just this release. That grant's holder is then *displaced*: if it releases too, its release settles a reclaimed permit.
+**Reclaimed permits.** Suppose that A ends first, or that its ``ttl`` expires. Its permit is then *reclaimed*: it is
+free again, although B's release may still arrive. So a release that matches no grant first **settles** a reclaimed
+permit, and frees nothing. Only further releases add permits. A named grant's permit is freed without counting as
+reclaimed, since only its block or ``Grant`` would release it, and that release is recognized as late.
+
+A busy semaphore always has some grant to match, but must still return to its limit. So another caller's release settles
+a reclaimed permit rather than match a named grant. It does match any other grant, for which it may be intended. That
+grant's holder is then *displaced*: if it releases too, its release settles a reclaimed permit.
 
 **Cancelled grants.** A grant may be cancelled after a release was matched to it. Its caller never knew of the grant, so
-the result must be as if the grant had never been made: the release is matched to another grant. But if at some moment
-since then no grant was outstanding, the release would have had no grant to match.
+the result must be as if the grant had never been made: the release is matched to another grant. But if no grant was
+outstanding at some moment since then, the release would have had no grant to match.
 """
 
 from __future__ import annotations
@@ -54,21 +56,21 @@ class OutstandingGrant:
         self.returns: dict[Owner, int] = {}
 
 
-#: So many displaced holders of one scope are remembered. Its threads and asyncio tasks end without notice.
+#: The limit on displaced holders per scope. It is needed because threads and asyncio tasks end without notice.
 _MOST_DISPLACED = 1000
 
 
 @stored("DisplacedHolders")
 class DisplacedHolders(Primitive):
-    """How much the releases of others have taken from holders. As a primitive, it is told of their ends."""
+    """How many permits each holder has lost to others' releases. It is a primitive to be notified when scopes end."""
 
     def __init__(self, object_id: int) -> None:
         self.object_id = object_id
         self._amounts: dict[Scope, dict[Owner, int]] = {}
 
     def add(self, holder: Owner, amount: int) -> None:
-        """Record that another's release has taken this amount from a holder."""
-        if holder == DETACHED:  # It makes no release of its own.
+        """Record that another caller's release was matched to this many of a holder's permits."""
+        if holder == DETACHED:  # This pseudo-holder never releases.
             return
         amounts = self._amounts.setdefault(holder.scope, {})
         amounts[holder] = amounts.get(holder, 0) + amount
@@ -77,7 +79,7 @@ class DisplacedHolders(Primitive):
         current().effects.holds(holder.scope, self)
 
     def take(self, holder: Owner, most: int) -> int:
-        """Forget up to this amount of what was taken from a holder, and return how much that was."""
+        """Subtract up to ``max_amount`` from a holder's displaced permits, and return the amount subtracted."""
         amounts = self._amounts.get(holder.scope, {})
         amount = amounts.pop(holder, 0)
         if amount > most:
@@ -112,9 +114,9 @@ class Holdings:
 
     #: The number of reclaimed permits that no release has settled yet.
     reclaimed = 0
-    #: It has entries only while there are such permits.
+    #: Has entries only while there are reclaimed permits.
     _displaced: DisplacedHolders | None = None
-    #: It is set while some grant is detached.
+    #: Set while some grant is detached.
     _pin: Pin | None = None
 
     def __init__(self, primitive: Primitive, *, by_anyone: bool) -> None:
@@ -137,7 +139,7 @@ class Holdings:
         return len(self._by_key.get((), ())), (Held(hold.owner, hold.since_ns, depth=hold.left) for hold in self)
 
     def add(self, owner: Owner, amount: int, ttl_s: float | None) -> OutstandingGrant:
-        """Record a grant."""
+        """Record and index a new grant, start its ``ttl``, and register it to be freed when its scope ends."""
         effects = current().effects
         if owner == DETACHED and self._pin is None:
             self._pin = effects.pin(self._primitive)
@@ -175,9 +177,10 @@ class Holdings:
         return False
 
     def give_back(self, owner: Owner, amount: int, first: Sequence[int] = ()) -> int:
-        """Match a release of ``amount`` to outstanding grants, and return the amount that matched no grant.
+        """Deduct a release of ``amount`` from outstanding grants, and return the unmatched amount to ``settle``.
 
-        The grants with the numbers in ``first`` are matched before all others. The caller has to ``settle`` the result.
+        The grants numbered in ``first`` are matched first. While permits are reclaimed, a release may be left unmatched
+        rather than deducted from another holder's grant, or else that holder is recorded as displaced.
         """
         to_settle = 0
         while amount > 0 and self._widest_key(owner) in self._by_key:
@@ -196,23 +199,23 @@ class Holdings:
         return to_settle + amount
 
     def _spare(self, hold: OutstandingGrant, releaser: Owner, most: int) -> int:
-        """Return how much of a release settles reclaimed permits, instead of taking this grant of another holder."""
+        """Return how much of a release should settle reclaimed permits instead of matching another holder's grant."""
         if block_of(hold.owner).is_named:
             return most
         return 0 if self._displaced is None else self._displaced.take(releaser, most)
 
     def _best_match(self, owner: Owner, first: Sequence[int]) -> OutstandingGrant:
-        """Return the grant to match a release to. The caller must have made sure that there is one."""
+        """Return the grant to deduct a release from, preferring ``first``, then the caller's. One must exist."""
         every = self._by_key[()]
         preferred = {number: every[number] for number in first if number in every}
         if preferred:
             choices: list[dict[int, OutstandingGrant]] = [preferred]
         else:
             own, of_scope, of_all = _keys(owner)
-            # A detached grant is meant for another's release. Any other may yet get its own, or end with its holder.
+            # Prefer detached grants, which are meant to be released by others. Other grants have a holder to free them.
             keys = (own, of_scope, _OF_DETACHED, of_all) if self._by_anyone else (own, of_scope)
             choices = [self._by_key[key] for key in keys if key in self._by_key]
-        # The permit of a block or a ``Grant`` comes last, since it will get its own release.
+        # Named grants come last, since each will get a release of its own.
         for grants in choices:
             hold = self._first_to_end(hold for hold in grants.values() if not block_of(hold.owner).is_named)
             if hold is not None:
@@ -224,19 +227,17 @@ class Holdings:
     def _first_to_end(self, holds: Iterable[OutstandingGrant]) -> OutstandingGrant | None:
         """Return the grant that expires first; or the first one, if none has a ``ttl``."""
         if self.expiries is None or not self.expiries.is_running:
-            return next(iter(holds), None)  # This does not go through all grants, of which there may be many.
+            return next(iter(holds), None)  # Avoid scanning all grants, of which there may be many.
         by_number = {hold.number: hold for hold in holds}
         number = self.expiries.first_due(by_number)
         return next(iter(by_number.values()), None) if number is None else by_number[number]
 
     def undo(self, hold: OutstandingGrant) -> tuple[int, int]:
-        """Undo a grant, as if it had never been made, and return two amounts.
+        """Undo a cancelled call's grant, as if it had never been made, and return (undone, unmatched) permits.
 
-        The first amount is the part of the grant that was still held, plus the part that calls had released. It
-        excludes any part that came back because the holder or its ``ttl`` ended.
-
-        The releases that had been matched to this grant are matched again, to other grants. The second amount is the
-        part of these releases that finds no match.
+        ``undone`` is the part that was still held, plus the part that calls had released. It excludes any part that was
+        reclaimed. The releases that had been matched to this grant are rematched to other grants, and ``unmatched`` is
+        the amount that finds no match.
         """
         if self.expiries is not None:
             self.expiries.forget(hold.number)
@@ -253,16 +254,16 @@ class Holdings:
         return undone, unmatched
 
     def end(self, scope: Scope) -> int:
-        """Take back all outstanding grants of a scope, and return their number of permits."""
+        """Reclaim all outstanding grants of a scope, and return their number of permits."""
         holds = list(self._by_key.get((scope,), {}).values())
         return sum(self._reclaim(hold) for hold in holds)
 
     def expire(self, number: int) -> int:
-        """Take back the grant with this number, and return how much of it was outstanding."""
+        """Reclaim the grant with this number, and return how much of it was outstanding."""
         return self._reclaim(self._by_key[()][number])
 
     def settle(self, amount: int) -> int:
-        """Settle reclaimed permits with a release of ``amount`` that matches no grant. Return how many there were."""
+        """Settle reclaimed permits against ``amount`` unmatched releases, and return the number settled."""
         settled = min(amount, self.reclaimed)
         if settled:
             current().effects.changing()
@@ -272,7 +273,7 @@ class Holdings:
         return settled
 
     def _reclaim(self, hold: OutstandingGrant) -> int:
-        """Take back a grant without a release, and return its number of permits."""
+        """End a grant without a release, and return its number of permits."""
         amount = hold.left
         self._reduce(hold, amount)
         # Without ``by_anyone``, a release that matches no grant is refused.
@@ -285,7 +286,7 @@ class Holdings:
         return () if self._by_anyone else (owner.scope,)
 
     def _reduce(self, hold: OutstandingGrant, amount: int) -> None:
-        """Take ``amount`` off a grant, and drop the grant if nothing is left of it."""
+        """Deduct ``amount`` from a grant. If nothing remains, remove it from all indexes and stop its ``ttl``."""
         if amount == 0:
             return
         hold.left -= amount
@@ -308,7 +309,7 @@ class Holdings:
 
 
 def awaits_release(holder: Owner) -> bool:
-    """Return whether a plain release may still come for this holder's grant, when that has come back by itself."""
+    """Return whether a plain release may still arrive for this holder's grant after the grant was reclaimed."""
     return not block_of(holder).is_named
 
 

@@ -1,29 +1,30 @@
 """Locks, conditions and elections. The locks and the condition have the methods of those in ``threading``.
 
-All of them serve their calls first come, first served. A lock is released when its holder's process or Ray task ends.
-The holder is a *caller*: one thread or asyncio task, within one process and Ray task (``protocol.callers``).
+All of them serve their calls in FIFO order. A *grant* is one acquisition. Its holder is a *caller*: one thread or
+asyncio task (``protocol.callers``). The lock is released when the holder's *scope*, its process or Ray task, ends,
+unless the grant is *detached*. A call that has to wait is parked as a ``Waiter``, whose ``note`` is its request.
 
 A holder that was paused may lose its lock without noticing, and then continue to write. So each grant has a fencing
 token. Pass the token to the resource that the lock protects, and have the resource refuse older tokens.
 
 A grant with a ``ttl`` also ends after that time, so that a holder that hangs does not keep the lock (``expiries``).
 
-**Lock, RLock.** At most one caller holds a lock at a time. Each grant has a token above all earlier ones of the whole
-ensemble. No call waits for a free lock, unless it also waits for other locks that are not free. Calls of ``lost`` are
-answered before the next grant. With the option ``linger``, a lock stays taken for some time after its holder has ended
-(the lock-delay of Chubby and Consul). During that time only a caller with the holder's name can get the lock. This lets
-a restarted program take its lock back.
+**Lock, RLock.** At most one caller holds a lock at a time. Each token is higher than all earlier tokens in the
+ensemble. No call waits for a free lock, unless it also waits for other locks that are held. Calls of ``lost``
+(*watchers*) get their replies before the next grant. With the option ``linger``, a lock stays reserved for some time
+after its holder has ended (the lock-delay of Chubby and Consul). During that time only a caller with the holder's name
+can acquire it, so that a restarted program can reclaim its lock.
 
-**DMultiLock.** A call waits in the queue of each of its locks, and gets all the locks in the command that frees the
-last one. Until then the call reserves no lock: a single lock that becomes free goes to the next call that can proceed.
-So such a call is never part of a deadlock, whatever other callers hold or wait for. The price is that later calls may
+**DMultiLock.** A call waits in the queue of each of its locks, and acquires them all in the command that frees the last
+one. Until then the call reserves no lock: a single lock that becomes free goes to the next call that can proceed. So
+such a call is never part of a deadlock, whatever other callers hold or wait for. The price is that later calls may
 overtake it.
 
 **Condition.** ``wait`` releases the lock, however many times it was acquired, and waits in the condition's queue. A
-notification, or the timeout, moves the waiter to the lock's queue, and its call is answered when it has the lock again.
-So is a wait whose asyncio task is cancelled, as in asyncio. Deviation from ``threading``: a wait that is cancelled in
-another way, or whose process ends, does not take the lock again, since nobody may be left to release it. If a cancelled
-wait had been notified, the notification goes to the next waiter, so no notification is lost.
+notification or the timeout moves the waiter to the lock's queue, and the call returns once it has reacquired the lock.
+As in asyncio, this also holds for a wait whose asyncio task is cancelled. Unlike in ``threading``, a wait that is
+cancelled otherwise, or whose process ends, does not reacquire the lock, since nobody may be left to release it. If a
+cancelled wait had been notified, the notification passes to the next waiter, so none is lost.
 """
 
 from __future__ import annotations
@@ -71,11 +72,11 @@ class _LockRequest(NamedTuple):
     #: Whether the result is the grant's token instead of True.
     fenced: bool = False
     depth: int = 1
-    #: ``result`` and ``known_token`` are for a ``Condition.wait`` that needs its lock again. They are the result of the
-    #: wait, and the token that the caller got from ``acquire``.
+    #: ``result`` and ``known_token`` are for a ``Condition.wait`` that must reacquire its lock. They are the result of
+    #: the wait, and the token that the caller got from ``acquire``.
     result: bool = True
     known_token: int | None = None
-    #: How long the lock stays taken after its holder has ended.
+    #: How long the lock stays reserved after its holder has ended.
     linger_s: float = 0.0
     #: All requested locks, if there are several.
     locks: tuple[Lock, ...] = ()
@@ -124,7 +125,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
     #: ``MultiLock`` and ``Condition`` need the locks themselves (``MethodFlag.SHARES_LOCKS``).
     _SHARES_LOCKS = True
 
-    #: It is set while the grant is detached.
+    #: Set while the grant is detached.
     _pin: Pin | None = None
 
     def __init__(self) -> None:
@@ -140,7 +141,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         self._expiries: Expiries | None = None
         #: The alarm for the end of the ``linger`` time, which begins when the holder ends. None outside of that time.
         self._lingering: Alarm | None = None
-        #: Calls of ``acquire``, and condition waits that need their lock again, each with its ``_LockRequest``.
+        #: Calls of ``acquire``, and condition waits that must reacquire the lock, each with its ``_LockRequest``.
         self._queue = WaitQueue()
         #: Calls of ``lost``.
         self._watchers = WaitQueue()
@@ -265,7 +266,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         """
         is_detached = block_of(current().owner).names_detached_grant
         if is_detached and not self._select_grants(None, None, is_release=True):
-            return  # The grant is over, as when an earlier attempt of a retried task has released it.
+            return  # The grant has ended, as when an earlier attempt of a retried task has released it.
         self._leave(token, name)
         self._admit()
 
@@ -406,7 +407,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
             self._expiries.forget(grant.token, grant.depth)
 
     def _admit(self) -> bool:
-        """Grant the lock, if it is free, to the next call that can have it. Return whether it was granted."""
+        """If the lock is free, grant it to the next eligible waiter. Return whether it was granted."""
         waiter = self._next_waiter() if self._holder is None else None
         if waiter is None:
             return False
@@ -427,7 +428,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
     def _grant(self, call: CallContext | Waiter, request: _LockRequest, primitive: Primitive) -> int:
         """Grant this lock to a call, and return the call's result. If ``request.locks`` is set, grant all of those.
 
-        If the call is cancelled later, ``primitive._give_back`` undoes the grant.
+        If the call is cancelled later, ``primitive._undo_grant`` undoes the grant.
         """
         effects = current().effects
         effects.changing()
@@ -440,7 +441,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return token if request.fenced else request.result
 
     def _begin_grant(self, owner: Owner, request: _LockRequest, token: int) -> None:
-        """Make ``owner`` the holder of the lock."""
+        """Make ``owner`` the holder, start the ``ttl``, and register the lock for release when its scope ends."""
         effects = current().effects
         if request.is_detached:
             owner = detached(owner)
@@ -466,7 +467,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
     def _give_up(self) -> _LockRequest:
         """Release the lock completely, even if it was acquired several times.
 
-        Return a request that gives the lock back to the same holder, with the same count and options.
+        Return a request that reacquires the lock for the same holder, with the same count and options.
         """
         request = _LockRequest(
             depth=self._depth, known_token=self._holders_token(), linger_s=self._linger_s, ttl_s=self._ttl_s
@@ -487,7 +488,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return PARKED
 
     def _free(self, *, taken: bool) -> None:
-        """End the present grant, and grant the lock to the next call."""
+        """End the current grant, and grant the lock to the next call."""
         self._end_grant(taken=taken)
         self._admit()
 
@@ -504,7 +505,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return self._awaited_by(self._queue)
 
     def _awaited_by(self, queue: WaitQueue) -> Contention | None:
-        """Return the contention of calls that need this lock. A holder that asks for it again may expect a signal."""
+        """Describe the waiters that need this lock, for deadlock detection. A holder among them may expect a signal."""
         if not queue:
             return None
         has_ttl = self._expiries is not None and self._expiries.is_running
@@ -536,6 +537,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     @override
     def _release_scope(self, scope: Scope) -> None:
+        """Release the lock of a holder whose scope has ended, or with ``linger``, reserve it for the holder's name."""
         if self._holder is None or self._holder.scope != scope:
             return
         if not self._linger_s:
@@ -543,7 +545,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
             return
         waits = current().effects.waits
         for waiter in self._queue:
-            if self._may_take_over(waiter.owner, waiter.note) and waits(waiter):  # The restarted program waits already.
+            if self._may_take_over(waiter.owner, waiter.note) and waits(waiter):  # The restarted program is waiting.
                 self._end_grant(taken=True)
                 self._hand_to(waiter)
                 return
@@ -551,17 +553,17 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     @override
     def _rings(self, alarm: Alarm) -> None:
-        """Free the lock when its ``linger`` time is over."""
+        """Free the lock when its ``linger`` time has elapsed."""
         self._free(taken=True)
 
     @override
     def _is_as_new(self, new: Any) -> bool:
-        """The last token need not be kept: the ensemble counts the tokens of all locks."""
+        """Return whether the lock is unused. Its last token is irrelevant, as the ensemble has one token counter."""
         is_used = self._holder is not None or self._queue or self._watchers
         return not is_used and (self._expiries is None or self._expiries.is_empty)
 
     def _expire(self, owner: Owner, number: int) -> int:
-        """Free the lock when its ``ttl`` is over, and return how many late releases its holder may still send.
+        """Free the lock when its ``ttl`` expires, and return how many late releases its holder may still send.
 
         The result is 0 during the ``linger`` time, because the holder has ended.
         """
@@ -579,7 +581,10 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return [UnreleasedGrant(self._holder, self._holders_token(), self._depth, why="")]
 
     def _select_grants(self, token: int | None, name: str | None, *, is_release: bool = False) -> list[UnreleasedGrant]:
-        """Return the grants that the current call is for, the newest first. Only the first can be the live one."""
+        """Return the live or expired grants that a ``release``, ``extend`` or ``lost`` refers to, newest first.
+
+        They are selected by ``token``, by ``name``, or else by the calling context. Only the first can be live.
+        """
         if token is None:
             return select_grants(self._expiries, self._live_grants, name, is_release=is_release)
         if name is not None:
@@ -595,7 +600,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return []
 
     def _refuse_if_late(self, token: int | None = None, name: str | None = None) -> None:
-        """Raise GrantLost if a release is for a grant that is over."""
+        """Raise GrantLost if a release is for a grant that has ended, since it would free another holder's lock."""
         if self._expiries is None and name is None:  # The usual releases need no search.
             is_current = self._holder is not None and token == self._token
             if is_current or (token is None and not block_of(current().owner).is_exact):
@@ -607,7 +612,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
             raise too_late("release", f"token {token} is stale, because {_RELEASED}")
 
     def _end_grant(self, *, taken: bool) -> None:
-        """Leave the lock without a holder. ``taken`` is the result for the calls of ``lost``."""
+        """Clear the holder and its alarms, without granting the lock again. Calls of ``lost`` return ``is_lost``."""
         effects = current().effects
         effects.changing()
         if self._expiries is not None:
@@ -625,7 +630,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         self._tell_watchers(taken=taken)
 
     def _hand_to(self, waiter: Waiter) -> None:
-        """Grant the lock to a waiting call. Its own ``queue`` stands for all queues of a call for several locks."""
+        """Grant the lock to a waiting call. For a multi-lock call, ``waiter.queue`` covers all its locks' queues."""
         waiter.queue.remove(waiter)
         self._queue.wake(waiter, self._grant(waiter, waiter.note, waiter.primitive))
         self._admit_others_of(waiter)
@@ -639,7 +644,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         """Do nothing. ``RLock`` overrides this to grant the lock to the other waiting calls of the waiter's caller."""
 
     def _checked(self, request: _LockRequest, linger: float, ttl: float | None, *, detach: bool) -> _LockRequest:
-        """Return a request with the options of an ``acquire``. Raises ValueError if they do not go together."""
+        """Return a request with the options of an ``acquire``. Raises ValueError if they are incompatible."""
         if linger == 0.0 and ttl is None and not detach:
             return request
         if detach and isinstance(self, RLock):
@@ -650,7 +655,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return request._replace(linger_s=linger_s, ttl_s=time_limit_s(ttl, "ttl"), is_detached=bool(detach))
 
     def _ask(self, timeout_s: float | None, request: _LockRequest, name: str | None) -> int:
-        """Do ``_acquire`` for a caller that gives this name."""
+        """Record the caller's ``name``, check that the call may wait, and then ``_acquire``."""
         call = current()
         call.name_caller(name)
         check_may_acquire(call, self, timeout_s)
@@ -668,7 +673,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return parked
 
     def _tell_watchers(self, *, taken: bool) -> None:
-        """Answer all calls of ``lost``. One for several locks also leaves the queues of the others."""
+        """Reply to all calls of ``lost``. A call that watches several locks also leaves the other locks' queues."""
         while (watcher := self._watchers.turn()) is not None:
             watcher.queue.remove(watcher)
             self._watchers.wake(watcher, taken)
@@ -735,7 +740,7 @@ class RLock(Lock):
         return cast("int", result)
 
     def _grant_again(self, call: CallContext | Waiter, request: _LockRequest) -> int:
-        """Count one more ``acquire`` of the holder, and return the call's result."""
+        """Count a reentrant ``acquire`` by the holder, and return the call's result."""
         effects = current().effects
         effects.changing()
         self._depth += 1
@@ -757,7 +762,7 @@ class RLock(Lock):
     def _uncount_acquire(self, waiter: Waiter) -> None:
         """Update ``_acquires`` for a call that has left the queue."""
         if waiter.primitive is not self or waiter.queue is not self._queue:
-            return  # It is a call of ``lost``, or a condition's wait.
+            return  # The waiter is a call of ``lost``, or a condition's wait.
         left = self._acquires.pop(waiter.owner, 1) - 1
         if left > 0:
             self._acquires[waiter.owner] = left
@@ -795,10 +800,10 @@ class DMultiLock(Primitive, Enterable[int]):
 
     @operation
     def release(self, token: int | None = None, *, name: str | None = None) -> None:
-        """Release all locks, like their own ``release``.
+        """Release all locks, as ``Lock.release`` does.
 
-        If some of the locks are no longer held, because they were taken away or released, this releases the rest and
-        then raises GrantLost or RuntimeError, as they do.
+        If some of the locks are no longer held, because they were revoked or released, this releases the remainder and
+        then raises GrantLost or RuntimeError.
         """
         refused = []
         for lock in self._locks:
@@ -813,7 +818,7 @@ class DMultiLock(Primitive, Enterable[int]):
 
     @operation
     def extend(self, seconds: float, token: int | None = None, *, name: str | None = None) -> bool:
-        """Extend the ``ttl`` of all locks, like their own ``extend``. If that raises for any lock, extend none."""
+        """Extend the ``ttl`` of all locks, as ``Lock.extend`` does. If that raises for any lock, extend none."""
         extensions = [
             prepare_extension(lock._expiries, lock._select_grants(token, name), seconds) for lock in self._locks
         ]
@@ -845,6 +850,7 @@ class DMultiLock(Primitive, Enterable[int]):
             pass
 
     def _acquire(self, timeout_s: float | None, request: _LockRequest) -> int:
+        """Grant all locks atomically if all are free. Otherwise park the call in every lock's queue, if it may wait."""
         call = current()
         check_may_acquire(call, self, timeout_s)
         if any(isinstance(lock, RLock) and lock._is_owned_by(call.owner) for lock in self._locks):
@@ -974,10 +980,10 @@ class Condition(ShippedPrimitive, Enterable[bool]):
         call.name_caller(holder.label)  # Reuse the ``name`` given to ``acquire``.
         timeout_s = wait_timeout_s(timeout)
         if timeout_s == 0:
-            timeout_s = 1e-9  # Others may take the lock first, as in ``threading``.
+            timeout_s = 1e-9  # Still release the lock, so that other callers may acquire it, as in ``threading``.
         parked = self._queue.park(self, timeout_s=timeout_s)
         waiter = next(reversed(self._queue))  # The call that was just parked.
-        waiter.owner = structs.replace(call.owner, block=holder.block)  # The grant stays that block's.
+        waiter.owner = structs.replace(call.owner, block=holder.block)  # The new grant belongs to the same block.
         waiter.note = self._lock._give_up()
         return cast("bool", parked)
 
@@ -1037,7 +1043,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
 
     @override
     def _contention(self) -> Contention | None:
-        """Return that the waiters need the lock, without which nobody notifies them and no wait returns."""
+        """Report that the waiters depend on the lock, which is needed both to notify them and for them to return."""
         return self._lock._awaited_by(self._queue)
 
     @override
@@ -1046,12 +1052,12 @@ class Condition(ShippedPrimitive, Enterable[bool]):
 
     @override
     def _timed_out(self, waiter: Waiter) -> Any:
-        """Let the waiter take the lock again. Its call then returns False."""
+        """Make the waiter reacquire the lock. Its call then returns False."""
         return self._lock._readmit(waiter, waiter.note._replace(result=False))
 
     @override
     def _cut_short(self, waiter: Waiter) -> bool:
-        """End the wait as a timeout would. A waiter that is past that point only needs its lock."""
+        """End the wait as a timeout would. A waiter that is already in the lock's queue stays there."""
         if waiter.queue is self._queue:
             self._queue.remove(waiter)
             self._end_wait(waiter, is_notified=False)
@@ -1065,7 +1071,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
 
     @override
     def _give_back(self, grant: Any) -> None:
-        """Release the lock that a cancelled wait had taken again, and pass on its notification."""
+        """Release the lock that a cancelled wait had reacquired, and pass on its notification."""
         self._lock._give_back(grant)
         if grant.notified:
             self._notify_first()

@@ -1,10 +1,11 @@
 """Queues with the methods of ``queue.Queue``, ``LifoQueue`` and ``PriorityQueue``. Each item is taken once.
 
-Invariants: No ``get`` waits while the queue has an item. The first waiting ``put`` needs more room than the queue has.
-Items are numbered when they are put, so an item that comes back returns to its original place in the order.
+Invariants: No ``get`` waits while the queue has an item. The first waiting ``put`` needs more capacity than is free.
+Items are numbered when they are put, so an item that is returned to the queue regains its original position.
 
 A cancelled ``put`` removes its items if they were not taken. A cancelled ``get`` puts its items back, except for those
-whose ``put`` was cancelled meanwhile.
+whose ``put`` was cancelled meanwhile. To allow that, both calls record their items with ``record_grant``. Items may be
+*opaque*: stored as pickled bytes, and unpickled only if a replica has to compare them or pass them to user code.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def no_more_puts() -> ShutDown:
 
 
 def no_more_items() -> ShutDown:
-    """Return the error for a consumer of a queue that has come to its end."""
+    """Return the error for a consumer of a queue that is shut down and empty."""
     return ShutDown("The queue was shut down, and has no more items. Catch concoord.ShutDown to end a worker's loop.")
 
 
@@ -293,7 +294,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     @override
     def _timed_out(self, waiter: Waiter) -> Any:
-        """Raise Empty or Full in the caller, and serve the puts behind the waiter, which may need less room."""
+        """Raise Empty or Full in the caller, and serve the puts behind the waiter, which may need less capacity."""
         self._serve()
         return Raised(Empty() if waiter.queue is self._getters else Full())
 
@@ -303,14 +304,14 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     @override
     def _is_as_new(self, new: Any) -> bool:
-        """An item counts until its ``task_done``, since ``join`` waits for that."""
+        """Return whether the queue is unused. A taken item counts until its ``task_done``, which ``join`` waits for."""
         is_used = self._items or self._unfinished or self._is_shut_down or any(self._wait_queues())
         return not is_used and self._maxsize == new._maxsize
 
     @override
     def _give_back(self, grant: Any) -> None:
         current().effects.changing()
-        # Undone in reverse, each item is usually at an end of the queue, where no search is needed.
+        # In reverse order, each item is usually at an end of the queue, where no search is needed.
         for item in reversed(grant.items):
             if isinstance(grant, _PutItems):
                 self._withdraw(item)
@@ -327,7 +328,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         item.is_withdrawn = True
 
     def _offer(self, values: tuple[Any, ...], timeout_s: float | None) -> None:
-        """Put items if there is room and no earlier put waits, and otherwise park the call."""
+        """Add items if they fit and no earlier put waits. Otherwise park the call, or raise Full if it cannot wait."""
         if self._is_shut_down:
             raise no_more_puts()
         if self._putters.turn() is None and self._has_room(len(values)):
@@ -339,7 +340,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return self._putters.park(self, timeout_s=timeout_s, note=values)  # type: ignore[no-any-return]
 
     def _get(self, most: int | None, timeout_s: float | None) -> Any:
-        """Take up to ``most`` items as a list, or a single item if ``most`` is None."""
+        """Take a list of up to ``max_items`` items, or one item if that is None. Park the call if there are none."""
         if self._items:
             taken = self._take(current(), most)
             self._serve()
@@ -354,7 +355,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return self._maxsize <= 0 or len(self._items) + count <= self._maxsize
 
     def _put(self, call: CallContext | Waiter, values: tuple[Any, ...]) -> None:
-        """Add all of these items, or none."""
+        """Add items atomically, and record them so that cancelling a blocking ``put`` can remove them again."""
         current().effects.changing()
         items: list[_QueueItem] = []
         try:
@@ -373,11 +374,14 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
             current().effects.granted(call.session, call.seq, self, _PutItems(tuple(items)))
 
     def _take(self, call: CallContext | Waiter, most: int | None) -> Any:
-        """Remove items for a call, and return its result. ``most`` is as in ``_get``."""
+        """Remove items for a ``get``, and record them so that cancelling the call can put them back.
+
+        Return a list of up to ``max_items`` values, or a single value if ``max_items`` is None.
+        """
         effects = current().effects
         effects.changing()
         items = tuple(self._pop() for _ in range(min(most or 1, len(self._items))))
-        try:  # A call that has waited is answered directly, whichever method parked it.
+        try:  # A parked call's result goes straight to its caller, bypassing user code, so it can stay opaque.
             values = [item.value if isinstance(call, Waiter) else self._for_reader(item.value) for item in items]
         except BaseException:  # A user's method asks for an item that cannot be unpickled.
             for item in items:
@@ -390,7 +394,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return for_reader(self, value)
 
     def _put_back(self, item: _QueueItem) -> None:
-        """Return a taken item to its place in the order."""
+        """Return a taken item to its original position."""
         if item.is_withdrawn or self._is_drained:
             self._drop(item)
         else:
@@ -398,7 +402,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
             item.is_queued = True
 
     def _drop(self, item: _QueueItem) -> None:
-        """Forget an item that nobody will take, so that ``join`` does not wait for it."""
+        """Discard an item that will never be taken, so that ``join`` does not wait for it."""
         self._unfinished = max(0, self._unfinished - 1)
 
     def _serve(self) -> None:
@@ -420,7 +424,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
             self._getters.wake(getter, Raised(no_more_items()))
 
     def _admit(self, putter: Waiter) -> None:
-        """Add the items of a put that has waited, and answer that call."""
+        """Add the items of a parked put, and reply to that call."""
         try:
             self._put(putter, putter.note)
         except BaseException as error:  # Comparing the putter's items may raise; see ``_put``.
@@ -449,7 +453,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return item
 
     def _index(self, item: _QueueItem) -> int:
-        """Return an item's place. The ends are checked first, since the middle of a long deque is slow to reach."""
+        """Return an item's index. The ends are checked first, since the middle of a long deque is slow to reach."""
         items = self._items
         if not items or item.number <= items[0].number:
             return 0
@@ -458,7 +462,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
 
 def _is_local_fault(error: BaseException) -> bool:
-    """Return whether an error depends on this replica's memory or libraries, so that it must not decide anything."""
+    """Return whether an error depends on this replica's memory or libraries, and so must not affect the state."""
     return is_out_of_memory(error) or type(error) is MissingCode
 
 
@@ -504,7 +508,7 @@ class PriorityQueue(Queue[T]):
         ```
     """
 
-    #: Whether an item has ever had an opaque field. Until then Python can compare the items by itself.
+    #: Whether an item has ever had an opaque field. Until then, items can be compared directly.
     _has_opaque = False
     _items: deque[_QueueItem] | SortedBlocks[_QueueItem]  # type: ignore[assignment]
 
@@ -529,7 +533,7 @@ class PriorityQueue(Queue[T]):
         self._sorted_items().remove(item)  # A user's items may compare inconsistently, or raise.
 
     def _sorted_items(self) -> SortedBlocks[_QueueItem]:
-        """Return the items. A new queue has a sorted deque at first, and so has one that 1.0.0rc2 has saved."""
+        """Return the items as ``SortedBlocks``, converting the deque of a new queue or of a 1.0.0rc2 snapshot."""
         if isinstance(self._items, deque):
             self._items = SortedBlocks(self._items)
         return self._items
@@ -538,7 +542,7 @@ class PriorityQueue(Queue[T]):
         return self._rank if self._has_opaque else _value
 
     def _key_with_number(self) -> Callable[[_QueueItem], Any]:
-        """Return the key for an item that was put earlier. Equal items are in the order of their numbers."""
+        """Return a sort key that breaks ties by item number, to locate the position of an item that was put earlier."""
         key = self._key()
 
         def compare(ours: _QueueItem, theirs: _QueueItem) -> int:
@@ -558,7 +562,7 @@ class PriorityQueue(Queue[T]):
 
 @contextmanager
 def _ignoring_comparison_errors() -> Iterator[None]:
-    """Ignore an error from comparing items that were put earlier. It is not the fault of the present caller."""
+    """Ignore an error from comparing items that were put earlier, which is not the current caller's fault."""
     try:
         yield
     except BaseException as error:
@@ -571,7 +575,7 @@ def _is_partly_opaque(value: Any) -> bool:
 
 
 class _Rank:
-    """Compares an item of a ``PriorityQueue`` as Python would, and opens only the fields that the comparison needs."""
+    """Compares an item of a ``PriorityQueue`` as Python would, unpickling only the fields that the comparison needs."""
 
     __slots__ = ("_object_id", "_value")
 
@@ -580,6 +584,7 @@ class _Rank:
         self._object_id = object_id
 
     def __lt__(self, other: _Rank) -> Any:
+        """Compare two priority queue items like tuples, unpickling an opaque field only if all earlier fields tie."""
         ours = self._value
         theirs = other._value
         are_tuples = isinstance(ours, tuple) and isinstance(theirs, tuple)

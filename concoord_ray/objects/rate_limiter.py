@@ -6,8 +6,8 @@ Invariants:
   ensemble time that end with a grant. So a charge may overdraw the bucket, but nothing is granted until the debt is
   paid. Ensemble time runs no faster than the leaders' clocks. A change of the rate adds no permits.
 - The bucket never has more than ``burst`` permits.
-- An alarm is set exactly while calls wait and the rate is not 0. It rings when no pause is left, and the bucket has
-  enough permits for the first waiting call. In a family, it is otherwise set for when the limiter is as new.
+- An alarm is set whenever calls wait and the rate is not 0. It fires when any pause has elapsed and the bucket has
+  enough permits for the first waiter. Otherwise an alarm is set only in a family, for when the limiter can be dropped.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from concoord_ray.runtime.timer import LONGEST_DELAY_S
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue
 
-#: The bucket is a float, which counts exactly up to here.
+#: The bucket is a float, which represents integers exactly up to this limit.
 _MOST_PERMITS = 2**53
 
 
@@ -56,7 +56,7 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
             raise ValueError(f"rate={rate!r}: give a positive number of permits a second")
         self._rate = float(rate)
         self._burst = _checked_burst(burst)
-        #: The number of permits in the bucket at the time ``_left_ns``, that of its last change. A debt is negative.
+        #: The number of permits in the bucket at ``_left_ns``, the time of its last change. A debt is negative.
         #: During a pause, ``_left_ns`` is in the future: it is the end of the pause.
         self._left = float(burst)
         self._left_ns = 0
@@ -231,13 +231,16 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
 
     @override
     def _is_as_new(self, new: Any) -> bool:
-        """Return whether the bucket is full. If it is not, set an alarm, so that the question is asked again then."""
+        """Return whether the limiter is idle and full, so that its family (a keyed collection) may drop it.
+
+        If the bucket is still filling, set an alarm for when it is full. That makes the state machine check again.
+        """
         if self._queue or (self._rate, self._burst) != (new._rate, new._burst):
             return False
         effects = current().effects
         full_in_s = self._wait_s(self._burst)
         if full_in_s > 0 and (self._alarm is None or self._alarm.deadline_ns is None):
-            # An alarm costs a slot. At whole seconds, the alarms of all limiters share one.
+            # An alarm costs a slot. Rounding up to a whole second lets the alarms of all limiters share that slot.
             now_s = effects.time_ns / 1e9
             self._alarm = effects.alarm(self, math.floor(now_s + min(full_in_s, LONGEST_DELAY_S)) + 1 - now_s)
         return full_in_s <= 0

@@ -1,12 +1,12 @@
 """The read-write lock: many readers hold it, or one writer. Holders and ``ttl`` are as in ``locks``.
 
-New calls queue behind waiting ones, so that neither side starves. The first call in the queue gets the lock as soon as
-it can. A caller that holds the lock, or waits for it, cannot ask for it again. If it could, two read acquires of one
-caller would share one grant, and the first release, or the cancellation of either call, would end the grant for both. A
-writer that asked again would wait for itself.
+New calls queue behind waiting calls, so that neither side starves. The head of the queue gets the lock as soon as it
+can. A caller that holds the lock, or waits for it, cannot request it again. Otherwise two read acquires of one caller
+would share one grant, and the first release, or the cancellation of either call, would end the grant for both. A writer
+that requested it again would wait for itself.
 
-A thread of a pool may enter a ``with`` block for one request, and serve the next request while that block is still
-open, as it does for a FastAPI dependency. So the block of each job counts as a holder of its own.
+A pool's thread may enter a ``with`` block for one request (a *job*), and serve the next request while that block is
+still open, as it does for a FastAPI dependency. So the block of each job counts as a separate holder.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class _RWHolder(NamedTuple):
 class _RWHold(NamedTuple):
     mode: _RWMode
     since_ns: int
-    #: The grant's serial number, which counts the grants of this lock.
+    #: The grant's serial number within this lock.
     number: int
 
 
@@ -258,7 +258,7 @@ class RWLock(ShippedPrimitive):
         return Contention(self, self._needs(), has_ttl) if self._queue else None
 
     def _needs(self) -> Iterator[tuple[Waiter, int]]:
-        """Yield the calls that wait for all holders. A reader does so behind a writer that will not give up."""
+        """Yield the waiters that need all holders to release, as does a reader behind a writer without a timeout."""
         must_wait = not self._admits(_RWMode.READ)
         for waiter in self._queue:
             writes = self._waiting.get(waiter.owner) is _RWMode.WRITE
@@ -308,7 +308,7 @@ class RWLock(ShippedPrimitive):
         return not is_used and (self._expiries is None or self._expiries.is_empty)
 
     def _expire(self, owner: Owner, number: int) -> int:
-        """Take the lock from a holder whose ``ttl`` is over."""
+        """Revoke the lock from a holder whose ``ttl`` has expired."""
         self._drop(self._holder_of(owner), taken=True)
         self._admit()
         return 1
@@ -320,7 +320,7 @@ class RWLock(ShippedPrimitive):
         return max((grant.number for grant in self._expiries.of_scope(owner.scope) if grant.owner == owner), default=0)
 
     def _holder_of(self, owner: Owner) -> _RWHolder:
-        """Return the key of a caller's hold, if it has one: that of its job's block, or else that of no block."""
+        """Return a caller's key in ``_holds``: the key of its job's block if present, or else the blockless key."""
         of_block = _RWHolder(owner, block_of(owner).job)
         return of_block if of_block in self._holds else _RWHolder(owner, None)
 
@@ -328,6 +328,7 @@ class RWLock(ShippedPrimitive):
         return (UnreleasedGrant(holder.owner, hold.number, why="") for holder, hold in self._holds.items())
 
     def _acquire(self, mode: _RWMode, timeout_s: float | None, ttl_s: float | None) -> bool:
+        """Grant the lock if no call waits and the holders are compatible. Otherwise park the call, if it may wait."""
         call = current()
         check_may_acquire(call, self, timeout_s)
         self._check_asks_once(call.owner, mode)
@@ -340,11 +341,15 @@ class RWLock(ShippedPrimitive):
         return cast("bool", parked)
 
     def _release(self, mode: _RWMode) -> None:
+        """Release the caller's grant, and admit waiters.
+
+        Raises GrantLost if the grant has expired, and RuntimeError if the caller does not hold the lock in this mode.
+        """
         owner = current().owner
         holder = self._holder_of(owner)
         hold = self._holds.get(holder)
         block = block_of(owner)
-        # The caller may hold a later grant than the one that it releases, as at the end of a block that has expired.
+        # The caller may hold a newer grant than the one being released, as when an expired block exits.
         if hold is not None and (block.is_exact or self._expiries is not None):
             grants = select_grants(self._expiries, self._live_grants, None, is_release=True)
             if self._expiries is not None and self._expiries.take_late(grants[:1], 1):
@@ -358,6 +363,7 @@ class RWLock(ShippedPrimitive):
         self._admit()
 
     def _check_asks_once(self, owner: Owner, mode: _RWMode) -> None:
+        """Raise RuntimeError if the caller already holds the lock or waits for it, in either mode."""
         held = self._holds.get(self._holder_of(owner))
         awaited = self._waiting.get(owner)
         if held is not None and held.mode is mode:
@@ -374,7 +380,7 @@ class RWLock(ShippedPrimitive):
             )
 
     def _admits(self, mode: _RWMode) -> bool:
-        """Return whether the present holders leave room for one more in this mode."""
+        """Return whether the current holders are compatible with another holder in this mode."""
         if mode is _RWMode.WRITE:
             return not self._holds
         hold = next(iter(self._holds.values()), None)  # All have the same mode.
@@ -388,6 +394,7 @@ class RWLock(ShippedPrimitive):
             self._queue.wake(waiter, self._grant(waiter, mode, ttl_s=waiter.note))
 
     def _grant(self, call: CallContext | Waiter, mode: _RWMode, ttl_s: float | None) -> bool:
+        """Make the caller a holder, and register the grant for its ``ttl``, the caller's end, and cancellation."""
         effects = current().effects
         effects.changing()
         self._grants += 1
@@ -410,12 +417,12 @@ class RWLock(ShippedPrimitive):
             self._expiries.stop(hold.number)
 
     def _tell_watchers(self, is_over: Callable[[Owner], bool], *, taken: bool) -> None:
-        """Answer the calls of ``lost`` that watch a holder whose grant ``is_over``."""
+        """Reply to the calls of ``lost`` that watch a holder whose grant ``is_over``."""
         for watcher in self._watchers.take_if(lambda waiter: is_over(waiter.note)):
             self._watchers.wake(watcher, taken)
 
     def _drop(self, holder: _RWHolder, *, taken: bool = False) -> None:
-        """End the hold of a caller whose scope goes on, without granting the lock to the next call yet."""
+        """End the hold of a caller whose scope is still alive, without granting the lock to the next call yet."""
         current().effects.changing()
         self._end_hold(holder, taken=taken)
         scope = holder.owner.scope

@@ -1,9 +1,11 @@
 """Semaphores with the methods of those in ``threading``.
 
-Invariants: the first call in the queue waits for more permits than are free; the number of free permits changes only by
-a grant, a release, a cancelled grant, the end of a holder or of a ``ttl``, and ``resize``; a permit that comes back
-with the end of its holder or of its ``ttl`` does not come back again with the release that was meant for it.
-``held_permits`` has the rules by which a release is matched to a grant.
+A *grant* is the permits of one ``acquire``. They are *reclaimed* if their ``ttl`` expires or the holder's *scope*
+(process or Ray task) ends. ``held_permits`` has the rules by which a release is matched to a grant.
+
+Invariants: The first call in the queue waits for more permits than are free. The number of free permits changes only by
+a grant, a release, a cancelled grant, a reclaim, or ``resize``. A reclaimed permit is not freed again by the late
+release that was meant for it: that release only *settles* the permit.
 """
 
 from __future__ import annotations
@@ -74,7 +76,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
 
     #: Whether a caller has been warned that its release came too late.
     _has_warned = False
-    #: Whether it was created with 0, and never resized. One that 0.8.0 has saved lacks this, and keeps its holders.
+    #: Whether it was created with 0, and never resized. Snapshots of 0.8.0 lack this, and continue to track holders.
     _counts_signals = False
 
     def __init__(self, value: int = 1, holders_only: bool = False) -> None:
@@ -209,15 +211,16 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
             try:
                 grants = select_grants(expiries, self._holdings.live_grants, name, is_release=True)
             except GrantLost:
-                if name is not None:  # That grant has come back already, and gets no other release.
+                if name is not None:  # The named grant was already reclaimed, and this was its only release.
                     self._holdings.settle(n)
                 raise
-        if block.names_detached_grant:  # It frees what is left of its grant, which may be nothing.
+        if block.names_detached_grant:  # Free only what is left of that grant, which may be nothing.
             n = min(n, sum(grant.amount for grant in grants))
         elif block.is_named and not grants and call.effects.has_task_ended(call.owner.scope):
             raise too_late("release", "the Ray task that entered the block has ended")
         if name is not None and grants[0].amount < n:
             raise RuntimeError(f"cannot release {n} permits: the grant {name!r} has {grants[0].amount}")
+        # Permits of expired grants were already freed, so that part of the release is late and must free nothing.
         n_late = 0 if expiries is None else expiries.take_late(grants, n)
         if n_late:
             n_reclaimed = sum(grant.amount for grant in grants if grant.has_expired and awaits_release(grant.owner))
@@ -319,7 +322,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     @property
     @override
     def _GETS_ITEMS_BACK(self) -> bool:  # type: ignore[override]
-        """A cancelled ``acquire`` returns a signal. A family of 0.8.0 asks this of an unused semaphore of its own."""
+        """Whether cancelling an ``acquire`` can return a signal. The second test covers a family saved by 0.8.0."""
         return self._counts_signals or not (self._value or self._holdings.total)
 
     @override
@@ -333,7 +336,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         return Contention(self, self._needs(), has_ttl, may_be_signal=not self._holders_only) if self._queue else None
 
     def _needs(self) -> Iterator[tuple[Waiter, int]]:
-        """Yield the permits that each call lacks. It also waits for larger calls before it that will not give up."""
+        """Yield each waiter's shortfall of permits, including that of larger requests ahead of it without a timeout."""
         most_before = 0
         for waiter in self._queue:
             yield waiter, max(most_before, waiter.note.n) - self._value
@@ -367,12 +370,13 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     def _give_back(self, grant: Any) -> None:
         """Free the permits of a cancelled call, even if a release was matched to its grant meanwhile."""
         current().effects.changing()
-        if type(grant) is int:  # So many signals were used up. A ``resize`` since has set the total regardless of them.
+        # The number of signals consumed. A later ``resize`` has set the total regardless of them.
+        if type(grant) is int:
             self._free_permits(grant if self._counts_signals else 0)
             return
         permits, unmatched = self._holdings.undo(grant)
         settled = self._holdings.settle(unmatched)
-        # Without this grant, these semaphores would have refused the other releases that now match nothing.
+        # Without this grant, a bounded or ``holders_only`` semaphore would have rejected the now unmatched releases.
         adds_none = self._bound is not None or self._holders_only
         self._free_permits(permits - (unmatched if adds_none else settled))
 
@@ -396,7 +400,10 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         return (self._value, self._bound, self._holders_only) == (new._value, new._bound, new._holders_only)
 
     def _release(self, call: CallContext, n: int, grants: list[UnreleasedGrant]) -> None:
-        """Free ``n`` permits, first those of ``grants``, if the caller may."""
+        """Validate a release of ``n`` permits, match it to grants (``grants`` first), and free the permits.
+
+        Any part that merely settles reclaimed permits frees nothing, and causes a one-time warning.
+        """
         is_foreign = any(grant.owner.scope != call.owner.scope for grant in grants)
         if self._holders_only and (is_foreign or not self._holdings.has(call.owner.scope, n)):
             raise RuntimeError(f"cannot release {n} permits: this process or Ray task does not hold that many")
@@ -411,14 +418,14 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         self._free_permits(n - settled)
 
     def _expire(self, owner: Owner, number: int) -> int:
-        """Free the permits of a grant whose ``ttl`` is over."""
+        """Free the permits of a grant whose ``ttl`` has expired."""
         self._tell_watchers(lambda key: key == (owner.scope, owner.name, number), taken=True)
         permits = self._holdings.expire(number)
         self._free_permits(permits)
         return permits
 
     def _tell_watchers(self, is_over: Callable[[GrantKey], bool], *, taken: bool) -> None:
-        """Answer the calls of ``lost`` that watch a grant that ``is_over``."""
+        """Reply to the calls of ``lost`` that watch a grant that ``is_over``."""
         for watcher in self._watchers.take_if(lambda waiter: is_over(waiter.note)):
             self._watchers.wake(watcher, taken)
 

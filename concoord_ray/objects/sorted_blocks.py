@@ -1,8 +1,8 @@
 """A sorted sequence whose changes take about the same time at any length, as in the leaves of a B-tree.
 
-A heap would compare items when it removes the smallest, and so raise one caller's error in another's ``get``. Here only
-a search compares items, and it ends before anything changes. The blocks are saved as they are, so loading compares
-nothing, and every replica makes the same comparisons afterwards.
+A heap would compare items when it removes the smallest, and so raise one caller's error in another caller's ``get``.
+Here only a search compares items, and it finishes before anything is modified. The blocks are saved as they are, so
+loading compares nothing, and every replica makes the same comparisons afterwards.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class SortedBlocks(Generic[T]):
         self._insert(0, 0, item)
 
     def add(self, item: T, key: Callable[[T], Any]) -> None:
-        """Add an item behind all that are not larger. If a comparison raises, nothing changes."""
+        """Add an item after all items that are not larger. If a comparison raises, nothing changes."""
         self._insert(*self._position_behind(item, key), item)
 
     def discard(self, item: T, key: Callable[[T], Any]) -> bool:
@@ -64,7 +64,7 @@ class SortedBlocks(Generic[T]):
         self._pop(block, self._blocks[block].index(item))
 
     def _position_behind(self, item: T, key: Callable[[T], Any]) -> tuple[int, int]:
-        """Return the block and the index just behind the last item that is not larger."""
+        """Return the block and the index just after the last item that is not larger."""
         if not self._blocks:
             return 0, 0
         wanted = key(item)

@@ -1,6 +1,8 @@
 """Values and collections that processes share: numbers, references, maps and sets.
 
 Each call is atomic, and is applied once, however often it was retried. Results are copies: to change a value, set it.
+An item of a map or set can have a ``ttl``, or be *ephemeral*: removed when its writer's scope (process or Ray task)
+ends.
 """
 
 from __future__ import annotations
@@ -150,7 +152,7 @@ class AtomicReference(Watchable[None, V]):
                 without ``__eq__``.
         """
         value = opened(self._value)
-        differs = value is not None if expect is None else value != comparable(self, expect)  # Arrays do not say.
+        differs = value is not None if expect is None else value != comparable(self, expect)  # ``is``, for arrays.
         if differs:
             return False
         self._swap(update)
@@ -200,7 +202,7 @@ class AtomicReference(Watchable[None, V]):
         return function(opened(self._value))
 
     def _swap(self, value: V) -> V:
-        """Set the value, tell the watchers, and return the old value."""
+        """Set the value, notify the watchers, and return the old value."""
         before = self._value
         self._value = self._checked(value)
         if self._history is not None:
@@ -212,7 +214,7 @@ class AtomicReference(Watchable[None, V]):
         return [(None, self._value)]
 
     def _checked(self, value: V) -> V:
-        """Return the value to store. A subclass raises here for a value that it does not take."""
+        """Return the value to store. A subclass raises here for a value that it does not accept."""
         return value
 
 
@@ -274,7 +276,7 @@ class AtomicLong(AtomicReference[int]):
 
 @stored("EphemeralKeys")
 class _EphemeralKeys(Primitive):
-    """The keys of a map's ephemeral items. The scope that has written such an item holds it, as it would a lock."""
+    """The keys of a map's ephemeral items. The scope that has written such an item holds it, like a lock."""
 
     def __init__(self, items: Map[Any, Any]) -> None:
         self._map = items
@@ -283,7 +285,7 @@ class _EphemeralKeys(Primitive):
         self._keys: dict[Scope, dict[Any, None]] = {}
 
     def assign(self, key: Any, writer: Scope | None) -> None:
-        """Let a key end with ``writer`` from now on; with None, it is not ephemeral any more."""
+        """Make ``writer`` the scope whose end removes a key. With None, the key is no longer ephemeral."""
         if (before := self.writers.pop(key, None)) is not None:
             del self._keys[before][key]
             if not self._keys[before]:
@@ -301,7 +303,7 @@ class _EphemeralKeys(Primitive):
 
 
 def _refusing_keywords_as_items(function: _F) -> _F:
-    """Say what to write for a dict's ``update(b=2)``. A map cannot take that, since ``ttl=2`` would be ambiguous."""
+    """Reject dict-style ``update(b=2)`` with advice. A map cannot support that, since ``ttl=2`` would be ambiguous."""
 
     @functools.wraps(function)
     def checked(*args: Any, **kwargs: Any) -> None:
@@ -693,7 +695,7 @@ class Map(Watchable[K, V], KeepsTimes):
         return before
 
     def _writer(self, *, ephemeral: bool) -> Scope | None:
-        """Return the scope with which the items of the present write end, or None if they are not ephemeral."""
+        """Return the scope whose end removes the items being written, or None if they are not ephemeral."""
         if not ephemeral:
             return None
         call = current()
@@ -709,9 +711,9 @@ class Map(Watchable[K, V], KeepsTimes):
         return call.owner.scope
 
     def _write(self, key: K, value: V, ttl: float | None, writer: Scope | None) -> None:
-        """Set an item, with its time to live and the scope that it ends with."""
+        """Store an item with its ``ttl`` and ephemeral ``writer``, notify watchers, and evict a few expired items."""
         if not self._has(key):
-            self._drop(key)  # An expired item loses its place in the insertion order.
+            self._drop(key)  # An expired item loses its position in the insertion order.
         self._items[key] = value
         if self._ephemeral is not None:
             self._ephemeral.assign(key, writer)
@@ -721,7 +723,7 @@ class Map(Watchable[K, V], KeepsTimes):
         if ttl is not None:
             self._expiry[key] = round(_now() + ttl, 9)  # To whole nanoseconds, like the clock.
             self._sweep_after(ttl)
-        # Besides the timer, each write drops expired items. It checks a few, and the next write checks the next few.
+        # Amortized expiry, in addition to the timer: each write checks the next few items, round-robin.
         for other in list(islice(self._expiry, _SWEPT)):
             if self._has(other):
                 self._expiry.move_to_end(other)
@@ -738,7 +740,10 @@ class Map(Watchable[K, V], KeepsTimes):
                 self._history.add(key, None, deleted=True)
 
     def _sweep_after(self, seconds: float) -> None:
-        """Set the timer that searches for expired items, unless it is already set for an earlier time."""
+        """Schedule the sweep for expired items, unless it is due sooner. A minimum delay amortizes its cost.
+
+        The sweep scans all items with a ``ttl``, so the minimum delay grows with their number.
+        """
         least_s = _SWEEP_INTERVAL_S + _SWEEP_S_PER_ENTRY * len(self._expiry)
         seconds = min(max(seconds, least_s), LONGEST_DELAY_S)
         if self._sweep_at < _now():  # The timer is overdue, as in a burst of timers.
@@ -751,7 +756,7 @@ class Map(Watchable[K, V], KeepsTimes):
         self._sweep_at = _now() + seconds
 
     def _sweep(self) -> None:
-        """Drop all expired items. Snapshots have pending timers that call this method by its name."""
+        """Drop all expired items. Pending timers in snapshots refer to this method by name."""
         self._sweep_timer = None
         self._sweep_at = math.inf
         time = _now()
@@ -761,10 +766,10 @@ class Map(Watchable[K, V], KeepsTimes):
             self._sweep_after(min(self._expiry.values()) - time)
 
     def _is_as_new(self, new: Any) -> bool:
-        """A map that was ever watched stays, since its watchers go by its versions."""
+        """Return whether the map may be dropped as unused. A watched map may not, as watchers rely on its versions."""
         if self._items or new._items or self._history is not None:
             return False
-        if self._sweep_timer is not None:  # It would keep the map in memory.
+        if self._sweep_timer is not None:  # The timer would keep the map in memory.
             self._sweep_timer.cancel()
             self._sweep_timer = None
             self._sweep_at = math.inf
@@ -887,7 +892,7 @@ class Set(ShippedContainer, Generic[K]):
         return iter(self._members.keys())
 
     def _warn_of_takeover(self, member: K, writer: Scope) -> None:
-        """Warn, once for each set, if ``member`` is an ephemeral element of another process than ``writer``'s."""
+        """Warn, once per set, if ``member`` is an ephemeral element of a process other than ``writer``'s."""
         assert self._members._ephemeral is not None
         previous = self._members._ephemeral.writers.get(member, writer)
         # An earlier Ray task of the same worker has ended, although the worker may not have reported that yet.

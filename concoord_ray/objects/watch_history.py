@@ -4,13 +4,13 @@ Invariants: Versions count up without gaps, from 1 unless the object has an ``id
 object's contents. A reader gets either every change after its version, or ``HistoryLost``. The changes of the latest
 write are never dropped.
 
-One slot can have thousands of writes, and no reader can ask in between. So besides its last ``max_writes`` writes, the
-history keeps older writes that an *active* reader has not received yet. A reader is active if it waits for changes, or
-has asked for them within ``_ACTIVE_NS``. Above ``_MAX_BYTES``, writes are dropped even if an active reader needs them.
+One slot can contain thousands of writes, and no reader can poll in between. So besides its last ``max_writes`` writes,
+the history retains older writes that an *active* reader has not received yet. A reader is active if it is waiting for
+changes, or has polled within ``_ACTIVE_NS``. Above ``_MAX_BYTES``, writes are dropped even if a reader needs them.
 
-Each key or prefix that is watched has a history of its own, a **selection**, which other keys do not push out. It has
-the same changes as the object's history, with the object's versions, but counts its own *places*. In the object's
-history a place is a version.
+Each watched key or prefix has a separate ``History``, a **selection**, from which other keys cannot evict changes. Its
+changes carry the object's versions, but it indexes them by consecutive *positions*, and its ``version`` field is the
+latest position. In the object's (root) history, positions and versions coincide. Wake-ups are rate-limited.
 """
 
 from __future__ import annotations
@@ -46,9 +46,10 @@ _MAX_BYTES = 32 << 20
 _CHANGE_BYTES = 200
 #: A reader is active for this long after its last call was answered.
 _ACTIVE_NS = 30 * 10**9
-#: Beyond this many selections, those without an active reader are dropped. Together they get ``_MAX_BYTES`` again.
+#: Beyond this many selections, those without an active reader are dropped. All selections share a second
+#: ``_MAX_BYTES``.
 _SELECTIONS = 1000
-#: One write wakes at most this many calls at once. The same number follows after each interval.
+#: One write wakes at most this many calls at once. Another batch of this size follows after each interval.
 _WAKEUPS = 500
 _WAKEUP_INTERVAL_S = 0.01
 
@@ -70,7 +71,7 @@ class _WriteRecord:
 
 @stored("ReaderPlace")
 class _ReaderPlace(NamedTuple):
-    """The progress of a reader: it may still need the changes after ``version``, and is active until ``until_ns``."""
+    """A reader's progress: it may still need the changes after ``version``, and is active until ``until_ns``."""
 
     version: int
     until_ns: int
@@ -78,25 +79,25 @@ class _ReaderPlace(NamedTuple):
 
 @stored("Wakeups")
 class _Wakeups(Primitive):
-    """Wakes the watchers of one object in turns. All of them ask again at once, and would hold up other calls."""
+    """Wakes one object's watchers in batches, to avoid a thundering herd of new polls that would delay other calls."""
 
     def __init__(self, object_id: int) -> None:
         self.object_id = object_id
-        #: The queues whose calls are to get a change, each with its history and its place there. While there are any,
-        #: an alarm is set.
+        #: The queues whose calls are owed a change, each with its history and the preceding position in that history.
+        #: While this is not empty, an alarm is set.
         self.due: OrderedDict[WaitQueue, tuple[History, int, Change[Any, Any]]] = OrderedDict()
         #: The ``_WriteRecord.call`` of the latest write.
         self._call = (0, 0, 0)
-        #: How many more calls may be woken now.
+        #: The remaining budget of wake-ups in this batch.
         self._room = _WAKEUPS
 
     def add(self, queue: WaitQueue, history: History, change: Change[Any, Any], call: tuple[int, int, int]) -> None:
-        """Answer the calls in a queue with the latest change of ``history``, now or in their turn."""
+        """Reply to the calls in a queue with the latest change of ``history``, now or in a later batch."""
         if call != self._call:
             self._call = call
             self._room = _WAKEUPS
         self.due[queue] = history, history.version - 1, change
-        if len(self.due) == 1:  # Otherwise an alarm is set, and earlier queues have their turn first.
+        if len(self.due) == 1:  # Otherwise an alarm is set, and earlier queues are served first.
             self._wake()
         if self.due:  # The calls that still wait will ask for the changes after this one.
             history.keep_for(f"those who wait for {change.version}", history.version - 1)
@@ -107,7 +108,7 @@ class _Wakeups(Primitive):
         self._wake()
 
     def _wake(self) -> None:
-        """Answer the due calls in order while there is room, and set an alarm for the rest."""
+        """Wake the due watchers in order until the batch's budget is spent, and set an alarm for the remainder."""
         effects = current().effects
         while self.due:
             queue, (history, place, change) = next(iter(self.due.items()))
@@ -133,12 +134,13 @@ class History(Primitive):
     _selections: OrderedDict[_Selector, History] | None = None
     _lengths: tuple[int, ...] = ()
     _wakeups: _Wakeups | None = None
-    #: A selection has all its changes after this version.
+    #: A selection contains all matching changes after this version of the object.
     _complete_after = 0
 
     def __init__(self) -> None:
+        """Start an empty history, which serves either as an object's root history or as a selection."""
         effects = current().effects
-        if effects.has_idle_ttl(self.object_id):  # No version of the key's earlier objects may be used again.
+        if effects.has_idle_ttl(self.object_id):  # The key's earlier, expired objects have used the lower versions.
             self._origin = effects.time_ns // 1000
         self.version = self._origin
         self.max_writes = _DEFAULT_WRITES
@@ -147,13 +149,13 @@ class History(Primitive):
         self._size_bytes = 0
         #: Waiting calls, each with the name of its reader.
         self._queue = WaitQueue()
-        #: The active readers by name. The one that has asked longest ago comes first.
+        #: The active readers by name, least recently seen first.
         self._readers: OrderedDict[str, _ReaderPlace] = OrderedDict()
-        #: No active reader needs the changes up to this version. It is computed anew at most once in a slot.
+        #: A low watermark, recomputed at most once per slot: no active reader needs the changes up to this version.
         self._read_version = self._read_version_ns = 0
 
     def add(self, key: Any, value: Any, *, deleted: bool = False) -> None:
-        """Record a change, and answer the waiting calls with it."""
+        """Record a change in the root history and in all matching selections, and wake their waiting calls."""
         change = Change(self.version + 1, key, value, deleted)
         self._append(change, self, _MAX_BYTES)
         if self._selections:
@@ -164,7 +166,7 @@ class History(Primitive):
                     selection._append(change, self, _MAX_BYTES // len(self._selections))
 
     def _append(self, change: Change[Any, Any], whole: History, max_bytes: int) -> None:
-        """Add a change to this history or selection. ``whole`` is the object's history, which has the wake-ups."""
+        """Append a change to this history or selection, wake its waiters, and trim it. ``root`` has the wake-ups."""
         context = current()
         call = context.session, context.seq, context.effects.time_ns
         if not self._writes or self._writes[-1].call != call:
@@ -197,7 +199,7 @@ class History(Primitive):
                 self._complete_after = self._changes.pop(first_place).version
 
     def keep_for(self, reader: str | None, version: int) -> None:
-        """Make ``reader`` active, so that the changes after ``version`` stay. None stands for the caller."""
+        """Mark ``reader`` as active, so that the changes after ``version`` are retained. None stands for the caller."""
         reader = _name_of(reader)
         current().effects.changing()
         self._forget_idle_readers()
@@ -223,11 +225,11 @@ class History(Primitive):
 
     def protect_latest(self) -> None:
         """Replace the value in the latest change by a copy, because the object is about to modify it in place."""
-        latest = self._changes[self.version]  # It stays the same record, since ``_Wakeups`` may have it too.
+        latest = self._changes[self.version]  # Modify the record in place, since ``_Wakeups`` may refer to it too.
         object.__setattr__(latest, "value", current().effects.copy(self.object_id, latest.value))
 
     def select(self, selector: _Selector | None) -> History:
-        """Return the history of a key or prefix, which begins now if there is none. For None, return this history."""
+        """Return the selection for a key or prefix, creating it if necessary. For None, return this root history."""
         if selector is None:
             return self
         current().effects.changing()
@@ -253,17 +255,21 @@ class History(Primitive):
     def after(
         self, version: int, timeout_s: float | None, limit: int, reader: str | None, selector: _Selector | None
     ) -> list[Change[Any, Any]]:
-        """Return the next changes after a version. If there are none yet, park the call and return PARKED."""
+        """Return the next changes after a version. If there are none yet, park the call and return PARKED.
+
+        With a ``selector``, serve from that key's or prefix's selection. If the selection does not reach back to
+        ``version``, as when it was just created, scan the root history instead. Raises HistoryLost if neither does.
+        """
         version = version or self._origin
         selection = self.select(selector)
         if selection is self:
             self._check_available(version)
             return self._after_place(version, timeout_s, limit, reader)
-        if not selection._complete_after <= version <= self.version:  # The object's history may reach further back.
+        if not selection._complete_after <= version <= self.version:  # The root history may reach further back.
             self._check_available(version)
             later = (self._changes[place] for place in range(version + 1, self.version + 1))
             selected = list(islice((change for change in later if selector in self._selectors_of(change.key)), limit))
-            if len(selected) < limit:  # There are no more, so the selection lacks nothing after these.
+            if len(selected) < limit:  # The scan was exhaustive, so the selection is complete after these changes.
                 last_version = selected[-1].version if selected else version
                 selection._complete_after = min(selection._complete_after, last_version)
             if selected:
@@ -272,12 +278,12 @@ class History(Primitive):
         return selection._after_place(selection._place_of(version), timeout_s, limit, reader)
 
     def _place_of(self, version: int) -> int:
-        """Return the place in this selection after which all changes are later than a version of the object."""
+        """Convert a version of the object to the position in this selection after which all changes are newer."""
         places = range(self.version - len(self._changes), self.version)
         return places.start + bisect_right(places, version, key=lambda place: self._changes[place + 1].version)
 
     def _check_available(self, version: int) -> None:
-        """Raise HistoryLost unless this history has all changes after a version."""
+        """Raise HistoryLost unless this history contains all changes after a version."""
         earliest = self.version - len(self._changes)
         if earliest <= version <= self.version:
             return
@@ -292,7 +298,7 @@ class History(Primitive):
         )
 
     def _after_place(self, place: int, timeout_s: float | None, limit: int, reader: str | None) -> list[Any]:
-        """Return up to ``limit`` changes after a place, or park the call if there are none yet."""
+        """Return up to ``limit`` changes after a position, or park the call if there are none yet."""
         self.keep_for(reader, place)
         if place == self.version and timeout_s != 0:
             parked: list[Change[Any, Any]] = self._queue.park(self, timeout_s=timeout_s, note=_name_of(reader))
@@ -305,7 +311,7 @@ class History(Primitive):
 
     @override
     def _timed_out(self, waiter: Waiter) -> list[Change[Any, Any]]:
-        """Return no changes, unless the call has one already, and only waits for its turn to be woken."""
+        """Return no changes, unless the call is owed a change and was only waiting for its batch of wake-ups."""
         due = None if self._wakeups is None else self._wakeups.due.get(cast("WaitQueue", waiter.queue))
         if due is None:
             self.keep_for(waiter.note, self.version)
@@ -316,7 +322,7 @@ class History(Primitive):
 
 
 def _drop_idle_selections(selections: OrderedDict[_Selector, History]) -> None:
-    """Check the two selections that were checked longest ago. Two for each new one let their number shrink again."""
+    """Drop the two least recently checked selections if idle. Checking two per new selection lets the total shrink."""
     for selector, selection in list(islice(selections.items(), 2)):
         selection._forget_idle_readers()
         if selection._readers or selection._queue:
@@ -453,7 +459,7 @@ class Watchable(ShippedContainer, Generic[K, V]):
         return (None, key) if prefix is None else (len(prefix), prefix)
 
     def _ensure_history(self) -> History:
-        """Return the object's history, which begins with its present contents if it was never watched."""
+        """Return the object's history, which starts with the current contents if the object was never watched."""
         if self._history is None:
             current().effects.changing()
             self._history = History()

@@ -1,17 +1,19 @@
 """The work queue: an item stays in it until a consumer acknowledges it. Its terms come from Amazon SQS.
 
+A *delivery* hands an item to a receiver. It is revoked if its visibility timeout expires, or if the receiver's *scope*
+(process or Ray task) ends, unless the delivery is *detached*.
+
 Invariants:
 
-- An item that was put is in exactly one of four places: ready, delayed, in flight, or among the dead letters. It leaves
-  the queue only by ``ack``, ``remove``, ``purge``, ``discard_dead_letters``, an immediate shutdown, or the cancellation
-  of its ``put``.
-- A receipt names one delivery, and is never used again in the ensemble. So a late ``ack`` or ``nack`` cannot affect a
+- An item that was put is in exactly one of four states: ready, delayed, in flight, or dead letter. It leaves the queue
+  only by ``ack``, ``remove``, ``purge``, ``discard_dead_letters``, an immediate shutdown, or cancelling its ``put``.
+- A receipt identifies one delivery, and is never reused in the ensemble. So a late ``ack`` or ``nack`` cannot affect a
   later delivery of the same item, or an item of another queue.
-- No ``receive`` waits while an item is ready. The first waiting ``put`` needs more room than the queue has.
+- No ``receive`` waits while an item is ready. The first waiting ``put`` needs more capacity than is free.
 
-An item whose attempt has failed waits, and then goes behind the others of its priority, so that it does not hold them
-up. The item of a cancelled ``receive`` or of a ``release`` goes before them, and that attempt does not count. Nor
-does it if the ``release`` has a delay, after which the item goes behind the others.
+After a failed attempt, an item backs off and then goes to the end of its priority, so that it does not block other
+items. After a cancelled ``receive`` or a ``release``, it goes to the front, and the attempt does not count. Nor does it
+count for a ``release`` with a delay, after which the item goes to the end.
 """
 
 from __future__ import annotations
@@ -56,17 +58,17 @@ from concoord_ray.runtime.waiting import Raised, WaitQueue
 
 T = TypeVar("T", default=Any)
 
-#: When several processes die at once, as when their node fails, the ensemble notices their deaths one by one. It
-#: notices all of them within about this time.
+#: When several processes die at once, as when their node fails, the ensemble detects their deaths one by one, but all
+#: within about this time.
 _ENDING_TOGETHER_S = 1.0
-#: A queue remembers why it took back this many deliveries.
+#: The number of revoked deliveries for which a queue remembers the reason.
 _MOST_TAKEN_BACK = 1000
 #: The defaults of ``retry_delay`` and ``max_retry_delay``. With them, five attempts span at least 75 s.
 _RETRY_DELAY_S = 5.0
 _MAX_RETRY_DELAY_S = 600.0
 #: Jitter makes a retry's delay up to this many times as long.
 _JITTER = 1.5
-#: This many interruptions of an item's job use up no attempt. More do, since the job may be one that always hangs.
+#: This many interruptions of an item's job consume no attempt. Further ones do, since the job may always hang.
 _FREE_INTERRUPTIONS = 10
 
 
@@ -96,7 +98,7 @@ class _WorkItem:
 
 @stored("ReadyWork")
 class _ReadyItems:
-    """The items that can be received, in one line for each priority."""
+    """The items that can be received, in one FIFO queue (a *line*) per priority."""
 
     __slots__ = ("_lines", "_priorities", "_priority_of")
 
@@ -150,14 +152,14 @@ class _ReadyItems:
             self._sorted_priorities().discard(item.priority, int)
 
     def _sorted_priorities(self) -> SortedBlocks[int]:
-        if isinstance(self._priorities, list):  # 1.0.0rc2 has saved them.
+        if isinstance(self._priorities, list):  # Snapshots of 1.0.0rc2 store a list.
             self._priorities = SortedBlocks(self._priorities)
         return self._priorities
 
 
 @stored("Detached")
 class _Detached(NamedTuple):
-    """The ``Waiter.note`` of a receive with ``detach=True``. ``most`` is the note that it would have without."""
+    """The payload of a parked receive with ``detach=True``. ``most`` is the maximum item count, or None for one."""
 
     most: int | None
 
@@ -193,7 +195,7 @@ class _ReceivedWork(NamedTuple):
 
 @stored("TakenBack")
 class _TakenBack:
-    """The reasons why the queue has taken its latest deliveries back, for receivers that still work on them."""
+    """The reasons for the most recently revoked deliveries, for receivers that are still working on them."""
 
     __slots__ = ("_forgotten_token", "_reasons")
 
@@ -203,7 +205,7 @@ class _TakenBack:
         self._forgotten_token = 0
 
     def add(self, receipt: str, reason: str) -> None:
-        """Record why a delivery was taken back, and forget the oldest if there are too many."""
+        """Record why a delivery was revoked, and evict the oldest record if there are too many."""
         self._reasons[receipt] = reason
         if len(self._reasons) > _MOST_TAKEN_BACK:
             oldest = next(iter(self._reasons))
@@ -211,7 +213,7 @@ class _TakenBack:
             self._forgotten_token = max(self._forgotten_token, _token_of(oldest))
 
     def reason_for(self, receipt: str) -> str:
-        """Return why a delivery that is over was taken back, or "" if it is certain that a caller has finished it."""
+        """Return why an ended delivery was revoked, or "" if it is certain that a caller has finished it."""
         if _token_of(receipt) <= self._forgotten_token:
             return self._reasons.get(receipt, "it ended too long ago to say why; probably by its visibility timeout")
         return self._reasons.get(receipt, "")
@@ -269,7 +271,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         self._ready = _ReadyItems()
         self._delayed: dict[int, _WorkItem] = {}
         self._dead: dict[int, DeadLetter[T]] = {}
-        #: ``_in_flight`` has the delivered items by receipt, the oldest first. ``_by_scope`` has the same items by
+        #: ``_in_flight`` holds the delivered items by receipt, oldest first. ``_by_scope`` indexes the same items by
         #: their receiver's scope, and then by item id, except for those of detached deliveries.
         self._in_flight: dict[str, _WorkItem] = {}
         self._by_scope: dict[Scope, dict[int, _WorkItem]] = {}
@@ -541,10 +543,10 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def end_processing(self, receipt: str, error: str | None = None, is_interrupted: bool = False) -> None:
         """Finish the delivery of a ``processing`` block, which calls this at its end with the text of its exception.
 
-        Raises GrantLost if the queue has taken the delivery back.
+        Raises GrantLost if the queue has revoked the delivery.
         """
         if receipt not in self._in_flight:
-            # Without a reason, the delivery was finished by a call, as inside the block.
+            # If there is no reason, a call such as ``ack`` has already finished the delivery, as inside the block.
             reason = "" if self._taken_back is None else self._taken_back.reason_for(receipt)
             if reason:
                 raise GrantLost(f"The queue took this delivery back, so its item counts as not done: {reason}.")
@@ -812,11 +814,11 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     @override
     def _release_scope(self, scope: Scope) -> None:
-        """Take the scope's deliveries back.
+        """Revoke the deliveries of a scope that has ended.
 
-        The processes that wait in ``receive`` may have died too, and a delivery to each would use up an attempt. So if
-        receivers wait, an item that has failed before is delayed by at least ``_ENDING_TOGETHER_S``, for their deaths
-        to be noticed.
+        The processes that wait in ``receive`` may have died too, and a delivery to each would consume an attempt. So if
+        receivers wait, an item that has failed before is delayed by at least ``_CORRELATED_FAILURE_S``, until those
+        deaths are detected.
         """
         items = list(self._by_scope.get(scope, {}).values())
         self._take_back(items, "the receiver's process or Ray task ended", others_may_be_dead=bool(self._receivers))
@@ -855,7 +857,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         self._retry_delay_s = retry_delay_s
         self._max_retry_delay_s = max_retry_delay_s
 
-    # Items on their way in.
+    # Adding and removing items.
 
     def _size(self) -> int:
         return len(self._ready) + len(self._delayed)
@@ -864,7 +866,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return self._maxsize <= 0 or self._size() + count <= self._maxsize
 
     def _may_put(self, caller: Owner) -> bool:
-        """Return whether a caller may put. After ``shutdown``, only the work that remains may lead to more."""
+        """Return whether a caller may put. After ``shutdown``, only a process that holds a delivery may add work."""
         if not self._is_shut_down:
             return True
         if self._is_drained:
@@ -877,7 +879,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def _offer(
         self, values: tuple[Any, ...], delay: float, priority: int, timeout_s: float | None, *, is_many: bool
     ) -> Any:
-        """Put items if there is room and no earlier put waits, and otherwise park the call."""
+        """Add items if they fit and no earlier put waits. Otherwise park the call, or raise Full if it cannot wait."""
         put = _PutArguments(values, duration_s(delay, "delay"), whole_number(priority, "priority"), is_many)
         if not self._may_put(current().owner):
             raise no_more_puts()
@@ -901,7 +903,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return list(ids) if put.is_many else ids.start
 
     def _undo_put(self, put: _PutWork) -> None:
-        """Remove the items of a cancelled put, except for those that a consumer has begun to work on."""
+        """Remove the items of a cancelled put, except for those that a consumer has started to work on."""
         for item_id in range(put.first, put.last + 1):
             item = self._find_waiting(item_id)
             if item is not None and item.attempts == item.interruptions == 0:
@@ -942,7 +944,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     # Deliveries.
 
     def _receive(self, most: int | None, timeout_s: float | None, *, detach: bool) -> Any:
-        """Return up to ``most`` deliveries as a list, or a single delivery if ``most`` is None."""
+        """Deliver up to ``max_items`` items as a list, or one item if that is None. Park the call if none is ready."""
         if detach and self._visibility_timeout_s is None:
             raise _cannot_detach()
         wanted = _Detached(most) if detach else most
@@ -957,7 +959,11 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return self._receivers.park(self, timeout_s=timeout_s, note=wanted)
 
     def _deliver(self, call: CallContext | Waiter, wanted: _Detached | int | None) -> Any:
-        """Put ready items in flight for a call, and return its result. ``wanted`` is as a receiver's note."""
+        """Move ready items into flight for a receive, and register them for revocation and cancellation.
+
+        ``wanted`` is the maximum number for a list of deliveries, or None for a single one, possibly in a
+        ``_Detached``.
+        """
         effects = current().effects
         scope = call.owner.scope
         most = wanted.most if isinstance(wanted, _Detached) else wanted
@@ -987,7 +993,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
                 self._hand_back(item, behind_older=False)
 
     def _find(self, delivery: Delivery[T] | str) -> _WorkItem | None:
-        """Return the item of a delivery that the caller is about to change, or None if the delivery is over."""
+        """Return the item of a delivery that the caller is about to change, or None if the delivery has ended."""
         if not isinstance(delivery, (Delivery, str)):
             raise TypeError(
                 f"give the Delivery that receive() returned, or its receipt; not a {type(delivery).__name__}"
@@ -996,7 +1002,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return self._in_flight.get(delivery if isinstance(delivery, str) else delivery.receipt)
 
     def _end_delivery(self, item: _WorkItem) -> None:
-        """Take an item out of flight. The caller decides where it goes next."""
+        """Remove an item from the in-flight indexes, and cancel its visibility timeout. It is not requeued here."""
         assert item.held is not None
         effects = current().effects
         scope = item.held.owner.scope
@@ -1011,14 +1017,14 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         self._clear_alarm(item)
 
     def _take_back(self, items: list[_WorkItem], reason: str, *, others_may_be_dead: bool = False) -> None:
-        """Fail deliveries without their receivers' knowledge."""
+        """Fail deliveries without their receivers' knowledge, and record the reason for ``end_processing``."""
         for item in items:
             self._taken_back = self._taken_back or _TakenBack()
             self._taken_back.add(item.receipt, reason)
         self._fail(items, reason, others_may_be_dead=others_may_be_dead)
 
     def _hand_back(self, item: _WorkItem, delay_s: float = 0, *, behind_older: bool) -> None:
-        """End a delivery whose job has not begun. Its attempt does not count. Without a delay it goes to the front."""
+        """Requeue an unprocessed item without counting an attempt. Without a delay, it goes to the front."""
         self._end_delivery(item)
         item.attempts -= 1
         if self._is_drained:
@@ -1029,7 +1035,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             self._ready.prepend(item, behind_older=behind_older)
 
     def _interrupt(self, item: _WorkItem, cause: str) -> None:
-        """End a delivery whose job was stopped from outside. The job may hang again, so its item goes to the end."""
+        """End a delivery whose job was interrupted. The job may hang again, so its item goes to the queue's end."""
         item.interruptions += 1
         if item.interruptions > _FREE_INTERRUPTIONS:
             self._fail([item], f"interrupted {item.interruptions} times, at last by {cause}"[:REASON_CHARACTERS])
@@ -1042,10 +1048,11 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def _fail(
         self, items: list[_WorkItem], reason: str, delay_s: float | None = None, *, others_may_be_dead: bool = False
     ) -> None:
-        """End deliveries whose attempts have failed. Each item becomes a dead letter, or waits for another attempt.
+        """End deliveries whose attempts have failed. Each item becomes a dead letter, or is retried after a delay.
 
-        It waits for ``delay_s``, or else for the retry delay. Items that fail together get the same jitter, so that a
-        large batch needs few alarms. The jitter comes from a receipt, which is the same on every replica.
+        The delay is ``delay_s``, or else exponential backoff. Items that fail together share their jitter, so that a
+        large batch needs few alarms. The jitter is derived from a receipt, and so is the same on every replica. With
+        ``others_may_be_dead``, a repeatedly failed item is delayed until any dead receivers have been detected.
         """
         jitter = zlib.crc32(items[0].receipt.encode()) / 2**32 if items else 0.0
         by_delay: dict[float, list[_WorkItem]] = {}
@@ -1064,7 +1071,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         self._dead[item.id] = DeadLetter(item.value, item.id, item.attempts, reason, item.priority)
 
     def _retry_wait_s(self, attempts: int, jitter: float) -> float:
-        """Return how long an item waits after this many failed attempts. ``jitter`` is between 0 and 1."""
+        """Return the exponential backoff after this many failed attempts. ``jitter`` is between 0 and 1."""
         doubled_s = self._retry_delay_s * 2.0 ** min(attempts - 1, 100)  # A far higher power would overflow.
         longest_s = min(doubled_s * _JITTER, self._max_retry_delay_s)
         shortest_s = min(max(longest_s / _JITTER, self._retry_delay_s), longest_s)
@@ -1079,7 +1086,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             item.alarm = alarm
 
     def _clear_alarm(self, item: _WorkItem) -> None:
-        """Take an item off its alarm, and turn that off if no other item shares it."""
+        """Detach an item from its alarm, and cancel the alarm if no other item shares it."""
         alarm = item.alarm
         item.alarm = None
         if alarm is not None:

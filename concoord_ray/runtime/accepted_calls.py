@@ -1,4 +1,4 @@
-"""Which calls an object accepts, and the errors for the others. A handle and a replica both check this."""
+"""Validate calls of a replicated object, and build errors that suggest a fix. Used by both handles and replicas."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ OPERATORS = frozenset(
         *("index", "int", "iter", "len", "next", "reversed", "setitem"),
     )
 )
-#: The call to write in place of each method that ``ray.util.queue.Queue`` has, and our queues lack.
+#: The equivalent call for each method of ``ray.util.queue.Queue`` that the built-in queues do not have.
 _OF_RAYS_QUEUE = {
     "size": "queue.qsize()",
     "put_async": "await queue.put.aio(item)",
@@ -23,7 +23,7 @@ _OF_RAYS_QUEUE = {
     "put_nowait_batch": "queue.put_many(items, block=False)",
     "get_nowait_batch": "queue.get_many(n, block=False), which returns fewer than n items if there are no more",
 }
-#: The same for the methods of a dict that ``Map`` lacks.
+#: The equivalent call for each method of ``dict`` that ``Map`` does not have.
 _OF_DICT = {
     "copy": "dict(map.items()) for a dict, or concoord.Map.remote(map.items()) for another map",
     "popitem": "map.pop(key) for one of map.keys(). To hand out items one by one, use a concoord.Queue",
@@ -31,7 +31,7 @@ _OF_DICT = {
 
 
 def no_method(info: ObjectInfo, method: str) -> AttributeError:
-    """Return the error for a method that an object does not have."""
+    """Return the error for a method that an object does not have, suggesting an equivalent or a similar name."""
     since = f" in version {info.version}, to which it was upgraded" if info.version > 1 else ""
     is_queue = "qsize" in info.methods and "get_many" in info.methods
     if is_queue and method in _OF_RAYS_QUEUE:
@@ -45,7 +45,7 @@ def no_method(info: ObjectInfo, method: str) -> AttributeError:
 
 
 def warn_of_hidden_name(info: ObjectInfo) -> None:
-    """Warn the reader of ``handle.name`` if the object's class has a property or method of that name."""
+    """Warn that ``handle.name`` shadows a property or method of the object's class, if the class has one so named."""
     if "name" in info.methods:
         text = (
             f"handle.name is the name for concoord.get, and hides {info.class_name}.name. For the latter, write "
@@ -55,14 +55,14 @@ def warn_of_hidden_name(info: ObjectInfo) -> None:
 
 
 def shipped_class_of(info: ObjectInfo | Create) -> str | None:
-    """Return the name of an object's class, or None if that is a user's. Only those record their module."""
+    """Return the name of an object's built-in class, or None for a user-defined class (only those record a module)."""
     return None if info.about.module else info.class_name
 
 
 def check_has_truth(handle: object, info: ObjectInfo, length: str) -> None:
-    """Raise TypeError for a ``Map`` or a ``Set``, with which ``while pending:`` would never end.
+    """Raise TypeError for ``bool(handle)`` of a ``Map`` or ``Set``, since ``while pending:`` would loop forever.
 
-    ``length`` is the expression by which the caller can get the number of items.
+    ``length`` is the expression to suggest for getting the number of items.
     """
     if shipped_class_of(info) in ("Map", "Set"):
         raise TypeError(
@@ -72,7 +72,7 @@ def check_has_truth(handle: object, info: ObjectInfo, length: str) -> None:
 
 
 def check_constructor_arguments(info: ObjectInfo | Create, args: tuple[object, ...]) -> None:
-    """Raise TypeError for ``WorkQueue.remote(2)``. The constructor cannot: saved families and subclasses call it so."""
+    """Reject ``WorkQueue.remote(2)``. The constructor must accept positionals, for saved families and subclasses."""
     if args and shipped_class_of(info) == "WorkQueue":
         raise TypeError(
             f"WorkQueue takes its arguments by keyword. Write max_attempts={args[0]!r} to limit the attempts at an "
@@ -90,9 +90,10 @@ def cannot_create(cls: type) -> str:
 
 
 def instead_of_blocking(awaits: str, *, is_constructor: bool, is_plain: bool) -> str:
-    """Return the advice for code that blocks in ``ray.get`` or ``ray.wait``. An async method would write ``awaits``.
+    """Return the advice for replicated code that has called the blocking ``ray.get`` or ``ray.wait``.
 
-    A class ``is_plain`` if it has neither async methods nor a ``max_concurrency``.
+    ``awaits`` is the expression to suggest instead. ``is_plain`` means that the class has neither async methods nor a
+    ``max_concurrency``, so making a method async would let its calls interleave for the first time.
     """
     if is_constructor:
         return (
@@ -109,10 +110,10 @@ def instead_of_blocking(awaits: str, *, is_constructor: bool, is_plain: bool) ->
 
 
 def _guess(info: ObjectInfo, method: str) -> str:
-    """Return a sentence that names the method which a misspelt name may stand for, or nothing."""
-    if method.startswith("_"):  # Libraries look for such names all the time.
+    """Return a "Did you mean ...?" sentence for a misspelt method name, or "" if no method is similar."""
+    if method.startswith("_"):  # Libraries routinely probe for private and special names.
         return ""
-    import difflib  # noqa: PLC0415  # It would slow every first call.
+    import difflib  # noqa: PLC0415  # Importing it eagerly would slow down every process's first call.
 
     similar = difflib.get_close_matches(method, info.methods, n=1)
     return f". Did you mean {similar[0]!r}?" if similar else ""

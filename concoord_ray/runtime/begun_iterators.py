@@ -1,4 +1,4 @@
-"""Reduce Python's own iterators. One around others, such as ``enumerate(pages)``, must not start those again."""
+"""Pickle standard iterators so that a wrapper, such as ``enumerate(pages)``, does not rewind its inner iterators."""
 
 from __future__ import annotations
 
@@ -12,25 +12,25 @@ from typing import Any
 from concoord_ray.protocol.tags import stored
 
 _OF_ITERTOOLS = "accumulate compress cycle dropwhile filterfalse groupby islice starmap takewhile zip_longest"
-#: The iterators whose pickles call ``iter`` on the iterators in them.
+#: The wrapper types that call ``iter`` on their inner iterators when they are unpickled.
 REWINDING: tuple[type, ...] = enumerate, zip, map, filter, *(getattr(itertools, name) for name in _OF_ITERTOOLS.split())
 
 
 def reduce_iterator(iterator: Any) -> Any:
-    """Reduce one of Python's own iterators, and a counter of integers by its text: 3.14 pickles no ``itertools``."""
+    """Reduce a standard iterator. An integer ``count`` is parsed from its repr, since 3.14 pickles no ``itertools``."""
     if type(iterator) is itertools.count and (match := re.fullmatch(r"count\(([-\d, ]+)\)", repr(iterator))):
         return itertools.count, tuple(map(int, match[1].split(",")))
     return iterator.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
 
 
 def reduce_wrapper(wrapper: Any) -> Any:
-    """Reduce an iterator around others, so that it does not start them again when it is loaded."""
+    """Reduce a wrapper of other iterators so that unpickling it does not restart them."""
     make, parts, *state = reduce_iterator(wrapper)
     return make, as_they_are(parts), *state
 
 
 def as_they_are(parts: Iterable[Any]) -> tuple[Any, ...]:
-    """Return the arguments for a wrapper, which calls ``iter`` on them. The ``__iter__`` of a user's may rewind it."""
+    """Return a wrapper's arguments, with user-defined iterators shielded from ``iter``, which might rewind them."""
     return tuple(_Begun(part) if _is_users_iterator(part) else part for part in parts)
 
 
@@ -40,7 +40,7 @@ def _is_users_iterator(value: Any) -> bool:
 
 @stored("Begun")
 class _Begun:
-    """An iterable that gives an iterator as it is."""
+    """An iterable whose ``__iter__`` returns a started iterator without calling that iterator's ``__iter__``."""
 
     def __init__(self, iterator: Any) -> None:
         self._iterator = iterator

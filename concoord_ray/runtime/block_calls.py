@@ -1,4 +1,4 @@
-"""The rules of a ``with`` block over a replicated object, which are the same in a process and in another object."""
+"""Map a ``with`` block over a handle to acquire and release calls. Shared by clients and by replicated objects."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from concoord_ray.protocol.receipts import REASON_CHARACTERS, receipt_of
 from concoord_ray.runtime.safe_repr import summary_of
 from concoord_ray.runtime.wait_limits import LONGEST_TIMEOUT_S
 
-#: The blocks of ``with handle:``, for any object with the methods of a ``threading`` lock.
+#: The calls behind ``with handle:``, for any object with the methods of a ``threading`` lock.
 _PLAIN_BLOCK = BlockCalls("acquire", "release")
 _FENCED_BLOCK = BlockCalls("acquire_fenced", "release", "token")
 
@@ -28,7 +28,7 @@ def default_block(handle: object, info: ObjectInfo) -> BlockCalls:
 
 
 def block_arguments(name: str, calls: BlockCalls, timeout: Any, kwargs: dict[str, Any]) -> dict[str, Any]:
-    """Check the arguments of a method such as ``holding``. The result has ``timeout`` only if that sets a limit."""
+    """Validate the arguments of a method such as ``holding``, and return the keywords for the block's acquire call."""
     if unknown := next((keyword for keyword in kwargs if keyword not in calls.parameters), None):
         raise TypeError(
             f"{name}() got an unexpected keyword argument {unknown!r}; it takes {', '.join(calls.parameters)}. To try "
@@ -45,19 +45,19 @@ def block_arguments(name: str, calls: BlockCalls, timeout: Any, kwargs: dict[str
 
 
 def is_exact(calls: BlockCalls, kwargs: Mapping[str, Any]) -> bool:
-    """Return the ``BlockId.is_exact`` of a block with these arguments."""
+    """Return whether the block's release may free only the block's own grant (``BlockId.is_exact``)."""
     return calls.grant == "token" or kwargs.get("ttl") is not None or bool(kwargs.get("detach"))
 
 
 def is_grant(calls: BlockCalls, result: Any) -> bool:
-    """Return whether the acquire has succeeded with this result. A user's own ``acquire`` may return None or 0."""
+    """Return whether an acquire's result means success. A user-defined ``acquire`` may succeed with None or 0."""
     if result is False:
         return False
-    return not (calls.grant and result == 0)  # In place of a token, 0 is a refusal.
+    return not (calls.grant and result == 0)  # Where a fencing token is expected, 0 means failure.
 
 
 def not_entered(handle: object, kwargs: Mapping[str, Any]) -> BaseException:
-    """Return the error of a block whose acquire has got no grant."""
+    """Return the error for a ``with`` block whose acquire has timed out."""
     within = f" within {kwargs['timeout']} s" if kwargs.get("timeout") else ""
     text = f"{handle!r} was not acquired{within}, so the block was not entered. It is safe to try the block again."
     return inner(CallTimeout(text))
@@ -66,7 +66,7 @@ def not_entered(handle: object, kwargs: Mapping[str, Any]) -> BaseException:
 def release_arguments(
     calls: BlockCalls, kwargs: Mapping[str, Any], grant: Any, error: BaseException | None
 ) -> dict[str, Any]:
-    """Return the keywords that release ``grant``, the result of the acquire, after the block's exception."""
+    """Return the keywords for releasing ``grant``, the acquire's result. ``error`` is the block's exception, if any."""
     named = {name: kwargs[name] for name in calls.shared if name in kwargs}
     if calls.grant:
         named[calls.grant] = receipt_of(grant)
@@ -76,6 +76,6 @@ def release_arguments(
 
 
 def note_failed_release(error: BaseException, handle: object, failure: Exception) -> None:
-    """Add to a block's own exception that its release has failed. Python 3.10 has no ``add_note``."""
+    """Add a note to a block's exception that the release failed too. Python 3.10 has no ``add_note``."""
     note = f"At the end of the with block, releasing {handle!r} raised {type(failure).__name__}: {failure}"
     BaseException.__setattr__(error, "__notes__", [*getattr(error, "__notes__", ()), note])  # Its class may be frozen.

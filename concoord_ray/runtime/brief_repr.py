@@ -1,6 +1,7 @@
-"""Show a user's value with a bounded amount of work.
+"""Compute the repr of a user's value with a bounded amount of work.
 
-Python's ``repr`` shows a part once for each path to it, so that of a hundred dataclasses in layers never ends.
+Python's ``repr`` prints a shared object once per path to it, so it can take exponential time, as for a hundred layered
+dataclasses. A value's *parts* are the objects that are reachable from it, counted once per path.
 """
 
 from __future__ import annotations
@@ -19,54 +20,54 @@ from typing_extensions import override
 
 from concoord_ray.runtime.safe_repr import identity
 
-#: ``is_repr_affordable`` looks at about this many parts. So many characters of a text count as one.
+#: ``is_repr_affordable`` visits about this many parts. Each ``_CHARACTERS_PER_PART`` of a string count as one part.
 _MOST_PARTS = 20_000
 _CHARACTERS_PER_PART = 64
 #: A ``BriefRepr`` shows at most this many values.
 _MOST_SHOWN = 200
-#: A value with fewer parts ``is_small``.
+#: The threshold of ``is_small``.
 _MOST_SMALL_PARTS = 300
-#: The builtin containers, each with the brackets around its items.
+#: Python's container types, each with the brackets around its items.
 _BRACKETS: dict[type, str] = {dict: "{}", set: "{}", frozenset: "{}", list: "[]", deque: "[]", tuple: "()"}
 _CONTAINERS = tuple(_BRACKETS)
-#: A ``StateRepr`` shows so many items of each container, so many characters of each text, and so many of a line.
+#: The limits of a ``StateRepr``: items per container, characters per string, and characters per line.
 _SHOWN_ITEMS = 10
 _TEXT_CHARACTERS = 100
 _LINE_CHARACTERS = 200
 
 
 def is_repr_affordable(value: Any) -> bool:
-    """Return whether to call ``repr`` on a value.
+    """Return whether calling ``repr`` on a value is expected to be cheap.
 
-    A large value is shown only by a ``__repr__`` that somebody has written for it, which is usually a summary, and only
-    if most of its parts are not repeats.
+    A large value qualifies only if it has a handwritten ``__repr__``, which is usually a summary, and most of its parts
+    are not repeats of shared objects.
     """
     n_parts, n_repeats = _count_parts(value, _MOST_PARTS)
     if n_parts < _MOST_PARTS:
         return True
     method = type(value).__repr__
-    is_written = type(method) is FunctionType and not hasattr(method, "__wrapped__")  # That of a dataclass has one.
+    is_written = type(method) is FunctionType and not hasattr(method, "__wrapped__")  # A dataclass's repr is wrapped.
     return is_written and 2 * n_repeats < n_parts
 
 
 def has_repr(value: Any) -> bool:
-    """Return whether a value has another repr than that of ``object``, which shows only its class and its address."""
+    """Return whether a value's class overrides ``object.__repr__``, which shows only the class and the address."""
     kind: Any = type(value)
     return kind.__repr__ is not object.__repr__
 
 
 def is_small(value: Any) -> bool:
-    """Return whether a value has so few parts that even the reprs of many such values take no time."""
+    """Return whether a value has so few parts that even the reprs of many such values are cheap."""
     n_parts, _ = _count_parts(value, _MOST_SMALL_PARTS)
     return n_parts < _MOST_SMALL_PARTS
 
 
 def _count_parts(value: Any, most: int) -> tuple[int, int]:
-    """Return how many parts a repr would show, and how many of them are repeats. The count ends at about ``most``."""
+    """Estimate a repr's cost as (parts shown, repeats among them), by a search that stops at about ``max_parts``."""
     n_parts = 0
     n_repeats = 0
     seen: set[int] = set()
-    #: The identities of the enclosing values. Python shows a reference to one of them as "...".
+    #: The identities of the enclosing values. ``repr`` prints a cyclic reference to one of them as "...".
     path: dict[int, None] = {}
     todo = [(value, 0)]
     while todo and n_parts < most:
@@ -94,21 +95,21 @@ def _count_parts(value: Any, most: int) -> tuple[int, int]:
 
 
 def _container_base(kind: type) -> Any:
-    """Return the builtin container that a class is or derives from, or None."""
+    """Return the Python container type that a class is or derives from, or None."""
     if not issubclass(kind, _CONTAINERS):
         return None
     return next(base for base in _CONTAINERS if issubclass(kind, base))
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
-    """Return the attributes that an object has in its ``__dict__`` and in its slots. Do not change the result."""
+    """Return an object's attributes, from both its ``__dict__`` and its slots. Do not modify the result."""
     attributes: dict[str, Any] = {}
     for base in reversed(type(value).__mro__):
         for name, member in vars(base).items():
             if type(member) is MemberDescriptorType and not name.startswith("__"):
                 with contextlib.suppress(AttributeError):  # The slot is empty.
                     attributes[name] = member.__get__(value)
-    with contextlib.suppress(AttributeError):  # It has only slots.
+    with contextlib.suppress(AttributeError):  # The object has only slots.
         in_dict: dict[str, Any] = object.__getattribute__(value, "__dict__")
         return attributes | in_dict if attributes else in_dict
     return attributes
@@ -124,7 +125,7 @@ def shown_attributes(value: Any) -> dict[str, Any]:
 
 
 class BriefRepr(reprlib.Repr):
-    """Shortens as ``reprlib`` does, and also limits the work. An instance serves for one text."""
+    """Abbreviates as ``reprlib`` does, and also bounds the work. Use a new instance for each text."""
 
     _n_shown = 0
 
@@ -139,9 +140,9 @@ class BriefRepr(reprlib.Repr):
 
 
 class StateRepr(BriefRepr):
-    """Shows the beginning of a value, and says how much is left out. It takes no longer for a large value.
+    """Shows the beginning of a value and how much is omitted, in time that is independent of the value's size.
 
-    ``reprlib`` would sort a whole dict or set, and would not look into an object that has no repr.
+    ``reprlib`` would sort an entire dict or set, and would not show the attributes of an object without a repr.
     """
 
     def __init__(self) -> None:
@@ -156,6 +157,7 @@ class StateRepr(BriefRepr):
 
     @override
     def repr1(self, x: Any, level: int) -> str:
+        """Format one value, calling its ``__repr__`` only if the value is small, and truncating everything else."""
         self._n_shown += 1
         kind = type(x)
         if self._n_shown > _MOST_SHOWN:
@@ -179,13 +181,14 @@ class StateRepr(BriefRepr):
         return type(x).__name__ + self.enclosed("()", attributes, show, level)
 
     def enclosed(self, brackets: str, items: Collection[Any], show: Callable[[Any, int], str], level: int) -> str:
-        """Return the first ``items`` in brackets, each as ``show`` gives it, and the number of the others."""
+        """Return the first ``items`` in brackets, each formatted by ``show``, followed by the number omitted."""
         texts = [show(item, level - 1) for item in islice(items, _SHOWN_ITEMS if level > 0 else 0)]
         if len(items) > len(texts):
             texts.append(f"... {len(items) - len(texts):,} more")
         return f"{brackets[0]}{', '.join(texts)}{brackets[1]}"
 
     def _container(self, x: Any, base: type, level: int) -> str:
+        """Format the first items of a container, with its class name unless a literal shows the type."""
         def show_pair(pair: tuple[Any, Any], level: int) -> str:
             return f"{self.repr1(pair[0], level)}: {self.repr1(pair[1], level)}"
 

@@ -1,4 +1,4 @@
-"""Look up the members of a user's class as its author wrote them, and the functions and bytecode inside a member."""
+"""Inspect a user's class as its author wrote it, ignoring the members that this package injects into it."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from functools import cached_property, partial, partialmethod
 from types import CodeType, FunctionType, MethodType
 from typing import Any, TypeVar
 
-#: Unwrapping stops after so many steps, since an object with a ``__getattr__`` may have an endless ``__wrapped__``.
+#: The limit on unwrapping, since an object with a ``__getattr__`` may have an endless chain of ``__wrapped__``.
 _MOST_WRAPPERS = 8
 
 _Found = TypeVar("_Found")
 _Function = TypeVar("_Function")
 _added_methods: set[Any] = set()
 _caches_by_class: list[Any] = []
-#: Replicas get each of these as the first. What the others add plays no part in a call.
+#: wrapt's function proxies. Replicas get each as a plain ``FunctionWrapper``, since the extras do not affect calls.
 _WRAPT_TYPES = (
     "FunctionWrapper",
     "_AdapterFunctionWrapper",  # A signature.
@@ -41,7 +41,11 @@ class OnClass:
         return self.of_class(instance, owner)
 
     def of_class(self, instance: Any, owner: type) -> Any:
-        """Return the value that the attribute would have if ``@replicated`` had not added this descriptor."""
+        """Return the attribute that this descriptor shadows, as if ``@replicated`` had not added the descriptor.
+
+        That is the author's attribute in the same class, or else an inherited one. Raises AttributeError if there is
+        none.
+        """
         mro = owner.__mro__
         if not any(vars(base).get(self.name) is self for base in mro):
             mro = instance.__mro__  # ``inspect`` passes the class as the instance.
@@ -57,7 +61,7 @@ class OnClass:
 
 
 def added_method(function: _Function) -> _Function:
-    """Mark a function that replicas add to classes, so that it does not count as their authors'."""
+    """Mark a function that replicas inject into users' classes, so that it is not mistaken for user code."""
     _added_methods.add(function)
     return function
 
@@ -94,7 +98,7 @@ def find_definition(mro: tuple[type, ...], name: str) -> tuple[type | None, Any]
 
 
 def written_hash(cls: type) -> Any:
-    """Return the ``__hash__`` that a class has in its author's process."""
+    """Return a class's ``__hash__``, ignoring the one that replicas inject (``hash_numbers``)."""
     return find_definition(cls.__mro__, "__hash__")[1] if is_added_method(cls.__hash__) else cls.__hash__
 
 
@@ -124,7 +128,7 @@ def is_function_proxy(kind: type) -> bool:
 
 
 def proxy_parts(proxy: Any) -> list[Any]:
-    """Return the arguments from which wrapt has made such a function."""
+    """Return the arguments from which wrapt has built a function proxy."""
     return [proxy.__wrapped__, proxy._self_wrapper, proxy._self_enabled]
 
 
@@ -153,12 +157,12 @@ def getter_of(attribute: Any) -> Any:
 
 
 def is_shipped(cls: type) -> bool:
-    """Return whether a class is one of this package's own."""
+    """Return whether a class belongs to this package, as opposed to being user-defined."""
     return str(cls.__module__).startswith("concoord_ray.")
 
 
 def once_if_shipped(read: Callable[[type], _Found]) -> Callable[[type], _Found]:
-    """Cache what a function finds in this package's own classes. A user's class may change, so it is read each time."""
+    """Memoize a function of a class for built-in classes only, because a user-defined class may be modified."""
     read_once: Callable[[type], _Found] = functools.cache(read)
 
     @functools.wraps(read)
@@ -169,13 +173,13 @@ def once_if_shipped(read: Callable[[type], _Found]) -> Callable[[type], _Found]:
 
 
 def cached_by_class(function: Callable[[type], _Found]) -> Callable[[type], _Found]:
-    """Cache a function of a class until ``forget_classes``. A weak key would make each look-up slower."""
+    """Memoize a function of a class until ``clear_class_caches``. Weak keys would slow down every lookup."""
     cached = functools.lru_cache(maxsize=256)(function)
     _caches_by_class.append(cached)
     return cached
 
 
 def forget_classes() -> None:
-    """Empty those caches. They would keep hundreds of old versions of a class alive, each with all its globals."""
+    """Clear the ``cached_by_class`` caches, which would keep hundreds of old class versions and their globals alive."""
     for cached in _caches_by_class:
         cached.cache_clear()

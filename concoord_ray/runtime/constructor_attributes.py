@@ -1,6 +1,6 @@
-"""Find the attributes that a class's constructor always assigns, so that an upgrade can miss them in an old object.
+"""Find the attributes that a constructor always assigns, so that an upgrade can detect those missing in an old object.
 
-The names come from the bytecode, since a class may have no source in this process.
+This is a control-flow analysis of the bytecode, since a class may have no source in this process.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from concoord_ray.runtime.class_members import find_definition, functions_in, ne
 from concoord_ray.runtime.methods import can_suspend
 
 _RETURNS = frozenset({"RETURN_VALUE", "RETURN_CONST"})
-#: The next instruction does not run after these.
+#: The instructions that never fall through to the next instruction.
 _ENDS = _RETURNS | {"RAISE_VARARGS", "RERAISE", "JUMP_ABSOLUTE", "JUMP_FORWARD", "JUMP_BACKWARD"}
 
 
 def constructed_attributes(cls: type) -> tuple[str, ...]:
     """Return the attributes that each new instance has, in the order of assignment.
 
-    Assignments in a base's ``__init__``, and in methods and setters that the constructor always calls, count too. An
-    attribute that any method deletes does not, since an instance may lack that.
+    This includes assignments in a base's ``__init__``, and in methods and setters that the constructor always calls. It
+    excludes attributes that any method deletes, since an instance may legitimately be without them.
     """
     functions = [function for base in cls.__mro__ for member in vars(base).values() for function in _plain(member)]
     steps = (step for each in functions for code in nested_code(each.__code__) for step in dis.get_instructions(code))
@@ -39,7 +39,11 @@ def _plain(member: Any) -> list[FunctionType]:
 
 
 def _assigned_by(cls: type, bases: tuple[type, ...], method: str, seen: set[Any]) -> Iterator[str]:
-    """Yield the attributes that a method always assigns. It is looked up in ``bases``."""
+    """Yield the attributes that a method, looked up in ``bases``, assigns on every path, following its calls.
+
+    It recurses into property setters, methods of ``self`` and base constructors that the method always calls. ``seen``
+    holds the methods that were already visited.
+    """
     owner, member = find_definition(bases, method)
     if isinstance(member, property):
         member = member.fset
@@ -68,9 +72,10 @@ def _assigned_by(cls: type, bases: tuple[type, ...], method: str, seen: set[Any]
 
 
 class _Flow:
-    """The paths through a method's bytecode, and the instructions on them that concern ``self``."""
+    """The control-flow graph of a method's bytecode, and an index of the instructions that concern ``self``."""
 
     def __init__(self, function: FunctionType) -> None:
+        """Build the graph from fall-throughs, jumps and exception handlers, and classify the instructions."""
         bytecode = dis.Bytecode(function)
         steps = list(bytecode)
         self._returns = {step.offset for step in steps if step.opname in _RETURNS}
@@ -84,7 +89,7 @@ class _Flow:
             handlers = getattr(bytecode, "exception_entries", ())
             self._next[step.offset] += (entry.target for entry in handlers if entry.start <= step.offset < entry.end)
 
-        #: The offsets of the instructions, by what ``_meaning_of`` says of them.
+        #: The offsets of the instructions, grouped by the result of ``_classify_instruction``.
         self.by_name: dict[tuple[str, str], set[int]] = {}
         steps = [step for step in steps if step.opname != "EXTENDED_ARG"]
         for before, step in pairwise(steps):
@@ -103,7 +108,10 @@ class _Flow:
 
 
 def _meaning_of(before: dis.Instruction, step: dis.Instruction, function: FunctionType) -> tuple[str, str] | None:
-    """Return ("assigns", attribute), ("calls", method), ("super", "") or ("base", class); None for any other step."""
+    """Classify an instruction as ("assigns", attribute), ("calls", method), ("super", ""), ("base", class) or None.
+
+    The first two are operations on ``self``. The next two look up ``super().__init__`` and ``Base.__init__``.
+    """
     code = function.__code__
     if step.opname.startswith(("LOAD_METHOD", "LOAD_ATTR", "LOAD_SUPER_ATTR")) and step.argval == "__init__":
         if before.opname in ("LOAD_GLOBAL", "LOAD_ATTR"):

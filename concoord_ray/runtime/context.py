@@ -3,8 +3,9 @@
 The state machine enters a ``CallContext`` around all user code. A method receives it if it has a parameter called
 ``_concoord_command``, and ``current()`` returns it anywhere.
 
-This module also has the interface between the state machine and primitives such as locks. The state machine calls the
-hooks of ``Primitive``, and a primitive calls the state machine's ``Effects``.
+This module also defines the interface between the state machine and *primitives*, such as locks and queues. The state
+machine calls the hooks of ``Primitive``, and a primitive calls the state machine's ``Effects``. A *grant* is what a
+call acquires from a primitive. A *scope* is the callers that end together: one Ray task, or the remainder of a session.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class CallContext:
     def __init__(
         self, effects: Effects, session: int, seq: int, caller: str, object_id: int, origin: Call | Owner | None = None
     ) -> None:
-        """Create the context. ``caller`` becomes ``Owner.name``, and ``origin`` has the call's site and block."""
+        """``caller`` names the calling thread or task. ``origin`` supplies its source location and ``with`` block."""
         self.effects = effects
         self.session = session
         self.seq = seq
@@ -71,18 +72,18 @@ class CallContext:
         #: Whether the method is marked as blocking and has no await. If True, cancelling the call removes the items
         #: that the method has put into a queue without waiting. If False, those items stay in the queue.
         self.may_wait = False
-        #: Whether the call has begun to wait.
+        #: Whether the call has been parked in a wait queue.
         self.is_parked = False
-        #: The code that ``begin_user_code`` has last begun, and the sandbox's record of the random values drawn since.
+        #: The stage of the last ``begin_user_code``, and the sandbox's record of the random values drawn since then.
         self.stage = ""
         self.draws: Any = None
 
     @property
     def owner(self) -> Owner:
-        """The caller of the method; or the holder of a grant that was passed to the caller, and that the call names."""
+        """The caller. If the call names a grant that another process has passed on, that grant's original holder."""
         if self._owner is None:  # Most calls never need their caller.
             block = self._block
-            if block and block.session:  # The grant was passed on, and its first holder stays the owner.
+            if block and block.session:
                 self._owner = Owner(block.session, block.holder, None, self._site, block)
             else:
                 self._owner = Owner(self.session, self._caller, None, self._site, block)
@@ -90,12 +91,12 @@ class CallContext:
 
     @property
     def wall_ns(self) -> int:
-        """The Unix time of this call, which is later than that of the call before."""
+        """The Unix time of this call, which is later than that of the previous call."""
         return self.effects.wall_ns + self.effects.clock_ahead_ns(self.object_id)
 
     @property
     def monotonic_ns(self) -> int:
-        """The ensemble time of this call, which is later than that of the call before."""
+        """The ensemble time of this call, which is later than that of the previous call."""
         return self.effects.time_ns + self.effects.clock_ahead_ns(self.object_id)
 
     def name_caller(self, name: str | None) -> None:
@@ -115,9 +116,9 @@ class CallContext:
         return f"session {self.session} ({self.effects.describe(self.session)}){line}"
 
     def begin_user_code(self, stage: str = "running") -> None:
-        """Start new random values for what runs next, such as a method after its arguments were unpickled.
+        """Restart the random sequence for the next stage, such as running a method after unpickling its arguments.
 
-        So the method's values do not depend on what was drawn before it, which may differ between replicas.
+        The method's random values then do not depend on earlier draws, which may differ between replicas.
         """
         self.stage = stage
         self.draws = None
@@ -126,8 +127,8 @@ class CallContext:
     def run(self, code: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
         """Run user code as this call, and return its result.
 
-        The code starts with fresh context variables, such as the precision of ``decimal``. Snapshots have only those of
-        tasks. If others lasted from call to call, a restored replica could compute with another precision.
+        The code starts with fresh context variables, such as the precision of ``decimal``, because snapshots store only
+        the variables of tasks. If others persisted across calls, a restored replica could diverge.
         """
         _current.append(self)
         try:
@@ -136,7 +137,7 @@ class CallContext:
             _current.pop()
 
     def __getstate__(self) -> tuple[None, dict[str, Any]]:
-        """Leave out what only the running call needs, if an object has stored its call. Random values are secret."""
+        """Omit the transient fields if an object has stored its call context. The random values are also secret."""
         left_out = "draws", "is_parked", "stage"
         return None, {name: getattr(self, name) for name in self.__slots__ if name not in left_out}
 
@@ -219,7 +220,7 @@ def key() -> str | int:
     info = call.effects.find_object(call.object_id)
     if info is None or not info.family:
         raise RuntimeError("concoord.key() works only in an object of a family: create it with keyed(), not remote().")
-    # A family itself runs the constructor only to learn what an unused object is like.
+    # The family itself runs the constructor only to build a prototype of an unused object.
     return "" if info.is_family else key_of(info.key_text)
 
 
@@ -243,7 +244,7 @@ def executing() -> CallContext | None:
 
 
 class Inside:
-    """Says which thread executes slots and reads."""
+    """Records which thread executes slots and reads, and is therefore sandboxed."""
 
     #: The thread's ident. It is 0 while that thread imports a module, and if there is no such thread.
     thread = 0
@@ -252,12 +253,12 @@ class Inside:
 
 
 def sandboxed_call() -> CallContext | None:
-    """Return the call that this thread executes. It takes its time and random numbers from the log."""
+    """Return the call that this thread is executing, if any. Its time and random numbers come from the log."""
     return executing() if Inside.thread == get_ident() else None
 
 
 def unpickling_user_code() -> None:
-    """Announce that a pickle names a class or function of a user's or a library's, whose code may be about to run."""
+    """Enter the ``UNPICKLING`` stage, because a pickle names user or library code that may be about to run."""
     if _current and not _current[-1].stage:
         _current[-1].begin_user_code(UNPICKLING)
 
@@ -286,7 +287,7 @@ class entered:  # noqa: N801  # Used as a function, like contextlib's own.
 
 @stored("Held")
 class Held(NamedTuple):
-    """A report on one grant that its holder has not given back yet."""
+    """A report on one grant that its holder has not released yet."""
 
     owner: Owner
     since_ns: int
@@ -297,7 +298,7 @@ class Held(NamedTuple):
 
 
 class Contention(NamedTuple):
-    """The calls that wait in a primitive until holders release. It serves the search for deadlocks."""
+    """The calls that wait in a primitive until its holders release. This is the input of deadlock detection."""
 
     #: The primitive whose holders they wait for.
     granter: Primitive
@@ -314,20 +315,19 @@ _P = TypeVar("_P", bound="Primitive")
 
 @stored("Primitive")
 class Primitive:
-    """Base class of everything that parks calls, or grants something that can be taken back, such as a lock.
+    """Base class of everything that parks calls, or makes revocable grants, such as a lock.
 
     The state machine calls the hooks that are defined here, always with a current ``CallContext``.
 
-    A primitive cannot be copied, because waiters and sessions refer to this very instance. Say that a method tried to
-    undo its changes by putting a copy in the primitive's place. Nobody would ever release what is held in the copy, and
-    no waiter would wake.
+    A primitive cannot be copied, because waiters and sessions refer to it by identity. If a method rolled back its
+    changes by replacing the primitive with a copy, the copy's grants would never be released, nor its waiters woken.
     """
 
     #: The id of the replicated object that created this primitive, or 0 if no object did.
     object_id = 0
-    #: The changes that a call has made before it waits here, for the error of a call that a timeout cancels.
+    #: For the error of a call that times out here: a sentence on the effects that the call has already had.
     _AFTER_CANCELLATION = ""
-    #: Whether ``_give_back`` may matter even when the primitive is as new, because it returns an item.
+    #: Whether ``_undo_grant`` can return an item, and so matters even while the primitive ``_is_as_new``.
     _GETS_ITEMS_BACK = False
 
     def __new__(cls: type[_P], *_: object, **__: object) -> _P:
@@ -362,11 +362,11 @@ class Primitive:
         return ()
 
     def _contention(self) -> Contention | None:
-        """Return what the waiting calls need from holders. None if no call waits, or if they wait for anybody."""
+        """Return what the waiting calls need from holders. None if no call waits, or none depends on a holder."""
         return None
 
     def _obstacle(self) -> tuple[Waiter, str] | None:
-        """Return a waiting call that no release can satisfy and that holds up later calls, with the reason; or None."""
+        """Return a waiter that no release can satisfy and that blocks later calls, with the reason; or else None."""
         return None
 
     def _timed_out(self, waiter: Waiter) -> Any:
@@ -380,7 +380,7 @@ class Primitive:
         """Handle a waiter that left the queue because its call was cancelled."""
 
     def _cut_short(self, waiter: Waiter) -> bool:
-        """End a wait early whose caller must have its lock again first. Return False if the call can be cancelled."""
+        """End a wait whose caller must reacquire its lock first. Return False if the call can simply be cancelled."""
         return False
 
     def _abandoned(self, waiter: Waiter) -> None:
@@ -398,12 +398,12 @@ class Primitive:
     def _would_hold(self, waiter: Waiter) -> bool:
         """Return whether the waiter's call waits to acquire something that must be released later, such as a lock.
 
-        When a Ray task ends, its calls for which this is True are cancelled. The task's other calls go on waiting.
+        When a Ray task ends, its calls for which this is True are cancelled. The task's other calls continue to wait.
         """
         return False
 
     def _outlives_caller(self, waiter: Waiter) -> bool:
-        """Return whether the waiter's method will begin, or go on, even if its caller ends."""
+        """Return whether the waiter's method will start, or continue, even if its caller ends."""
         return False
 
     def _give_back(self, grant: Any) -> None:
@@ -422,18 +422,19 @@ class Primitive:
         """
 
     def _may_poll(self) -> bool:
-        """Return whether ``_rings`` leads to code of the user's, which may set the next alarm, and so on for ever."""
+        """Return whether ``_on_alarm`` runs user code, which may set another alarm, and so on indefinitely."""
         return False
 
     def _rings(self, alarm: Alarm) -> None:
         """Handle an alarm of this primitive that is due."""
 
     def _is_as_new(self, new: Any) -> bool:
-        """Return whether no call could tell this primitive from ``new``, an unused one of the same class and arguments.
+        """Return whether this primitive is indistinguishable from ``new``, an unused one with the same arguments.
 
-        The object for a key of a family is dropped when this is True. The state machine asks after each slot in which
-        a method or a hook has run. A primitive that will be as new through time alone sets an alarm here, to be asked
-        again. A user's subclass does not inherit the answer, because it may have more state.
+        If so, a family (a keyed collection of objects) drops the key's object, which can be recreated on demand. The
+        state machine checks after each slot in which a method or a hook has run. A primitive that becomes unused
+        through time alone sets an alarm here to be checked again. A user's subclass may have more state, so does not
+        inherit this.
         """
         return False
 
@@ -447,7 +448,7 @@ def _copy_refusal(primitive: Primitive) -> str:
 
 @stored("Waiter")
 class Waiter:
-    """One parked call."""
+    """One parked call. ``note`` (a name saved in snapshots) is its payload, which only its primitive interprets."""
 
     __slots__ = (
         "deadline_ns",
@@ -501,7 +502,7 @@ class Waiters(Protocol):
 
 
 class AlwaysPicklable:
-    """A base for values that need no trial before they are kept. That of a ref would pickle all calls of its object."""
+    """Base of values that need no trial pickling at an await. Trying a ref would pickle all calls of its object."""
 
     __slots__ = ()
 
@@ -518,9 +519,9 @@ class KeepsTimes:
 
 @stored("Alarm")
 class Alarm(KeepsTimes):
-    """A point in ensemble time at which ``primitive._rings`` is called, whether or not a call waits.
+    """A point in ensemble time at which ``primitive._on_alarm`` is called, whether or not a call waits.
 
-    Set ``deadline_ns`` to None to turn the alarm off.
+    Set ``deadline_ns`` to None to cancel the alarm.
     """
 
     __slots__ = ("deadline_ns", "primitive")
@@ -537,9 +538,9 @@ class Alarm(KeepsTimes):
 
 @stored("RepeatedAlarm")
 class RepeatedAlarm(Alarm):
-    """The alarm of a timer or a sleep that no call has set, but code that an earlier deadline has woken.
+    """The alarm of a timer or sleep that was set not by a call, but by code that an earlier deadline has woken.
 
-    Such alarms can go on for ever, so they yield to calls (``replication.timer_turns``).
+    Such a chain of alarms can continue indefinitely, so calls have priority over it (``replication.timer_turns``).
     """
 
     __slots__ = ("delay_ns",)
@@ -551,10 +552,10 @@ class RepeatedAlarm(Alarm):
 
 @stored("Pin")
 class Pin(Alarm):
-    """An alarm that never rings. It marks a primitive that has a detached grant, which no session lists.
+    """An alarm that never fires. It marks a primitive that has a detached grant, which no session lists.
 
-    The state keeps track of its alarms through snapshots, upgrades and quarantines. So ``ps`` and ``delete`` can always
-    find the primitive by its pin, and its key does not count as idle.
+    The state tracks its alarms across snapshots, upgrades and quarantines. So ``ps`` and ``delete`` can always find the
+    primitive by its pin, and its key does not count as idle.
     """
 
     __slots__ = ()
@@ -564,7 +565,7 @@ class Pin(Alarm):
 
     @override
     def _shift_times(self, by_ns: int) -> None:
-        """Do nothing: never is the same in every ensemble."""
+        """Do nothing, since the deadline is infinite in every ensemble."""
 
 
 class Effects(Protocol):
@@ -581,9 +582,9 @@ class Effects(Protocol):
     def wall_ns(self) -> int:
         """The Unix time, which is the same on every replica. It may jump either way, so it measures no duration."""
 
-    #: Whether every replica runs the present code.
+    #: Whether the current code runs from the log, and so on every replica.
     is_in_log: bool = True
-    #: Whether the present call has an idempotency key.
+    #: Whether the current call has an idempotency key.
     is_idempotent: bool = False
     #: Seeds the generators of libraries, for the user code that a call is about to run.
     on_user_code: Callable[[CallContext], None]
@@ -598,25 +599,25 @@ class Effects(Protocol):
         """Return the ``Record.caches`` of an object."""
 
     def keeps_variable(self, variable: ContextVar[Any]) -> bool:
-        """Return whether the running object will have the same context variable after a snapshot."""
+        """Return whether a context variable keeps its identity when the running object is restored from a snapshot."""
 
     def can_snapshot(self, value: Any) -> bool:
         """Return whether a value can be pickled as state. Only the beginning of a large value is tried."""
 
     def seed(self, call: CallContext) -> bytes:
-        """Return the secret from which the random values of a call's present stage follow. Ask once for each stage.
+        """Return the secret seed for the random values of a call's current stage. Call this once per stage.
 
         The result is empty for a read outside the log, which may draw anything.
         """
 
     def hash_number(self, call: CallContext, obj: object) -> int | None:
-        """Return the number for an object that is hashed for the first time; None if other replicas do not hash it."""
+        """Draw the hash of an object that is hashed for the first time; None if other replicas do not hash it."""
 
     def may_write(self, read: CallContext) -> bool:
         """Return whether a ``@readonly`` method seems to write a file, or to change a value."""
 
     def changing(self) -> None:
-        """Announce that a primitive is about to change. Raises TypeError during a read."""
+        """Raise TypeError during a read. A primitive calls this before it modifies its state."""
 
     def random(self) -> Random:
         """Return a generator that draws the same numbers on every replica."""
@@ -625,16 +626,16 @@ class Effects(Protocol):
         """Return a fencing token that is greater than every token that the ensemble has issued before."""
 
     def new_ids(self, count: int) -> range:
-        """Return ``count`` consecutive numbers below 2**53 that no call has got before, here or in another ensemble."""
+        """Allocate ``count`` consecutive ids below 2**53 that are unique across calls and ensembles."""
 
     def alarm(self, primitive: Primitive, seconds: float) -> Alarm:
-        """Set an alarm that calls ``primitive._rings`` after ``seconds`` of ensemble time."""
+        """Set an alarm that calls ``primitive._on_alarm`` after ``seconds`` of ensemble time."""
 
     def pin(self, primitive: Primitive) -> Pin:
-        """Record that a primitive has a detached grant, until ``turn_off`` is called with the result."""
+        """Record that a primitive has a detached grant, until ``cancel_alarm`` is called with the result."""
 
     def turn_off(self, alarm: Alarm) -> None:
-        """Prevent an alarm from ringing."""
+        """Prevent an alarm from firing."""
 
     def parked(self, waiter: Waiter) -> None:
         """Record that the current call is now parked, as ``waiter``."""
@@ -643,22 +644,22 @@ class Effects(Protocol):
         """Return whether ``waiter`` is the real record of a parked call, and not a copy made with ``pickle``."""
 
     def answer(self, waiter: Waiter, result: Any) -> None:
-        """Answer the call of a waiter that was taken out of its queue."""
+        """Reply to the call of a waiter that was removed from its queue."""
 
     def changing_tasks(self) -> None:
-        """Do ``changing`` for a task or a callback of the event loop, which ``migrate`` may change too."""
+        """Like ``check_writable``, for a task or callback of the event loop, which ``migrate`` may also modify."""
 
     def tasks_of(self, object_id: int) -> Any:
         """Return the ``coroutines.tasks.Tasks`` of an object."""
 
     def schedule(self, callback: Any) -> None:
-        """Have a ``coroutines.loop.Callback`` run before the next command."""
+        """Schedule a ``coroutines.loop.Callback`` to run before the next command."""
 
     def run_callbacks(self) -> None:
         """Run the callbacks that are scheduled, now."""
 
     def begin_queued(self, queue: Any, call: Any) -> None:
-        """Take a call out of its ``coroutines.call_queue.CallQueue``, and execute it."""
+        """Remove a call from its ``coroutines.call_queue.CallQueue``, and execute it."""
 
     def call_ray(self, target: Any, args: tuple[Any, ...], kwargs: dict[str, Any], options: dict[str, Any]) -> Any:
         """Make an outgoing call of a task or of an actor's method, and return what its ``.remote()`` returns."""
@@ -679,18 +680,18 @@ class Effects(Protocol):
         """Return the ``outgoing.outbox.CallOutbox`` of an object."""
 
     def note_orders(self, object_id: int) -> None:
-        """Record that an object's outbox has something new for its dispatcher."""
+        """Record that an object's outbox has new requests for its dispatcher."""
 
     def load_result(self, object_id: int, ref_id: str, data: bytes) -> Any:
         """Unpickle a ref's result, with the classes of an object. Raises ``outgoing.refs.FatalResult``."""
 
     def store_result(self, object_id: int, method: str, key: CallKey, result: Any) -> None:
-        """Store the result of an async call that was suspended, for the repeats of its idempotency key."""
+        """Store the result of an async call that was suspended, for retries with the same idempotency key."""
 
     def granted(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:
         """Record a grant to a call.
 
-        If the call is cancelled before its reply is acknowledged, ``primitive._give_back(grant)`` undoes the grant.
+        If the call is cancelled before its reply is acknowledged, ``primitive._undo_grant(grant)`` is called.
         """
 
     def holds(self, scope: Scope, primitive: Primitive) -> None:
@@ -700,16 +701,16 @@ class Effects(Protocol):
         """Record that a scope no longer holds any grant of the primitive."""
 
     def has_task_ended(self, scope: Scope) -> bool:
-        """Return whether a scope is a Ray task that has lately ended, in a session that goes on."""
+        """Return whether a scope is a Ray task that has recently ended, in a session that is still open."""
 
     def released(self, since_ns: int) -> None:
         """Record for the metrics that a grant was released. ``since_ns`` is the ensemble time when it was granted."""
 
     def audit(self, call: CallContext, action: str) -> None:
-        """Have the leader log that a call has done this, such as "clear of Map, object 7"."""
+        """Have the leader write an audit line for a call's action, such as "clear of Map, object 7"."""
 
     def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool, kind: TextKind = TextKind.PLAIN) -> bool:
-        """Take what a call writes to a standard stream. Return False if it is for this replica's own console."""
+        """Capture what a call writes to a standard stream. Return False if it belongs on this replica's console."""
 
     def log_level(self, call: CallContext) -> int:
         """Return the ``OpenSession.log_level`` of the process that shows a call's output; 0 if there is none."""
@@ -727,13 +728,13 @@ class Effects(Protocol):
         """Return whether ``instance`` is the replicated object ``object_id`` itself."""
 
     def has_idle_ttl(self, object_id: int) -> bool:
-        """Return whether an object is that of a key, in a family with ``idle_ttl``."""
+        """Return whether an object belongs to a family with an ``idle_ttl``."""
 
     def settings_changed(self, object_id: int) -> None:
-        """Record that a call has set what the constructor sets, so that a family's ``configure`` does not undo it."""
+        """Record that a call has changed a constructor setting, so that a family's ``configure`` does not undo that."""
 
     def open_opaque(self, object_id: int, opaque: Any, *, for_good: bool = True) -> Any:
-        """Return the value in an ``OpaqueValue``, with the classes of the object.
+        """Unpickle the value in an ``OpaqueValue``, with the classes of the object.
 
-        With ``for_good`` it stays open from now on. Code that may change nothing always gets a copy.
+        With ``permanently``, the value stays unpickled from now on. Read-only code always gets a copy.
         """

@@ -1,18 +1,18 @@
-"""Let plain objects hash alike on every replica, so that a set of them has one order.
+"""Deterministic identity hashes, so that a set of plain objects iterates in the same order on every replica.
 
-Python hashes an object whose class has no ``__hash__`` by its address. On a replica, a user's class gets
-``hash_by_number`` instead. As in Java, an object draws a **number** at its first hash, and keeps it for life:
+By default, Python hashes an object by its address. Replicas instead inject ``hash_by_number`` into users' classes as
+``__hash__``. As in Java, an object draws a **number** when it is first hashed, and keeps that number for life:
 
 - The number comes from the log (``Effects.hash_number``). It need not be unique.
-- It is in a table beside the objects, so neither ``vars``, nor ``copy``, nor a result has it.
-- A pickle of replicated state gives it back before the object has its attributes, or is in any set.
-- A read that needs a new number goes through the log. It may keep the hash, in a ``defaultdict`` or a memo, and since
-  Python 3.14 every tuple does.
-- A read that seems to write a file or to change a value cannot be stopped half-way, so it hashes by the address.
-  If it has made the object a key in the state, that stays its number (``hash_keys_again``). Such a read has made this
-  replica differ anyway.
-- Other code that runs on one replica only, such as a comparison, draws none. There an object without a number hashes by
-  its address. That finds it in none of the state's sets, which is right: it has never been put into one.
+- It is stored in a side table, so it does not appear in ``vars``, in copies or in results.
+- Unpickling replicated state restores the number before the object gets its attributes or is added to a set.
+- A read that needs a new number is retried through the log, because it may store the hash, as in a ``defaultdict`` or a
+  memo. Since Python 3.14, every tuple caches its hash.
+- A read that appears to write a file or modify a value cannot be aborted half-way, so it hashes by address. If it has
+  made the object a key in the state, the address becomes the object's number (``rehash_keys``). Such a read has made
+  this replica diverge anyway.
+- Other code that runs on only one replica, such as a digest comparison, draws no numbers. There, an unnumbered object
+  hashes by address, and is not found in any set of the state. That is correct, since it was never added to one.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ from concoord_ray.runtime.context import CallContext, Primitive, executing
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import or_nothing
 
-#: These keep their addresses. They are keys in tables of our own, which are also used outside of the log.
+#: These types still hash by address, because they are keys in internal tables that are also used outside the log.
 _NEVER_NUMBERED = (type, Primitive)
-#: A search for keys ends at these, which lead all over the process, and after so many values that hold others.
+#: ``rehash_keys`` does not descend into these types, which reach the entire process, and stops after ``_MAX_SEARCHED``.
 _NOT_SEARCHED = (type, ModuleType, FunctionType, FrameType, CallContext)
 _MOST_SEARCHED = 2_000_000
 _MRO_WITHOUT_BASES = 2
 
 
 class _NumberEntry(weakref.ref[Any]):
-    """An object's number. The entry leaves the table when the object dies, before another can get its address."""
+    """An object's number. The entry is removed when the object dies, before its address can be reused."""
 
     __slots__ = ("number",)
     number: int
@@ -68,7 +68,7 @@ def are_numbers_in_use() -> bool:
 
 
 def give_number(obj: Any, number: int) -> None:
-    """Give an object a number, unless it has one, or its class inherits a hash, as it may after an upgrade."""
+    """Number an object, unless it already has a number or its class inherits a hash, as it may after an upgrade."""
     if identity(obj) not in _entries and _hashes_by_number(type(obj)):
         _add_entry(obj, number)
 
@@ -81,16 +81,16 @@ def _add_entry(obj: Any, number: int) -> None:
 
 
 def series(name: str) -> Iterator[int]:
-    """Return the endless numbers that follow from a name. Each has 30 bits, which keeps it small in a pickle."""
+    """Return an endless sequence of numbers, seeded by a name. Each has 30 bits, which keeps it small in a pickle."""
     checksum = zlib.crc32(name.encode(errors="replace"))
     return map(and_, map(hash, zip(repeat(checksum), count())), repeat(0x3FFFFFFF))
 
 
 class numbering:  # noqa: N801  # Used as a function, like ``entered``.
-    """Take the numbers from a named series for a ``with`` block, and not from the log.
+    """Draw numbers from a named series instead of from the log, for the duration of a ``with`` block.
 
-    This is for loading, which replicas do at different times. A class that arrives has no numbers for the objects in
-    its globals. All replicas that load the same bytes draw the same.
+    This is for loading a class, whose globals arrive without numbers. Replicas load classes at different times, but all
+    replicas that load the same bytes draw the same numbers.
     """
 
     def __init__(self, name: str) -> None:
@@ -102,11 +102,11 @@ class numbering:  # noqa: N801  # Used as a function, like ``entered``.
         return series(self._name)
 
     def __enter__(self) -> None:
-        """Begin the series."""
+        """Make this series the source of numbers."""
         _numberings.append(self)
 
     def __exit__(self, *_: object) -> None:
-        """Go back to the former source of numbers."""
+        """Restore the previous source of numbers."""
         _numberings.pop()
 
 
@@ -129,7 +129,10 @@ def hash_by_number(obj: Any) -> int:
 
 
 def first_hash(obj: Any, *, may_draw: bool = True) -> int:
-    """Return the hash of an object that has no number."""
+    """Hash an object that has no number yet, and draw a number for it if possible.
+
+    An inherited ``__hash__`` takes precedence. If no deterministic source of numbers is active, return the address.
+    """
     kind = type(obj)
     hidden = _hidden_hash(kind)
     if hidden is None:
@@ -157,8 +160,8 @@ def _can_have_numbers(kind: type) -> bool:
 
 
 def _hidden_hash(kind: type) -> Any:
-    """Return the ``__hash__`` that Python would have found in place of ours: ``str``'s for ``class A(Mixin, str)``."""
-    if len(kind.__mro__) == _MRO_WITHOUT_BASES:  # As most classes are.
+    """Return the ``__hash__`` that the injected method shadows in the MRO: ``str``'s for ``class A(Mixin, str)``."""
+    if len(kind.__mro__) == _MRO_WITHOUT_BASES:  # The common case.
         return object.__hash__
     is_past_ours = False
     for base in kind.__mro__[:-1]:
@@ -174,7 +177,11 @@ def _hidden_hash(kind: type) -> Any:
 
 
 def hash_keys_again(roots: list[Any]) -> None:
-    """Hash the keys of all dicts and sets among some values, and make all tuples forget the hashes that they keep."""
+    """Rehash the keys of all dicts and sets that are reachable from ``roots``, after clearing cached tuple hashes.
+
+    This runs after a read that has hashed objects by address. Hashing the keys again assigns those addresses as
+    permanent numbers (``ReadEffects.hash_number``), so that lookups still find the keys.
+    """
     found: dict[int, Any] = {}
     level = roots
     while level and len(found) < _MOST_SEARCHED:
@@ -197,7 +204,7 @@ def _kept_hash(a_tuple: tuple[Any, ...]) -> ctypes.c_ssize_t:
 
 
 def _can_clear_hashes() -> bool:
-    """Return whether tuples keep their hashes, and compute them anew once ``_kept_hash`` is cleared."""
+    """Probe whether tuples cache their hashes, and recompute them once ``_cached_hash`` is cleared."""
     probe = (type("Changing", (), {"__hash__": count().__next__})(),)
     first = hash(probe)
     if _kept_hash(probe).value != first:
@@ -215,15 +222,15 @@ _TUPLES_KEEP_HASHES = _can_clear_hashes()
 def make_numbered_class(
     make: Callable[..., Any], metaclass: Any, name: str, bases: tuple[type, ...], namespace: dict[str, Any], *more: Any
 ) -> Any:
-    """Create a user's class with cloudpickle's ``make``, and give it ``hash_by_number`` unless it inherits a hash.
+    """Create a user's class with cloudpickle's ``make``, and inject ``hash_by_number`` unless it inherits a hash.
 
-    The class has no attributes yet, since those may include sets of its instances. If it has a ``__hash__`` of its
-    own, that arrives with them, and replaces ours.
+    This must precede setting the class's attributes, which may include sets of its instances. A user-defined
+    ``__hash__`` is among those attributes, and then replaces the injected one.
     """
     if namespace.get("__slots__"):
         namespace = namespace | {"__slots__": _with_weakref(namespace["__slots__"], resolve_bases(bases))}
     cls = make(metaclass, name, bases, namespace, *more)
-    is_protocol = vars(cls).get("_is_protocol")  # It would demand a hash of all that it is matched with.
+    is_protocol = vars(cls).get("_is_protocol")  # ``__hash__`` would become a required member of the protocol.
     if cls.__hash__ is object.__hash__ and _can_have_numbers(cls) and not is_protocol:
         cls.__hash__ = hash_by_number
     elif cls.__hash__ is hash_by_number and _hidden_hash(cls) is None:  # As in ``class Settings(Mixin, dict)``.
@@ -232,10 +239,10 @@ def make_numbered_class(
 
 
 def _with_weakref(slots: Any, bases: tuple[Any, ...]) -> tuple[str, ...]:
-    """Return ``__slots__`` with which the instances of a plain class can have an ``_NumberEntry``."""
+    """Return ``__slots__`` that let a plain class's instances be weakly referenced, as ``_NumberEntry`` requires."""
     names = (slots,) if isinstance(slots, str) else tuple(slots)
     others = tuple(name for name in names if name != "__weakref__")
-    if any(base.__weakrefoffset__ for base in bases):  # Python refuses a second one.
+    if any(base.__weakrefoffset__ for base in bases):  # Python rejects a second ``__weakref__`` slot.
         return others
     is_plain = all(base.__hash__ is object.__hash__ for base in bases)
     return (*others, "__weakref__") if is_plain else names

@@ -33,7 +33,7 @@ def inspect(primitive: Primitive, awaiting_loss: Iterable[Waiter] = ()) -> Inspe
 
 
 def holder_report(held: Held) -> Holder:
-    """Return the report on one holder."""
+    """Describe one holder for ``inspect()``: its process, its call site, and how long it has held its grant."""
     owner = held.owner
     effects = current().effects
     site = owner.site or _UNKNOWN
@@ -55,7 +55,7 @@ def holder_report(held: Held) -> Holder:
 
 
 def waiter_report(waiter: Waiter) -> Waiting:
-    """Return the report on one waiting call."""
+    """Describe one waiting call for ``inspect()``: its process, its call site, and how long it has waited."""
     owner = waiter.owner
     effects = current().effects
     site = owner.site or _UNKNOWN

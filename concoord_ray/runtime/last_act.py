@@ -1,17 +1,17 @@
-"""Keep a method from going on past an operation of a primitive that has to wait.
+"""Enforce that a method calls a blocking operation of a primitive, such as a lock, only as a tail call.
 
-A primitive cannot pause the method that calls it. It parks the call, and returns ``PARKED`` at once. So in::
+A primitive cannot suspend the method that calls it. It parks the call in a wait queue and returns ``PARKED``. So in::
 
     self.lock.acquire()
     self.total += n
     self.lock.release()
 
-the second line would run without the lock, and the third would free another caller's. Waiting has to be a method's
-**last act**: each function between the ensemble and the primitive must return the operation's result.
+the second line would run without the lock, and the third would release another caller's grant. Every function between
+the state machine and the primitive must therefore return the operation's result.
 
-Before an operation has any effect, the functions here read the bytecode that follows each of those calls. Replicas have
-one version of Python, so they all find the same. A decorator may do anything before it returns the result, and gets the
-benefit of the doubt. For that case, a call that has begun to wait can do nothing more to a primitive.
+Before an operation has any effect, this module checks that by analysing the bytecode after each call on the stack. All
+replicas run the same Python version, so they agree. A decorator's wrapper may do anything before it returns the result,
+and is exempt. As a backstop, a parked call cannot perform further operations on a primitive.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ WHAT_TO_WRITE = (
     "To try without waiting, write acquire(blocking=False)."
 )
 
-#: The instructions that change nothing on the stack, or nothing that matters here.
+#: The instructions that have no relevant effect on the stack.
 _IDLE = frozenset({"NOP", "NOT_TAKEN", "EXTENDED_ARG", "POP_BLOCK"})
 _JUMPS = frozenset({"JUMP_FORWARD", "JUMP_ABSOLUTE", "JUMP_BACKWARD_NO_INTERRUPT"})
 #: The instructions that test whether the top of the stack is true.
 _TESTS = ("POP_JUMP", "JUMP_IF", "TO_BOOL", "UNARY_NOT")
-#: The instructions that leave no result on the stack.
+#: The instructions that push no result.
 _WITHOUT_RESULT = ("POP_", "STORE_", "DELETE_", "JUMP_")
 #: Python 3.10 has these in place of SWAP. Each moves the top of the stack down to this depth.
 _ROTATIONS = {"ROT_TWO": 1, "ROT_THREE": 2, "ROT_FOUR": 3}
@@ -58,8 +58,8 @@ class _Use(Enum):
 
 
 def check_is_last_act(call: CallContext, primitive: object) -> None:
-    """Raise TypeError unless the user's functions that have called an operation of a primitive return its result."""
-    if not call.stage:  # No code of a user's has begun.
+    """Raise TypeError unless every user function on the stack returns the result of the primitive's operation."""
+    if not call.stage:  # No user code has started.
         return
     for depth, frame in enumerate(_users_frames()):
         code = frame.f_code
@@ -75,9 +75,9 @@ def check_is_last_act(call: CallContext, primitive: object) -> None:
 
 
 def check_may_acquire(call: CallContext, primitive: object, timeout_s: float | None) -> None:
-    """Check an acquire even if it need not wait this time, so that the first test of a wrong method fails."""
+    """Check an acquire even if it need not wait this time, so that a faulty method fails without contention too."""
     if call.stage and timeout_s != 0:
-        call.effects.changing()  # A read gets its own error.
+        call.effects.changing()  # In a read, raise the more specific error first.
         check_is_last_act(call, primitive)
         check_has_caller(call)
 
@@ -92,7 +92,7 @@ def check_has_caller(call: CallContext) -> None:
 
 
 def check_may_change(call: CallContext, primitive: object, caller: FrameType) -> None:
-    """Raise TypeError if a call has begun to wait already, or if ``caller`` awaits the operation that it calls."""
+    """Raise TypeError if the call is already parked, or if the frame ``caller`` awaits the primitive's operation."""
     name = type(primitive).__name__
     if call.is_parked:
         raise TypeError(f"This call is already waiting, so it can do nothing more to a {name}. {WHAT_TO_WRITE}")
@@ -101,7 +101,7 @@ def check_may_change(call: CallContext, primitive: object, caller: FrameType) ->
 
 
 def _users_frames() -> Iterator[FrameType]:
-    """Yield the frames of the executing call that are not this package's, the innermost first."""
+    """Yield the executing call's stack frames, innermost first, omitting the frames of this package."""
     frame: FrameType | None = sys._getframe()
     while frame is not None and frame.f_code is not CallContext.run.__code__:
         if not _is_ours(frame):
@@ -114,7 +114,7 @@ def _is_ours(frame: FrameType) -> bool:
 
 
 def _may_be_wrapper(frame: FrameType) -> bool:
-    """Return whether a frame may run a decorator's wrapper. That is no method, and is given its function."""
+    """Guess whether a frame is a decorator's wrapper: a ``__call__``, or a non-method with a closure or a callable."""
     code, variables = frame.f_code, frame.f_locals
     if code.co_name == "__call__":
         return True
@@ -135,7 +135,7 @@ def _use_of_result(code: CodeType, offset: int, casts: tuple[str, ...] = ()) -> 
     instructions = list(dis.get_instructions(code))
     if casts:
         _blank_casts(instructions, casts)
-    # The offset may be that of a cache entry behind the instruction. Python 3.11 also makes some calls in PRECALL.
+    # The offset may point at an inline cache entry after the instruction. Python 3.11 also makes some calls in PRECALL.
     index = max(index for index, step in enumerate(instructions) if step.offset <= offset)
     if instructions[index].opname == "PRECALL":
         index += 1
@@ -143,7 +143,10 @@ def _use_of_result(code: CodeType, offset: int, casts: tuple[str, ...] = ()) -> 
 
 
 def _blank_casts(instructions: list[dis.Instruction], casts: tuple[str, ...]) -> None:
-    """Turn each ``cast(kind, value)`` into ``value``, which is all that it does. ``casts`` has its names."""
+    """Reduce each ``cast(kind, value)`` to ``value`` with NOPs, so that a cast does not hide a tail call.
+
+    ``casts`` lists the names by which the code may refer to ``typing.cast``.
+    """
     for index, call in enumerate(instructions):
         if call.opname not in ("CALL", "CALL_FUNCTION", "CALL_METHOD") or call.arg != 2:
             continue
@@ -157,13 +160,13 @@ def _blank_casts(instructions: list[dis.Instruction], casts: tuple[str, ...]) ->
 
 
 def _use_after(instructions: list[dis.Instruction], index: int) -> _Use:
-    """Return what is done with the value that the instruction at ``index`` leaves on the stack."""
+    """Classify how the result of the instruction at ``index`` is used: returned, awaited, dropped, or otherwise."""
     following = list(_path_after(instructions, index))
-    # ``coroutines.compiler`` writes an await as ``$frame.begin(call)``, and some calls as ``$support.name([call])``.
+    # ``coroutines.compiler`` rewrites an await to ``$frame.begin(call)``, and some calls to ``$support.name([call])``.
     receiver, method = _names_before_call(instructions, index)
     if receiver == "$support" and following[0].opname == "BUILD_LIST":
         following = list(dropwhile(lambda step: not step.opname.startswith("CALL"), following))[1:]
-    # It keeps the result of an await in ``$saved[key]``, from where the rest of the statement takes it.
+    # The compiler stores the result of an await in ``$saved[key]``, so follow the value to where it is loaded again.
     if len(following) > 2 and (following[0].argval, following[2].opname) == ("$saved", "STORE_SUBSCR"):
         loaded_at = _find_load_of_saved(instructions, index, key=following[1].argval)
         return _Use.DROPPED if loaded_at is None else _use_after(instructions, loaded_at)
@@ -180,7 +183,7 @@ def _path_after(instructions: list[dis.Instruction], index: int) -> Iterator[dis
     """Yield the instructions that run after the one at ``index``, if no conditional jump is taken."""
     index_at = {step.offset: index for index, step in enumerate(instructions)}
     index += 1
-    for _ in instructions:  # This bounds a loop.
+    for _ in instructions:  # The bound guards against a cycle of jumps.
         if index == len(instructions):
             return
         step = instructions[index]
@@ -207,7 +210,7 @@ def _names_before_call(instructions: list[dis.Instruction], index: int) -> tuple
 def _start_of_expression(instructions: list[dis.Instruction], end: int) -> int:
     """Return the index at which the expression begins that ends just before ``end``."""
     n_pushed = 0
-    while n_pushed < 1 and end:  # The instructions of an expression leave one value, and no shorter end of them does.
+    while n_pushed < 1 and end:  # An expression is the shortest suffix whose net stack effect is one value.
         end -= 1
         if (step := instructions[end]).opname not in _IDLE:
             n_pushed += dis.stack_effect(step.opcode, step.arg, jump=False)
@@ -217,8 +220,8 @@ def _start_of_expression(instructions: list[dis.Instruction], end: int) -> int:
 def _returns_top_of_stack(path: list[dis.Instruction]) -> bool:
     """Return whether these instructions return the value that is on top of the stack before them.
 
-    A ``return`` inside a ``with`` or a ``try`` keeps its value on the stack while the clean-up runs. So this counts the
-    values above that one.
+    A ``return`` inside a ``with`` or ``try`` leaves its value on the stack while the cleanup runs. So this simulates
+    the stack, and tracks in ``n_above`` how many values lie above the value of interest.
     """
     n_above = 0
     for step in _without_round_trip(path):
@@ -232,13 +235,13 @@ def _returns_top_of_stack(path: list[dis.Instruction]) -> bool:
         else:
             n_above += dis.stack_effect(step.opcode, step.arg, jump=False)
             n_results = 0 if op.startswith(_WITHOUT_RESULT) else 1
-            if n_above < n_results or op == "RETURN_CONST":  # The instruction has used the value up.
+            if n_above < n_results or op == "RETURN_CONST":  # The instruction has consumed the value.
                 return False
     return False
 
 
 def _without_round_trip(path: list[dis.Instruction]) -> list[dis.Instruction]:
-    """Leave out the first instructions if they store a variable and load it again, as in ``ok = ...; return ok``."""
+    """Strip a leading store and reload of one variable, so that ``ok = ...; return ok`` counts as a tail call."""
     if path and path[0].opname == "STORE_FAST_LOAD_FAST":  # Python 3.13 joins the two if they are in one line.
         stored, loaded = path[0].argval
         return path[1:] if stored == loaded else path

@@ -1,4 +1,7 @@
-"""Decorators for methods of replicated classes, such as ``readonly``, and the method flags that handles use."""
+"""Decorators for methods of replicated classes, such as ``readonly``, and the method flags that are derived from them.
+
+Handles and replicas use the flags to decide how to treat a call: whether it bypasses the log, may wait, and so on.
+"""
 
 from __future__ import annotations
 
@@ -166,11 +169,11 @@ def acquires(method: _F) -> _F:
 
 
 def undoable(method: _F) -> _F:
-    """Mark a method, such as ``put``, that has its whole effect at the moment when it returns a result.
+    """Mark a method, such as ``put``, that takes effect atomically at the moment when it returns a result.
 
-    It has none while it waits, or if it raises. Cancelling a call undoes the effect. Unlike other methods that may
-    wait, such a method accepts an idempotency key, and its exceptions do not use the key up. A call with a key cannot
-    be undone.
+    The method has no effect while it waits, or if it raises. Cancelling a call undoes the effect. Unlike other blocking
+    methods, it accepts an idempotency key, and an exception does not consume the key. A call with a key cannot be
+    undone.
     """
     setattr(method, _UNDOABLE, True)
     return blocking(method)
@@ -241,10 +244,10 @@ def _refuse_old_name(old: str, new: str) -> None:
 
 
 def stores(**shapes: Shape) -> Callable[[_C], _C]:
-    """Declare the parameters whose values a shipped class only stores, in all its methods that have them.
+    """Declare the parameters whose values a built-in class only stores, in every method that has those parameters.
 
-    The class gets them as bytes (see ``values.opaque_values``). It must return them through ``for_reader``, or
-    inside a record of ``protocol.payloads``, and look at them only through ``opened``.
+    The class receives the values still pickled (see ``values.opaque_values``). It must return them through
+    ``for_reader`` or inside a record of ``protocol.payloads``, and inspect them only through ``opened``.
     """
 
     def declare(cls: _C) -> _C:
@@ -262,25 +265,25 @@ def stored_shapes(cls: type) -> Mapping[str, Shape]:
 def awaits_loss(method: _F) -> _F:
     """Mark a blocking method that returns True once its caller has lost something, such as a lock.
 
-    If a client cannot renew its lease, no reply can reach it any more. The client then ends the call with True locally.
+    A client that cannot renew its lease cannot receive a reply either, so it completes the call locally with True.
     """
     setattr(method, _AWAITS_LOSS, True)
     return blocking(method)
 
 
 def by_receipt(method: _F) -> _F:
-    """Mark a method, such as ``ack``, to which callers send a delivery's receipt in place of the ``Delivery``.
+    """Mark a method, such as ``ack``, to which callers send a delivery's receipt instead of the ``Delivery``.
 
-    The delivery's item is left out: it may be large, or its consumer may have changed it so that it cannot be pickled.
+    This omits the delivery's item, which may be large, or which its consumer may have made unpicklable.
     """
     setattr(method, _BY_RECEIPT, True)
     return method
 
 
 def audited(method: _F) -> _F:
-    """Mark a method, such as ``clear``, that leaves a line in the leader's log, unless it raises or returns False.
+    """Mark a method, such as ``clear``, whose calls the leader audit-logs, unless they raise or return False.
 
-    That is only for a replicated object. The same call of an attribute inside a user's object is that object's affair.
+    This applies only if ``self`` is the replicated object itself, and not an attribute inside a user's object.
     """
 
     @wraps(method)
@@ -299,7 +302,7 @@ def audited(method: _F) -> _F:
 def in_caller(how: InCaller) -> Callable[[_F], _F]:
     """Mark a method that the handle implements in the caller's process, by calling other methods of the object.
 
-    The marked method gives only the signature and the docstring, and raises ``OnlyByHandle``.
+    The marked method supplies only the signature and the docstring, and raises ``OnlyByHandle``.
     """
 
     def mark(method: _F) -> _F:
@@ -312,9 +315,9 @@ def in_caller(how: InCaller) -> Callable[[_F], _F]:
 def with_block(
     enter: str, leave: str, *, grant: str = "", shared: tuple[str, ...] = (), reports_errors: bool = False
 ) -> Callable[[_F], _F]:
-    """Mark a method, such as ``holding``, whose result is for ``with``. ``BlockCalls`` describes the arguments.
+    """Mark a method, such as ``holding``, that returns a context manager which calls ``enter`` and then ``leave``.
 
-    The marked method's parameters are ``timeout``, and then keywords. All of them are passed to the method ``enter``.
+    The method's parameters, ``timeout`` and then keywords, are passed to ``enter``. See ``BlockCalls`` for the options.
     """
 
     def mark(method: _F) -> _F:
@@ -341,7 +344,7 @@ class OnlyByHandle(TypeError):
 
 
 def refuse_block(*_: object) -> NoReturn:
-    """Raise OnlyByHandle. It stands for a primitive's ``__enter__`` and the like, and is no method of its handle."""
+    """Raise OnlyByHandle. This is a primitive's ``__enter__`` and the like, which its handle must not expose."""
     raise OnlyByHandle
 
 
@@ -417,7 +420,11 @@ def positional_names(parameters: Iterable[Parameter]) -> tuple[str, ...]:
 
 
 def run_to_completion(coroutine: Any) -> Any:
-    """Run a coroutine that never suspends, and return its result. Return any other value unchanged."""
+    """Run a coroutine without an event loop, and return its result. Any other value is returned unchanged.
+
+    This is for ``@readonly`` methods and timer callbacks, which cannot wait. Raises TypeError if the coroutine
+    suspends.
+    """
     if type(coroutine) is not CoroutineType:
         return coroutine
     try:
@@ -439,8 +446,8 @@ def can_suspend(code: CodeType) -> bool:
 def method_flags(cls: type) -> dict[str, int]:
     """Return the flags of a class's public methods, properties and ``OPERATORS``, by name.
 
-    A class with ``acquire`` and ``release`` is treated as a lock, so these two methods need no ``@acquires`` or
-    ``@releases``. That does not hold if ``acquire`` is an async method that waits, since it works as in Ray then.
+    A class with ``acquire`` and ``release`` is treated as a lock, so these methods need no ``@acquires`` or
+    ``@releases``. The exception is an async ``acquire`` that awaits, which behaves as it would on a Ray actor.
     """
     members = {name: own_attribute(cls, name) for name in dir(cls)}
     functions = (function for member in members.values() for function in _functions_of(member))
@@ -457,7 +464,7 @@ def method_flags(cls: type) -> dict[str, int]:
     _mark_as_lock(methods, take="acquire", give_back="release")
     _mark_as_lock(methods, take="__enter__", give_back="__exit__")
     for name, flags in methods.items():
-        if flags & MethodFlag.GIVES_BACK:  # It does not wait, even if it takes ``_concoord_command``.
+        if flags & MethodFlag.GIVES_BACK:  # A release never waits, even if it has a ``_concoord_command``.
             methods[name] = flags & ~int(MethodFlag.PARKS)
     return methods
 
@@ -470,7 +477,7 @@ def _flags_of(method: Callable[..., Any]) -> MethodFlag:
     for mark, flag in _FLAGS.items():
         if getattr(method, mark, False) is not False:
             flags |= flag
-    # A read cannot wait, so an async one has to run to its end at once.
+    # A read cannot be suspended, so an async read has to run to completion at once.
     if not flags & MethodFlag.READONLY and any(can_suspend(function.__code__) for function in _functions_of(method)):
         flags |= MethodFlag.SUSPENDS | MethodFlag.PARKS
     return flags
@@ -481,7 +488,7 @@ def _mark_as_lock(methods: dict[str, int], *, take: str, give_back: str) -> None
     if take not in methods or give_back not in methods or methods[take] & MethodFlag.SUSPENDS:
         return
     methods[take] |= int(MethodFlag.TAKES | MethodFlag.PARKS)
-    if not methods[give_back] & MethodFlag.SUSPENDS:  # Such a method waits.
+    if not methods[give_back] & MethodFlag.SUSPENDS:  # A method with ``@releases`` must not wait.
         methods[give_back] |= int(MethodFlag.GIVES_BACK)
 
 
@@ -495,7 +502,7 @@ def _functions_of(member: Any) -> Iterator[FunctionType]:
 
 
 def check_names(cls: type, methods: Mapping[str, int]) -> None:
-    """Raise ConfigurationError if a method has the name of a handle's own attribute, and so could not be called."""
+    """Raise ConfigurationError if an attribute of every handle would shadow one of the class's methods."""
     for name, flags in methods.items():
         if (name == "name" or name.startswith("concoord_")) and not flags & MethodFlag.PROPERTY:
             raise ConfigurationError(

@@ -1,4 +1,8 @@
-"""The ``Effects`` for code that may change nothing, such as a ``@readonly`` method."""
+"""The ``Effects`` for code that must not modify the replicated state, such as a ``@readonly`` method.
+
+A read normally runs on the leader alone, outside the log. If it turns out to need a side effect, such as filling a
+cache or drawing an object's hash (``hash_numbers``), it is aborted with ``NeedsLog`` and retried through the log.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from concoord_ray.runtime.context import CallContext, Effects
 from concoord_ray.runtime.hash_numbers import hash_keys_again
 from concoord_ray.runtime.safe_repr import identity
 
-#: To copy more attributes than this would slow every read down.
+#: Copying more attributes than this would slow down every read.
 _MOST_ATTRIBUTES = 1000
 
 
@@ -28,7 +32,7 @@ def _refusal(action: str) -> Callable[..., NoReturn]:
 
 
 def _passed_on(name: str) -> Callable[..., Any]:
-    """Return a method for ``ReadOnlyEffects`` that changes nothing, and so asks the real effects."""
+    """Return a method for ``ReadOnlyEffects`` that delegates a side-effect-free query to the real effects."""
     return lambda self, *args: getattr(self._effects, name)(*args)
 
 
@@ -106,7 +110,7 @@ class ReadOnlyEffects(Effects):
 
 
 class NeedsLog(BaseException):
-    """Ends a read that has to store something. Its client sends the call again, as a command."""
+    """Aborts a read that has to store something. The client then retries the call through the log."""
 
 
 class ReadEffects(ReadOnlyEffects):
@@ -121,20 +125,20 @@ class ReadEffects(ReadOnlyEffects):
     _attributes: tuple[dict[str, Any], dict[str, Any]] | None = None
 
     def note_attributes(self, instance: Any) -> None:
-        """Remember the attributes of the object that is about to be read."""
+        """Save a shallow copy of an object's attributes before a read, so that ``end_read`` can roll them back."""
         if type(instance).__dictoffset__:
             attributes = object.__getattribute__(instance, "__dict__")
             if type(attributes) is dict and len(attributes) <= _MOST_ATTRIBUTES:
                 self._attributes = attributes, attributes.copy()
 
     def end_read(self) -> None:
-        """Forget the noted attributes. After NeedsLog, first put them back."""
-        # The second run would take a half-filled ``self.index`` for complete.
+        """Discard the saved attributes. If the read was aborted by NeedsLog, restore them first."""
+        # Otherwise the retry could mistake a half-filled ``self.index`` for a complete one.
         if self.needs_log and self._attributes is not None:
             attributes, before = self._attributes
             attributes.clear()
             attributes.update(before)
-        # A read's context may outlive it. A snapshot would see our reference, and take the ``__dict__`` for shared.
+        # A read's context may outlive it. A snapshot would see this reference, and treat the ``__dict__`` as shared.
         self._attributes = None
 
     @override
@@ -144,8 +148,9 @@ class ReadEffects(ReadOnlyEffects):
 
     @override
     def hash_number(self, call: CallContext, obj: object) -> int | None:
+        """Abort the read to retry it through the log, or if it may have side effects, let it hash by address."""
         if self.by_address is None:
-            # In the log, every replica would write the checkpoint. And a change would be left half-done here.
+            # Through the log, every replica would write the file. An abort would also leave a change half-done here.
             if not self._effects.may_write(call):
                 self.may_store()
             self.by_address = WeakValueDictionary()
@@ -156,6 +161,6 @@ class ReadEffects(ReadOnlyEffects):
         return None
 
     def keep_stored_hashes(self, roots: list[Any]) -> None:
-        """After the read, let the objects that it has made keys among these values keep their hashes for life."""
+        """After the read, make the addresses permanent hashes for the objects that it has stored as keys."""
         self._has_ended = True
         hash_keys_again(roots)

@@ -10,15 +10,15 @@ from typing import Any
 
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 
-#: A number that no other live object has. Users' objects and classes are told apart by identity, because comparing or
-#: hashing them may run user code. The builtin ``id`` is several times as slow in an executor: it calls the audit hook.
+#: Returns a number that no other live object has. Users' objects and classes are compared by identity, because ``==``
+#: and ``hash`` may run user code. Python's ``id`` is several times slower in an executor, as it calls the audit hook.
 identity: Callable[[object], int] = object.__hash__
 _module_of = vars(type)["__module__"].__get__
 _qualified_name_of = vars(type)["__qualname__"].__get__
 
 
 def memo_keeping(values: Iterable[object]) -> dict[int, Any]:
-    """Return a memo with which ``copy.deepcopy`` leaves these values uncopied. Its keys must be those of ``id``."""
+    """Return a memo that makes ``copy.deepcopy`` share these values instead of copying them. It must use ``id``."""
     return {id(value): value for value in values}
 
 

@@ -1,6 +1,7 @@
 """Describe the signatures of methods for processes that have a handle, but not the object's class.
 
-Such a process uses them for ``help(handle.method)``, and to find out how long a call may wait in its object.
+Such a process uses them for ``help(handle.method)``, and to find out how long a call may wait in its object. They are
+sent with the handle, in an ``About`` record. *Built-in* classes are this package's ``Lock``, ``Queue`` and so on.
 """
 
 from __future__ import annotations
@@ -41,9 +42,9 @@ def with_declarations(about: About, cls: type, methods: Mapping[str, int]) -> Ab
 
 
 def with_shipped_methods(cls: type, methods: dict[str, int], about: About) -> tuple[dict[str, int], About]:
-    """Return a class's ``methods`` and ``about``, with the methods that it inherits from a shipped class up to date.
+    """Return an object's method flags and ``About``, refreshed for the methods inherited from a built-in class.
 
-    An object outlives the release that created it, and a later release may give its shipped class more methods, or
+    An object outlives the release that created it, and a later release may add methods to its built-in class, or
     declare them differently.
     """
     shipped = next(filter(_is_shipped, cls.__mro__), None)
@@ -58,7 +59,7 @@ def with_shipped_methods(cls: type, methods: dict[str, int], about: About) -> tu
     waits = updated(about.waits, declared.waits)
     in_caller = updated(about.in_caller, declared.in_caller)
     stores = declared.stores if stored_shapes(cls) else {}
-    # These bits are the object's own, and are the same on all its methods. A user's subclass shares no locks.
+    # These bits describe the object, so all its methods have the same values. A user's subclass shares no locks.
     of_object = int(MethodFlag.IN_ORDER | MethodFlag.OUT_OF_ORDER | MethodFlag.SHARES_LOCKS)
     own_bits = next(iter(methods.values()), 0) & of_object
     flags = {name: bits & ~of_object | own_bits for name, bits in flags.items()}
@@ -86,9 +87,10 @@ def method_help(cls: type, methods: Iterable[str]) -> dict[str, Help]:
 
 
 def _help_of(cls: type, name: str) -> Help:
+    """Return a method's docstring and signature as plain text, which can be decoded without the class."""
     doc = _sendable(inspect.getdoc(own_attribute(cls, name)) or "")[:_DOC_CHARACTERS]
     if _is_shipped(_defining_class(cls, name)) and not _is_shipped(cls):
-        doc = doc.partition("\n")[0]  # Otherwise our docstrings would add kilobytes to each handle of a subclass.
+        doc = doc.partition("\n")[0]  # The full built-in docstrings would add kilobytes to each handle of a subclass.
     signature = callers_signature(cls, name)
     if signature is None:
         return Help(doc, None)
@@ -108,7 +110,7 @@ def callers_signature(cls: type, name: str) -> inspect.Signature | None:
     """Return a method's signature without ``self`` and ``_concoord_command``, None if it has no signature."""
     try:
         signature = read_signature(getter_of(own_attribute(cls, name)))
-    except (TypeError, ValueError):  # A builtin.
+    except (TypeError, ValueError):  # A function in C may have no signature.
         return None
     given = list(signature.parameters.values())
     has_receiver = not isinstance(inspect.getattr_static(cls, name, None), (staticmethod, classmethod))
@@ -144,7 +146,7 @@ def wait_parameters(cls: type, methods: Mapping[str, int]) -> dict[str, WaitPara
 
 
 def _stored_parameters(cls: type, methods: Iterable[str]) -> dict[str, tuple[StoredParameter, ...]]:
-    """Return, by method name, the parameters that the class has declared by ``@stores``."""
+    """Return, by method name, the ``@stores`` parameters, whose values a container stores without unpickling them."""
     shapes = stored_shapes(cls)
     if not shapes:
         return {}

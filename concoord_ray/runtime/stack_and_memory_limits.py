@@ -1,8 +1,8 @@
 """Make user code hit the recursion limit and the memory limit in the same way on all replicas.
 
-Replicas must agree on the outcome of user code, whichever process runs it. ``even_stack`` gives user code the same
-stack depth everywhere. ``is_out_of_memory`` distinguishes two kinds of MemoryError: one that every replica would raise,
-and one that only this process raises. After the second kind the process must stop.
+Replicas must agree on the outcome of user code, whichever process runs it. ``normalize_stack_limit`` gives user code
+the same stack depth everywhere. ``is_out_of_memory`` distinguishes a MemoryError that every replica would raise from
+one that only this process raises. After the second kind the process must stop.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class deep_stack:  # noqa: N801  # Used as a function. A generator would take lo
         sys.setrecursionlimit(max(self._before, PICKLE_DEPTH))
 
     def __exit__(self, *_: object) -> None:
-        """Go back to the former limit."""
+        """Restore the previous limit."""
         sys.setrecursionlimit(self._before)
 
 
@@ -74,7 +74,7 @@ def has_memory() -> bool:
 def is_out_of_memory(error: BaseException) -> bool:
     """Return whether ``error`` means that this process has run out of memory.
 
-    Such an error must not become the answer to a call, because other replicas may have had enough memory for the call.
+    Such an error must not become the reply to a call, because other replicas may have had enough memory for the call.
 
     The result is False for a MemoryError after which this process can still allocate memory. The call is then assumed
     to have asked for more than any machine has, and so to fail in the same way on all replicas.
@@ -83,7 +83,7 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def or_nothing(read: Callable[..., Any], *arguments: Any) -> Any:
-    """Return what ``read`` returns, or an empty list if it raises for another reason than a lack of memory."""
+    """Return ``read(*arguments)``, or an empty list if that raises. Running out of memory still propagates."""
     try:
         return read(*arguments)
     except BaseException as error:  # User code may raise anything.

@@ -71,7 +71,7 @@ class Timer(Primitive):
 
     @override
     def _may_poll(self) -> bool:
-        # A ``Map`` has a timer for the ``ttl`` of its items, which has to be on time.
+        # A ``Map``'s timer for the ``ttl`` of its items has to fire on time, so it is exempt from throttling.
         return getattr(self._callback, "__module__", "") != f"{PACKAGE}.objects.values"
 
     @override
@@ -85,7 +85,10 @@ class Timer(Primitive):
 
 
 def refuse_if_remote(callback: object, function: str, when: float) -> None:
-    """Raise TypeError for a handle's method or a Ray task as the callback of ``function``. Its call would only fail."""
+    """Raise TypeError if a timer's callback is a handle's method or a Ray task without ``.remote``.
+
+    Such a callback would fail only when the timer fires. ``function`` and ``when`` are for the error message.
+    """
     target = callback.func if isinstance(callback, partial) else callback
     if getattr(target, "__name__", "") == "aio":
         target = getattr(target, "__self__", None)

@@ -3,8 +3,8 @@
 Python's types cannot derive a handle's methods from a class, and mypy ignores what a class decorator returns. So to
 type checkers a handle is an instance of the class itself, whose marked methods have ``remote`` and ``aio``.
 
-The shipped objects are typed in the same way, so executors load this module, and it must not import ``api``. Instead it
-defines protocols that stand for the classes ``Method`` and ``ReplicatedClass`` of ``api``.
+The built-in objects are typed in the same way, so executors load this module, and it must not import ``api``. Instead
+it defines protocols that stand in for the classes ``Method`` and ``ReplicatedClass`` of ``api``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Read from a call's arguments how long it may wait in its object, by ``signatures.wait_parameters``."""
+"""Derive from a call's arguments how long it may block in its object, using ``signatures.wait_parameters``."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ LONGEST_TIMEOUT_S = 9223372036.0
 
 
 def longest_wait_s(info: ObjectInfo, method: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> float | None:
-    """Return for how long a call with these arguments waits in its object at most; None if there is no limit."""
+    """Return the maximum time that a call with these arguments blocks in its object, or None if there is no limit."""
     parameters = info.about.waits.get(method)
     if parameters is None:
         return None

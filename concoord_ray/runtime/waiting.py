@@ -1,14 +1,14 @@
 """Wait queues inside the replicated state. Primitives and async methods are built on them.
 
 A call that has to wait is **parked**: it occupies no thread and no slot, only a ``Waiter`` in a ``WaitQueue``. A later
-command (a release, a notify, a timer, the end of a session) takes the waiter out and answers the call.
+command (a release, a notify, a timer, the end of a session) removes the waiter and replies to the call.
 
 Invariants:
 
 - A waiter is in exactly one queue, or in each queue of one ``SeveralQueues``. The call's session also lists the waiter,
   by the call's seq.
 - When the waiting ends (by a wake-up, timeout, cancellation, expiry or deletion), the waiter leaves its queue and its
-  session at once. So nothing is granted to a call that has gone.
+  session atomically. So nothing is granted to a call that no longer waits.
 - Queues are in order of arrival in the log, so every replica wakes the same waiter.
 """
 
@@ -45,7 +45,7 @@ class Raised(NamedTuple):
 
 @dataclass(slots=True)
 class Shared:
-    """A result for many parked calls that are woken one after the other. It is encoded only for the first."""
+    """A result for many parked calls that are woken in succession. It is encoded only once."""
 
     result: Any
     #: The encoded result, once the first call was answered.
@@ -73,13 +73,13 @@ class WaitQueue:
     def park(self, primitive: Primitive, *, timeout_s: float | None = None, note: Any = None) -> Any:
         """Park the current call, and return ``PARKED``, which the call's method must return too.
 
-        ``timeout_s`` counts in ensemble time. Raises TypeError if the method would go on instead (``last_act``).
+        ``timeout_s`` is in ensemble time. Raises TypeError if the method would continue instead (``tail_calls``).
         """
         check_is_last_act(current(), primitive)
         return self.park_returned(primitive, timeout_s=timeout_s, note=note)
 
     def park_returned(self, primitive: Primitive, *, timeout_s: float | None = None, note: Any = None) -> Any:
-        """Do ``park`` without that check, for a call whose method has returned already, as an async one has."""
+        """Park an async or queued call. Its method is not running, so the tail-call check is skipped."""
         context = current()
         check_has_caller(context)
         now_ns = context.effects.time_ns
@@ -93,7 +93,7 @@ class WaitQueue:
         return PARKED
 
     def append(self, waiter: Waiter) -> None:
-        """Add a waiter that was taken from another queue to the end of this one."""
+        """Add a waiter, which may come from another queue, to the end of this queue."""
         waiter.queue = self
         self._waiters[waiter.session, waiter.seq] = waiter
 
@@ -102,7 +102,7 @@ class WaitQueue:
         return next(iter(self._waiters.values()), None)
 
     def turn(self) -> Waiter | None:
-        """Return the waiter that is next in line, without removing it, or None if no call waits.
+        """Return the waiter at the head of the queue, without removing it, or None if no call waits.
 
         A queue that was copied with ``pickle`` contains copies of waiters, which belong to no parked call. Unlike
         ``first``, this method removes such copies from the front of the queue.
@@ -114,15 +114,15 @@ class WaitQueue:
         return waiter
 
     def pop(self) -> Waiter | None:
-        """Take out and return the next waiter, None if nobody waits."""
+        """Remove and return the next waiter, or None if no call waits."""
         waiter = self.turn()
         if waiter is not None:
             self.remove(waiter)
         return waiter
 
     def take_if(self, is_wanted: Callable[[Waiter], bool]) -> Iterator[Waiter]:
-        """Take out and yield, one by one, the waiters for which ``is_wanted`` is true at the start."""
-        # A copy of a waiter belongs to no parked call, and is left alone (see ``turn``).
+        """Remove and yield, one by one, the waiters for which ``is_wanted`` is true at the start."""
+        # A copy of a waiter belongs to no parked call, and is skipped (see ``head``).
         wanted = [waiter for waiter in self if current().effects.waits(waiter) and is_wanted(waiter)]
         for waiter in wanted:
             self.remove(waiter)
@@ -134,7 +134,7 @@ class WaitQueue:
 
     @staticmethod
     def wake(waiter: Waiter, result: Any) -> None:
-        """Answer the call of a waiter that was taken out of its queue."""
+        """Reply to the call of a waiter that was removed from its queue."""
         current().effects.answer(waiter, result)
 
 

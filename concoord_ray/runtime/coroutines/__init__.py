@@ -1,30 +1,30 @@
 """Async methods: an event loop whose tasks are replicated state, so that a suspended call is in every snapshot.
 
-Say that a method runs ``await self.changed.wait()``:
+Suppose that a method runs ``await self.changed.wait()``:
 
-1. Calling the method gives an ordinary coroutine that has not begun. A ``Frame`` takes its place (``frames``).
-2. The frame runs a plain function, which the ``compiler`` has made from the method's ``source``. That function returns
-   at an await that has to wait. Called again, it skips to the same await.
-3. ``Condition.wait`` is asyncio's own, and becomes a frame in the same way. It asks the ``loop`` for a future.
-4. The call's task waits for that future, and the call is parked in a wait queue like any other (``tasks``).
-5. A later command sets the future. The state machine runs the loop's callbacks before it goes on to the next command
-   (``effects.async_calls``), and the task answers its call when it ends.
+1. Calling the method returns an ordinary, unstarted coroutine, which is replaced by a picklable ``Frame`` (``frames``).
+2. The frame runs a plain function that the ``compiler`` has generated from the method's ``source``. That function
+   returns at an await that has to wait. When called again, it skips to the same await.
+3. ``Condition.wait`` is asyncio's code, and becomes a frame in the same way. It asks the ``loop`` for a future.
+4. The call's task waits for that future, and the call is parked in a wait queue like any other call (``tasks``).
+5. A later command sets the future. The state machine runs the loop's callbacks before it continues with the next
+   command (``effects.async_calls``), and the task replies to its call when it ends.
 
-Between two steps a frame is only data: a number, and its variables (``kept_values``, ``iterators``, ``pickles``).
-None of Python's frames is kept. So a restored replica resumes a frame exactly as the others do, and a discarded copy
-runs no ``finally``. A value that no snapshot can hold becomes a TypeError: at the await if a quick search finds it
-(``kept_values``, ``refused_awaits``), and else after the next snapshot (``lost_values``).
+Between steps a frame is only data: the number of an await, and variables (``frame_values``, ``iterators``,
+``pickles``). No Python frame is retained. So a restored replica resumes a frame exactly as the other replicas do, and a
+discarded copy runs no ``finally``. An unpicklable value causes a TypeError: at the await if a quick search finds it
+(``frame_values``, ``refused_awaits``), and otherwise after the next snapshot (``lost_values``).
 
-A ``yield`` is one more place at which a frame stops, so ``generators`` last across an await, and ``@contextmanager``
-with them. A task also keeps its context variables (``contexts``).
+A ``yield`` is another kind of suspension point, so ``generators`` survive an await, and therefore so does
+``@contextmanager``. A task also retains its context variables (``contexts``).
 
-**The primitives are asyncio's own**, not classes of ours. They then have the fairness and the corner cases of the
-user's version of Python, a user's subclass works, and nothing in asyncio has to be patched, which matters in a local
-ensemble. The price is that their private fields are in snapshots. So an upgrade to another version of Python cancels
-all tasks (``upgrades``), and ``pickles`` supplies the fields that the new version has added.
+**Locks, events and queues are asyncio's classes**, not reimplementations. So they have the fairness and corner cases of
+the user's Python version, subclasses work, and asyncio needs no patches, which matters in a local ensemble. The price
+is that their private fields are in snapshots. So an upgrade to another version of Python cancels all tasks
+(``upgrades``), and ``pickles`` supplies the fields that the new version has added.
 
-Any other upgrade leaves a frame with the code that it began with (``upgrades``). It is refused if the new class lacks
-one of the frame's ``later_uses``.
+After any other upgrade, a frame continues with the code that it started with (``upgrades``). The upgrade is refused if
+the new class lacks a member that the frame may still use (``later_uses``).
 
 No maintained library pickles the frames of CPython 3.10 to 3.14, which is why there is a compiler here.
 """
@@ -52,8 +52,8 @@ if TYPE_CHECKING:
         with_dependants,
     )
 
-#: All that the state machine uses, with its modules. They are imported on first use, since importing asyncio would slow
-#: the start of every executor.
+#: The module of each name that the state machine uses. They are imported lazily, since importing asyncio would slow
+#: down the start of every executor.
 _MODULES = {
     "Callback": "loop",
     "running": "loop",
@@ -108,7 +108,7 @@ def __getattr__(name: str) -> Any:
 
 
 def is_task_or_pending_future(value: Any) -> bool:
-    """Return whether a value leads to one object's tasks, or will once it is awaited."""
+    """Return whether a value is a task or a pending future, which is tied to one object once it is awaited."""
     asyncio = sys.modules.get("asyncio")
     if asyncio is None or not issubclass(type(value), (asyncio.Future, sys.modules["_asyncio"].Future)):
         return False
@@ -116,7 +116,7 @@ def is_task_or_pending_future(value: Any) -> bool:
 
 
 def reducer_of(value: Any) -> Any:
-    """Return the reducer in ``pickles`` for a function, or for all values of this one's class; or else None."""
+    """Return ``pickles.reducer_of(value)``, but avoid importing asyncio for values that cannot need such a reducer."""
     kind = type(value)
     if kind is FunctionType and not str(value.__globals__.get("__name__")).startswith(_WITH_CALLBACKS):
         return None

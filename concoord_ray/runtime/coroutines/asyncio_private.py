@@ -1,8 +1,8 @@
-"""All that this package assumes about the private names of asyncio, and about CPython's coroutine objects.
+"""Every use that this package makes of asyncio's private names and of CPython's coroutine internals.
 
-``tests/runtime/coroutines`` checks it, by comparing our loop with asyncio's on each supported version of Python. For
-other versions there is ``failed_assumption``. A missing name must not break the import, which classes without asyncio
-need.
+The replicated event loop needs them to pickle futures and coroutines. ``tests/runtime/coroutines`` compares that loop
+with asyncio's on each supported Python version, and ``failed_assumption`` is a self-test for other versions. A missing
+name must not break this import, which classes without asyncio also need.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from concoord_ray.runtime.coroutines.contexts import kept_for
 
-# The classes in C. A library such as nest_asyncio rebinds asyncio's names to the pure-Python classes, at any moment.
+# The C classes. A library such as nest_asyncio may rebind asyncio's names to the pure-Python classes at any time.
 if TYPE_CHECKING:
     NativeFuture = asyncio.Future
     NativeTask = asyncio.Task
@@ -37,7 +37,7 @@ else:
 
 _asyncio: Any = asyncio
 
-#: Both implementations, for ``isinstance``. Only a local ensemble meets the second (``sandbox.asyncio_patches``).
+#: Both implementations, for ``isinstance``. Only a local ensemble encounters the second (``sandbox.asyncio_patches``).
 FUTURES: Any = NativeFuture, vars(asyncio.futures).get("_PyFuture", NativeFuture)
 TASKS: Any = NativeTask, vars(asyncio.tasks).get("_PyTask", NativeTask)
 
@@ -46,14 +46,14 @@ set_running_loop: Any = vars(asyncio).get("_set_running_loop")
 get_running_loop: Any = vars(asyncio).get("_get_running_loop")
 
 
-#: Whether the last ``Task.uncancel`` takes back a cancellation that was not raised yet.
+#: Whether the last ``Task.uncancel`` rescinds a cancellation that has not been raised yet.
 UNCANCEL_RESCINDS = sys.version_info >= (3, 13)
-#: Whether a coroutine that is closed before it has begun still refers to its arguments.
+#: Whether a coroutine that is closed before it has started still refers to its arguments.
 CLOSE_KEEPS_ARGUMENTS = (3, 12) <= sys.version_info < (3, 13, 1)
 
 
 def swap_current_task(loop: Any, task: Any) -> Any:
-    """Make ``asyncio.current_task()`` return ``task``, or None. Return what it returned before."""
+    """Make ``asyncio.current_task()`` return ``task``, which may be None. Return the previous current task."""
     if sys.version_info >= (3, 12):
         return _asyncio.tasks._swap_current_task(loop, task)
     before = _asyncio.tasks._current_tasks.pop(loop, None)
@@ -77,7 +77,7 @@ class FutureState(NamedTuple):
 
 
 def state_of(future: Any) -> FutureState:
-    """Read a future, without marking its exception as retrieved."""
+    """Return a future's private fields, for pickling or inspection, without marking its exception as retrieved."""
     callbacks = [callback for callback, _context in future._callbacks or ()]
     contexts = [kept_for(callback, context) for callback, context in future._callbacks or ()]
     return FutureState(
@@ -92,7 +92,7 @@ def state_of(future: Any) -> FutureState:
 
 
 def attributes_of(future: Any) -> dict[str, Any]:
-    """Return ``vars(future)``. Up to Python 3.11 a future has such a dict, but does not show it."""
+    """Return ``vars(future)``. Up to Python 3.11 a future has a ``__dict__``, but does not expose it."""
     attributes: dict[str, Any] = _dict_of(ctypes.py_object(future), None)
     return attributes
 
@@ -130,13 +130,13 @@ def is_as_completed(iterator: Any) -> bool:
 
 
 def forget_await(yielded: Any) -> None:
-    """Undo the mark that a future gets when a coroutine yields it to its task."""
+    """Clear the flag that a future sets when a coroutine yields it to its task, because no task will wait for it."""
     if asyncio.isfuture(yielded):
         yielded._asyncio_future_blocking = False
 
 
 def unstarted_frame(native: Any) -> FrameType | None:
-    """Return Python's frame of a coroutine or of either kind of generator. None if that has begun, or was closed."""
+    """Return the Python frame of a coroutine, generator or async generator, or None if it has started or is closed."""
     frame: FrameType | None = getattr(native, _FRAMES[type(native)])
     if frame is None:
         return None
@@ -163,7 +163,7 @@ ANEXT_WITH_DEFAULT: type = type(anext(_Exhausted(), None))
 
 
 def closure_of(native: Any) -> list[CellType]:
-    """Return the closure of a new coroutine or generator. Python shows the cells only to the garbage collector."""
+    """Return the closure of a new coroutine or generator. Python exposes the cells only to the garbage collector."""
     frame = getattr(native, _FRAMES[type(native)])
     count = len(frame.f_code.co_freevars)
     if not count:
@@ -173,7 +173,7 @@ def closure_of(native: Any) -> list[CellType]:
 
 
 def unwrapped(iterator: Any) -> Any:
-    """Return the coroutine or future whose ``__await__`` has returned ``iterator``. Return any other one unchanged."""
+    """Return the coroutine or future whose ``__await__`` returned ``iterator``, or else ``iterator`` itself."""
     if type(iterator).__name__ not in ("coroutine_wrapper", "FutureIter"):
         return iterator
     return next(part for part in gc.get_referents(iterator) if not isinstance(part, type))
@@ -188,12 +188,12 @@ def awaitable_in(coroutine: Any) -> Any:
 
 
 def children_of(future: Any) -> list[Any]:
-    """Return the futures that were given to ``gather``, if this is the future that it has returned."""
+    """Return the futures that were passed to ``gather`` if this is a ``gather`` future, and otherwise an empty list."""
     return future._children if type(future) is _asyncio.tasks._GatheringFuture else []
 
 
 def waits_for(future: Any) -> list[Any]:
-    """Return a future for each ``asyncio.wait`` that waits for this pending one. It is done when that wait ends."""
+    """Return the internal future of each ``asyncio.wait`` on this pending future. Each is done when its wait ends."""
     waits = []
     for callback in state_of(future).callbacks:
         if type(callback) is FunctionType and callback.__code__ in _asyncio.tasks._wait.__code__.co_consts:
@@ -203,7 +203,10 @@ def waits_for(future: Any) -> list[Any]:
 
 
 def woken_by(future: Any) -> list[Any]:
-    """Return what asyncio's callbacks on a future refer to, such as the future of a ``gather`` that waits for it."""
+    """Return the objects that asyncio's done callbacks on a future refer to, which are those that it may wake.
+
+    An example is the future of a ``gather`` that waits for this future. Callbacks from outside asyncio are ignored.
+    """
     woken: list[Any] = []
     for callback in state_of(future).callbacks:
         if getattr(getattr(callback, "func", callback), "__module__", None) != asyncio.gather.__module__:
@@ -224,15 +227,15 @@ def waking_callbacks(future: Any) -> list[Any]:
 
 
 def is_unretrieved(future: Any) -> bool:
-    """Return whether a future has an exception for which nobody has asked."""
+    """Return whether a future has an exception that has not been retrieved."""
     return bool(future._log_traceback)
 
 
-# The trial.
+# The self-test.
 
 
 class _IdleLoop:
-    """As much of a loop as a pending future needs. A real one would open sockets."""
+    """The minimal loop that a pending future needs. A real loop would open sockets."""
 
     def get_debug(self) -> bool:
         return False
@@ -243,7 +246,7 @@ class _IdleLoop:
 
 @functools.cache
 def failed_assumption() -> str:
-    """Try this module's functions. Return what fails with this Python, or "" if nothing does."""
+    """Self-test this module against the running Python. Return a description of what fails, or "" if all passes."""
     loop = _IdleLoop()
     try:
         outer = get_running_loop()
@@ -258,6 +261,7 @@ def failed_assumption() -> str:
 
 
 def _try_futures(loop: Any) -> dict[str, bool]:
+    """Exercise this module's helpers for futures, and return by name whether each works on this Python."""
     future = loop.create_future()
     future.add_done_callback(print)
     future.mark = 1
@@ -281,6 +285,7 @@ def _try_futures(loop: Any) -> dict[str, bool]:
 
 
 def _try_coroutines() -> dict[str, bool]:
+    """Exercise this module's helpers for coroutines and generators, and return by name whether each works."""
     outcomes: dict[str, bool] = {}
 
     def generate() -> Iterator[object]:
@@ -300,6 +305,6 @@ def _try_coroutines() -> dict[str, bool]:
 
 
 def tasks_in_group(value: Any, parent: Any) -> list[Any]:
-    """Return the unfinished tasks of a value if it is a ``TaskGroup`` that ``parent`` has entered, and else none."""
+    """Return the unfinished tasks of ``value`` if it is a ``TaskGroup`` that ``parent`` has entered, or else []."""
     is_group = type(value) is getattr(asyncio, "TaskGroup", None)  # Python 3.10 has none.
     return list(value._tasks) if is_group and value._parent_task is parent else []

@@ -1,15 +1,15 @@
-"""The queue of an object with ``max_concurrency``: the calls that have arrived, and may not begin yet.
+"""The admission queue of an object with ``max_concurrency``: calls that have arrived, but may not start yet.
 
 A call **counts** against the limit until its task ends. A read or a release does not count. It is queued only behind
-an earlier call of its own caller, and then passes everybody else's.
+earlier calls of the same session (its *line*), and overtakes the calls of all other sessions.
 
-``calls.queued_calls`` puts calls in, and executes them when their turn has come.
+``calls.queued_calls`` enqueues calls, and executes them when they are admitted.
 
 Invariants:
 
-- A queued call has had no effect. It is parked, unless its caller has gone.
-- If the first call may begin, a callback of the event loop is due that begins it. So a long queue takes turns with
-  other commands, and waits out a quarantine, as tasks do.
+- A queued call has had no effect. It is parked, unless its caller has ended.
+- If the first call may start, an event loop callback is scheduled to start it. So, like tasks, a long queue is
+  interleaved with other commands, and pauses while its object is quarantined.
 """
 
 from __future__ import annotations
@@ -32,21 +32,21 @@ from concoord_ray.runtime.waiting import WaitQueue
 @stored("QueuedCall")
 @dataclass(slots=True, eq=False)
 class QueuedCall:
-    """A call that has not begun."""
+    """A call that has not started."""
 
     command: Call
     counts: bool
-    #: Whether the method is marked ``@acquires``, so that the call ends with its caller.
+    #: Whether the method is marked ``@acquires``, so that the call is cancelled when its caller ends.
     takes: bool
-    #: The session whose later reads and releases wait for this call; 0 if none has to.
+    #: The session whose later reads and releases must wait for this call, or 0 for none.
     line: int
-    #: None once the caller has gone.
+    #: None once the caller has ended.
     waiter: Waiter | None = None
 
 
 @stored("CallQueue")
 class CallQueue(Primitive, Owned):
-    """The queued calls of one object, and the number of its calls that are under way."""
+    """The queued calls of one object, and the number of its calls that are in progress."""
 
     _AFTER_CANCELLATION = "This call was still queued, by max_concurrency, and has done nothing."
 
@@ -57,7 +57,7 @@ class CallQueue(Primitive, Owned):
         #: The object's ``max_concurrency``; 0 if an upgrade has lifted it.
         self._limit = limit
         self._n_under_way = n_under_way
-        #: The calls that count, in order of arrival. In front of them are the others that have nothing to wait for.
+        #: The calls that count, in order of arrival, preceded by non-counting calls that are first in their line.
         self.calls: OrderedDict[QueuedCall, None] = OrderedDict()
         #: The calls of each ``QueuedCall.line``, in order of arrival.
         self.lines: dict[int, OrderedDict[QueuedCall, None]] = {}
@@ -65,7 +65,7 @@ class CallQueue(Primitive, Owned):
 
     @property
     def is_full(self) -> bool:
-        """Whether as many calls are under way as may be."""
+        """Whether the number of calls in progress has reached the limit."""
         return 0 < self._limit <= self._n_under_way
 
     def add(self, call: QueuedCall) -> None:
@@ -78,7 +78,10 @@ class CallQueue(Primitive, Owned):
             self.lines.setdefault(call.line, OrderedDict())[call] = None
 
     def remove(self, call: QueuedCall) -> None:
-        """Forget a call that begins, or never will."""
+        """Dequeue a call that starts or is cancelled.
+
+        If the session's next call is a read or release, it has nothing left to wait for, so it moves to the front.
+        """
         self.calls.pop(call, None)
         if call.line:
             line = self.lines[call.line]
@@ -91,12 +94,12 @@ class CallQueue(Primitive, Owned):
         self._advance_soon()
 
     def set_limit(self, limit: int) -> None:
-        """Take up the limit of an upgrade. The calls that are under way go on, even if they are more."""
+        """Apply the limit of an upgrade. Calls in progress continue, even if they exceed the new limit."""
         self._limit = limit
         self._advance_soon()
 
     def note_task(self) -> None:
-        """Record that a call's task begins."""
+        """Record that a call's task has started."""
         self._n_under_way += 1
 
     def note_end(self) -> None:
@@ -136,7 +139,7 @@ class CallQueue(Primitive, Owned):
 
     @override
     def _abandoned(self, waiter: Waiter) -> None:
-        """Keep the call in its place without its caller, as a Ray actor does."""
+        """Leave the call queued without its caller, as a Ray actor does, unless the call acquires something."""
         if waiter.note.takes:
             self._gone(waiter)
         waiter.note.waiter = None

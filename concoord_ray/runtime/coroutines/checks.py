@@ -1,4 +1,8 @@
-"""Find the async code of a class for the decorator, and in that code the awaits that cannot work."""
+"""Static checks of async methods, which run in the user's process so that ``@replicated`` can reject a class early.
+
+Replicas recompile an async function from its source text to make it picklable while suspended (``compiler``). These
+checks find the functions for which that would fail, and yield the sentences of the error message.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ from concoord_ray.runtime.methods import can_suspend
 
 _PRIMITIVES = asyncio.Event, asyncio.Lock, asyncio.Condition, asyncio.Semaphore, asyncio.Queue
 _IN_A_TASK = "Do that in a function with @ray.remote, and write 'await task.remote(...)'"
-#: The tools that generate or rewrite functions, by a part of a name that they leave in the bytecode, with the remedy.
+#: Tools that rewrite functions: a telltale substring of a name in their bytecode, mapped to the tool and the remedy.
 _REWRITERS = {
     "beartype": ("beartype", "To exempt the method, put @typing.no_type_check directly above its def"),
     "TypeCheckMemo": (
@@ -44,7 +48,7 @@ _REWRITERS = {
 
 
 def async_functions(cls: type, is_users: Callable[[FunctionType], bool]) -> list[FunctionType]:
-    """Return the user's functions with async code among a class's methods, and among the functions that they name.
+    """Return the user-defined functions with async code among a class's methods and, transitively, their helpers.
 
     Other classes are left out, since they may have async methods that only callers use.
     """
@@ -73,7 +77,7 @@ def _named_by(function: FunctionType) -> Iterator[object]:
 def shared_primitives(cls: type, user_functions: Iterable[FunctionType]) -> Iterator[str]:
     """Yield a sentence for each primitive of asyncio that is a class attribute, or a variable of these functions.
 
-    Such a variable is stored with the code, where the tasks that wait in it cannot be.
+    Such a variable is stored with the code that all objects share, whereas a waiting task must belong to one object.
     """
     variables = {name: value for base in cls.__mro__ for name, value in vars(base).items()}
     for function in user_functions:
@@ -100,7 +104,7 @@ def shared_primitives(cls: type, user_functions: Iterable[FunctionType]) -> Iter
 
 
 def check_asyncio(cls: type) -> None:
-    """Raise ConfigurationError for a class that uses asyncio, if this Python's is not as we know it."""
+    """Raise ConfigurationError for a class that uses asyncio, if this process's asyncio has unexpected internals."""
     if failure := failed_assumption():
         advice = advice_on_patches(asyncio, asyncio.tasks) or "Update concoord_ray, or use an older Python."
         raise ConfigurationError(
@@ -110,7 +114,7 @@ def check_asyncio(cls: type) -> None:
 
 
 def with_its_file(function: FunctionType) -> CodeType:
-    """Return a function's bytecode. If ``%autoreload`` has added it to its module, name the module's file in it."""
+    """Return a function's bytecode, with its module's filename restored if ``%autoreload`` has set "<string>"."""
     code = function.__code__
     file = function.__globals__.get("__file__")
     if code.co_filename != "<string>" or not isinstance(file, str):
@@ -131,7 +135,7 @@ def _has_file(code: CodeType) -> bool:
 
 
 def edits(code: CodeType) -> Iterator[str]:
-    """Yield a sentence for each function in this bytecode that needs its text, but whose file has another."""
+    """Yield a sentence for each function in ``code`` that must be recompiled, but no longer matches its source file."""
     if not _has_file(code):
         return
     for part in nested_code(code):
@@ -147,7 +151,7 @@ def edits(code: CodeType) -> Iterator[str]:
 def refusals(user_functions: Iterable[FunctionType], *, uses_asyncio: bool) -> Iterator[str]:
     """Yield a sentence for each await in these functions that cannot work.
 
-    Without asyncio nothing can suspend a function. It then needs no source, and may have any construct.
+    Without asyncio nothing can suspend a function, so it needs no source and may use any construct.
     """
     for function in user_functions:
         for code in nested_code(function.__code__):
@@ -157,6 +161,7 @@ def refusals(user_functions: Iterable[FunctionType], *, uses_asyncio: bool) -> I
 
 
 def _refusals_of(code: CodeType, *, uses_asyncio: bool) -> Iterator[str]:
+    """Yield the reasons why one function cannot be suspended: a thread, missing source, or unsupported syntax."""
     linecache.checkcache(code.co_filename)
     source = attached_source(code) or read_source(code)
     if source is not None:
@@ -173,7 +178,7 @@ def _refusals_of(code: CodeType, *, uses_asyncio: bool) -> Iterator[str]:
 
 
 def without_source(functions: Iterable[FunctionType]) -> Iterator[str]:
-    """Yield a sentence for each of these functions that has an await and no file, and that no decorator has seen."""
+    """Yield a sentence for each of these functions that awaits, but has neither a file nor source already attached."""
     for function in functions:
         code = with_its_file(function)
         if can_suspend(code) and not (has_source(code) or _has_file(code) or read_source(code)):
@@ -187,7 +192,7 @@ def _no_source(code: CodeType) -> str:
 
 
 def _rewritten(code: CodeType) -> str:
-    """Return a sentence that names the tool whose work this bytecode is, or "" if it shows no known tool."""
+    """Return a sentence that names the tool that has rewritten this bytecode, or "" if no known tool has."""
     names = " ".join(name for part in nested_code(code) for name in (*part.co_names, *part.co_varnames))
     for mark, (tool, advice) in _REWRITERS.items():
         if mark in names and tool in sys.modules:

@@ -1,7 +1,7 @@
-"""Compile an async function into a plain function that returns at an await, and can be entered there again.
+"""Compile an async function into a resumable state machine: a plain function that returns at an await.
 
-Each await gets a number, in the order of the text. The compiled function is called with ``$at``: 0 to run from the
-start, or the number of the await at which it was suspended. It skips all that comes before that await::
+Unlike a coroutine, its state can be pickled into a snapshot. Awaits are numbered in source order. The compiled function
+takes ``$at``: 0 to start, or the number of the await to resume at, in which case it skips all earlier code::
 
     self.n += 1                  if not $at:
     await self.event.wait()          self.n += 1
@@ -13,18 +13,19 @@ start, or the number of the await at which it was suspended. It skips all that c
                                  if not $at:
                                      return self.n
 
-Nothing is left on Python's stack. The function's variables are cells that its frame owns. All else is in the dict
-``$saved``: the operands that were evaluated before an await, the iterator of a ``for``, the manager of a ``with``, the
-exception that is being handled. A statement without an await is left as it is. A comprehension with an await becomes a
-loop in a nested function, whose variables have cells such as ``x$3`` in the frame.
+Nothing is left on Python's stack. The function's variables are cells that its ``Frame`` owns. All temporaries are
+*saved values* in the dict ``$saved``: operands evaluated before an await, the iterator of a ``for``, the manager of a
+``with``, the exception being handled. A statement without an await is left unchanged. A comprehension with an await
+becomes a loop in a nested function, whose variables have cells such as ``x$3`` in the frame.
 
-``runtime.last_act`` knows these names with a ``$``, by which it sees what a method does with the result of a call.
+In the code templates, ``our_x`` stands for ``$x``, and upper-case names are placeholders. ``$support`` holds runtime
+helpers. ``runtime.tail_calls`` recognizes the ``$`` names when it analyses what a method does with a call's result.
 
 A generator is compiled in the same way. Each ``yield`` counts as an await, here and in ``syntax``.
 
-Snapshots have the numbers of awaits and of saved values, and the names of the variables. Every 1.x goes on with the
-tasks of earlier releases, so none of these may change. ``tests/formats/scenes`` has a task suspended in each construct,
-and ``tests/formats/frames`` pins the numbers for generated functions.
+Snapshots store the numbers of awaits and saved values, and the names of variables. Every 1.x release resumes the tasks
+of earlier releases, so none of these may change. ``tests/formats/scenes`` has a task suspended in each construct, and
+``tests/formats/frames`` pins the numbers for generated functions.
 """
 
 from __future__ import annotations
@@ -65,9 +66,9 @@ class AwaitSite(NamedTuple):
     """One await of a function."""
 
     line: int
-    #: The keys in ``$saved`` that are needed after it.
+    #: The keys in ``$saved`` that are live after the await.
     saved: frozenset[int]
-    #: The variables that the text after it reads before it assigns to them.
+    #: The variables that the source after the await reads before assigning to them.
     read_later: frozenset[str]
     #: Whether it is in an ``except`` or a ``finally``, or ends an ``async with``.
     is_cleanup: bool
@@ -87,7 +88,7 @@ class Program(NamedTuple):
 
 
 def program_for(source: AsyncSource, original: CodeType) -> Program:
-    """Return the program for an async function, whose own bytecode is ``original``. Raises Unsupported."""
+    """Return the program for an async function whose original bytecode is ``original``. Raises Unsupported."""
     step, sites, looped, _ = compile_program(source)
     shared = original.co_cellvars + original.co_freevars
     unshared = tuple(name for name in original.co_varnames if name in step.co_freevars and name not in shared)
@@ -104,6 +105,7 @@ def compile_program(source: AsyncSource) -> Program:
 
 
 def _compile_program(source: AsyncSource, *, guards_loops: bool) -> Program:
+    """Run the compiler's passes. ``guards_loops`` wraps each ``for`` in a ``try`` that drops its iterator on exit."""
     function = source.parse()
     variables = local_variables(function) | set(source.free_variables)
     resumable_results = ResumableResults(function)
@@ -111,7 +113,7 @@ def _compile_program(source: AsyncSource, *, guards_loops: bool) -> Program:
     rewriter.generic_visit(function)
     compiler = _Statements(function, guards_loops=guards_loops)
     step = step_function("step", compiler.block(function.body), variables, rewriter.globals, function)
-    # These two come last, so that they have no part in the numbering.
+    # These two passes come last, so that they do not affect the numbering.
     resumable_results.generic_visit(step)
     ComprehensionScopes(step, compiler.comprehension_loops, variables, source.class_name).generic_visit(step)
     try:
@@ -122,7 +124,10 @@ def _compile_program(source: AsyncSource, *, guards_loops: bool) -> Program:
 
 @functools.lru_cache(maxsize=256)
 def bare_yields(source: AsyncSource) -> dict[int, int]:
-    """Return, by their lines, the numbers of the yields at which Python's own frame has nothing but its variables."""
+    """Map line to number for each yield at which a native generator's only state is its variables.
+
+    A native generator that is suspended at such a yield can still be converted to a ``Frame``.
+    """
     sites = compile_program(source).sites
     lines = [site.line for site in sites.values()]
     tries: list[Any] = [node for node in ast.walk(source.parse()) if hasattr(node, "finalbody")]
@@ -132,15 +137,15 @@ def bare_yields(source: AsyncSource) -> dict[int, int]:
 
 
 def compile_original(source: AsyncSource) -> CodeType:
-    """Return bytecode that is as good as the async function's own, with its source attached."""
+    """Recompile an async function to bytecode that is equivalent to the original, with its source attached."""
     code = compile_inside(source.parse(), source.free_variables, source)
     return code.replace(co_consts=(*code.co_consts, source.as_constant()))
 
 
 def _with_constants_of(original: CodeType, code: CodeType, source: AsyncSource) -> CodeType:
-    """Give compiled code the source lines of the original, and the original's bytecode for its nested functions.
+    """Attach the source lines to compiled code, and substitute the original bytecode for its nested functions.
 
-    Snapshots know that bytecode by name, so a stored lambda can be loaded by another version of Python.
+    Snapshots refer to the original bytecode by name, so that another version of Python can load a stored lambda.
     """
     originals = _nested_functions(original)
     twins: dict[CodeType, CodeType] = {}
@@ -162,9 +167,10 @@ def _with_constants_of(original: CodeType, code: CodeType, source: AsyncSource) 
 
 
 def _nested_functions(code: CodeType) -> dict[tuple[Any, ...], list[CodeType]]:
-    """Sort the functions inside another into lists of those that look alike, each in the order of the text.
+    """Group the functions nested in ``code`` by name and variables, to match them up between two compilations.
 
-    Line numbers cannot identify them: ``%autoreload`` has its own. Nor can all their variables: pytest adds some.
+    Each group is in source order. Line numbers cannot be the key, because ``%autoreload`` changes them. Nor can all
+    local variables, because pytest adds some.
     """
     _, *inner = nested_code(code)
     alike: dict[tuple[Any, ...], list[CodeType]] = {}
@@ -175,7 +181,7 @@ def _nested_functions(code: CodeType) -> dict[tuple[Any, ...], list[CodeType]]:
 
 
 def _has_own_line(code: CodeType, alike: list[CodeType]) -> bool:
-    """Return whether a function can be told from those that look like it. Two lambdas on one line cannot."""
+    """Return whether a function's line distinguishes it from its look-alikes, unlike two lambdas on one line."""
     return [other.co_firstlineno for other in alike].count(code.co_firstlineno) == 1
 
 
@@ -184,7 +190,7 @@ class _SavedValue(ast.Subscript):
 
 
 class _SuspendingReturn(ast.Return):
-    """The ``return`` at an await, as opposed to one of the user's."""
+    """The generated ``return`` that suspends at an await, as opposed to a ``return`` in the source."""
 
 
 class _Emitter:
@@ -194,14 +200,14 @@ class _Emitter:
         self.sites: dict[int, AwaitSite] = {}
         self._block: list[Any] = []
         self._n_saved = 0
-        #: The keys of the saved values that the statements around the present one need.
+        #: The keys of the saved values that the enclosing statements still need.
         self._needed: list[int] = []
         self._mentions = mentions(function)
         self._is_cleanup = False
 
     @contextmanager
     def _collecting(self) -> Iterator[list[Any]]:
-        """Put what is emitted in the block into a new list."""
+        """Redirect the statements that are emitted inside the ``with`` block into a new list."""
         outer = self._block
         self._block = []
         yield self._block
@@ -209,7 +215,7 @@ class _Emitter:
 
     @contextmanager
     def _own_values(self) -> Iterator[None]:
-        """Let the values that are saved in the block be forgotten after it."""
+        """Limit the lifetime of the saved values that are allocated inside the ``with`` block to that block."""
         count = len(self._needed)
         yield
         del self._needed[count:]
@@ -221,16 +227,16 @@ class _Emitter:
         return ast.copy_location(_SavedValue(**dict(ast.iter_fields(parts))), parts)
 
     def _emit(self, template: str, at: ast.AST, **parts: Any) -> None:
-        """Add statements without an await. A function that is resumed skips them."""
+        """Emit statements without an await, guarded so that a resumption skips them."""
         self._block += statements("if not our_at: BODY", at, BODY=statements(template, at, **parts))
 
     def _emit_waiting(self, template: str, at: ast.AST, **parts: Any) -> None:
-        """Add a statement that has the latest awaits in it. A function that is resumed at a later await skips it."""
+        """Emit a statement that contains the latest awaits, guarded so that a resumption at a later await skips it."""
         body = statements(template, at, **parts)
         self._block += statements("if our_at <= LAST: BODY", at, LAST=len(self.sites), BODY=body)
 
     def _emit_if(self, test: ast.expr, body: list[Any], last_in_body: int, orelse: list[Any]) -> None:
-        """Add an ``if``. A resumption takes the branch that has its await, since the test's value may have changed."""
+        """Emit an ``if``. A resumption takes the branch that contains its await, since the test may have changed."""
         template = """
             if our_at <= LAST if our_at else TEST: BODY
             else: ORELSE
@@ -238,7 +244,10 @@ class _Emitter:
         self._emit_waiting(template, test, TEST=test, LAST=last_in_body, BODY=body, ORELSE=orelse)
 
     def _emit_await(self, begin: str, resume: str, operand: ast.expr | None, at: ast.expr) -> _SavedValue:
-        """Add a place at which the frame may stop. ``begin`` and ``resume`` are the calls of the frame's methods."""
+        """Emit a numbered suspension point, and return the saved value that receives its result.
+
+        ``begin`` and ``resume`` are the source of the ``Frame`` method calls for the first entry and for a resumption.
+        """
         end = at.end_lineno or 0, at.end_col_offset or 0
         # The first mention of a name after the await decides whether its value is still needed.
         is_read = {name: reads for line, column, name, reads in reversed(self._mentions) if (line, column) >= end}
@@ -264,13 +273,13 @@ class _Emitter:
 
 
 class _Expressions(_Emitter):
-    """Takes the awaits out of expressions, and keeps the order of evaluation."""
+    """Hoists the awaits out of expressions, preserving the order of evaluation."""
 
     def __init__(self, function: FunctionNode) -> None:
         super().__init__(function)
         #: For the outermost loop of each comprehension: the keys of its variables in ``Frame.cells``.
         self.comprehension_loops: dict[ast.AST, dict[str, str]] = {}
-        #: The same for all comprehensions around the present statement.
+        #: The merged keys of all comprehensions that enclose the current statement.
         self._cell_keys: dict[str, str] = {}
 
     def _statement(self, node: ast.stmt) -> None:
@@ -282,7 +291,7 @@ class _Expressions(_Emitter):
             self._statement(statement)
 
     def _value(self, node: Any) -> Any:
-        """Emit the awaits in an expression, and return an expression without any, for what is left to evaluate."""
+        """Hoist an expression's awaits into emitted statements, and return the await-free expression that remains."""
         if not awaits(node):
             return node
         if isinstance(node, (ast.Await, ast.Yield, ast.YieldFrom)):
@@ -304,7 +313,8 @@ class _Expressions(_Emitter):
         return node
 
     def _stop(self, node: ast.Await | ast.Yield | ast.YieldFrom) -> _SavedValue:
-        # The frame takes the operand over, so the values that it was computed from need not outlast the await.
+        """Emit the suspension point of an ``await``, ``yield`` or ``yield from``, and return its saved result."""
+        # The frame takes ownership of the operand, so the temporaries that computed it need not outlive the await.
         with self._own_values():
             operand = self._value(node.value)
         if isinstance(node, ast.Await):
@@ -315,7 +325,7 @@ class _Expressions(_Emitter):
         return self._emit_await("yield_from(OPERAND)", "yield_from(OPERAND)", iterator, node)
 
     def _save(self, node: Any) -> Any:
-        """Evaluate an expression now, and return one that gives the same value later."""
+        """Emit code that evaluates an expression now, and return an expression that reads the value after an await."""
         node = self._value(node)
         if isinstance(node, (_SavedValue, ast.Constant)):
             return node
@@ -333,7 +343,10 @@ class _Expressions(_Emitter):
         return node
 
     def _operands(self, node: ast.AST) -> None:
-        """Replace the operands of a node, so that those before its last await are evaluated before that."""
+        """Rewrite a node's operands in place, saving those before its last await to preserve the evaluation order.
+
+        In ``f(a(), await b())``, ``a()`` has to run before the await, and its result has to survive the suspension.
+        """
         operands = [child for child in ast.iter_child_nodes(node) if isinstance(child, (ast.expr, ast.keyword))]
         unpacked = []
         if isinstance(node, ast.Dict):  # The tree has all keys before all values, but Python evaluates pair by pair.
@@ -351,7 +364,7 @@ class _Expressions(_Emitter):
             setattr(node, field, new)
 
     def _conditional(self, node: ast.BoolOp | ast.IfExp) -> _SavedValue:
-        """Compile ``and``, ``or`` and ``if else`` as statements, since they skip the awaits of some operands."""
+        """Compile ``and``, ``or`` and ``if else`` as ``if`` statements, so that short-circuiting can skip awaits."""
         result = self._new_saved(node)
         if isinstance(node, ast.IfExp):
             template = """
@@ -375,7 +388,7 @@ class _Expressions(_Emitter):
         return self._conditional(ast.copy_location(ast.BoolOp(ast.And(), [first, rest]), node))
 
     def _comprehension(self, node: Any) -> _SavedValue:
-        """Compile a comprehension as nested loops that fill a saved list, set or dict."""
+        """Compile a comprehension with an await as nested loops, and return the saved container that they fill."""
         result = self._new_saved(node)
         keys = {name: f"{self._cell_keys.get(name, name)}${self._n_saved}" for name in sorted(loop_variables(node))}
         if isinstance(node, ast.DictComp):
@@ -401,7 +414,7 @@ class _Statements(_Expressions):
     """Compiles statements. The method ``_compile_for`` handles an ``ast.For`` with an await in it, and so on."""
 
     def __init__(self, function: FunctionNode, *, guards_loops: bool) -> None:
-        """Without ``guards_loops``, a loop that an exception ends keeps its iterator until the frame next stops."""
+        """Without ``guards_loops``, a loop that exits by an exception retains its iterator until it next suspends."""
         super().__init__(function)
         self._guards_loops = guards_loops
 
@@ -430,21 +443,21 @@ class _Statements(_Expressions):
             compile_statement(node)
 
     def _compile_expr(self, node: ast.stmt) -> None:
-        """Emit the statement's awaits first. What is left has none, and so stays as it is."""
+        """Hoist the statement's awaits, and then emit the await-free remainder unchanged."""
         self._operands(node)
         self._statement(node)
 
     _compile_return = _compile_raise = _compile_expr
 
     def _compile_assert(self, node: ast.Assert) -> None:
-        """Compile it as an ``if``, since the message is evaluated only on failure, and nothing is under ``-O``."""
+        """Compile ``assert`` as an ``if``, so that its message runs only on failure, and ``-O`` skips it."""
         failing = ast.copy_location(ast.Assert(ast.Constant(value=False), node.msg), node)
         if awaits(node.msg):
             failing = statements("raise our_support.AssertionError(TEXT)", node, TEXT=node.msg)[0]
         self._expand("if __debug__ and not TEST: FAIL", node, TEST=node.test, FAIL=[failing])
 
     def _compile_assign(self, node: ast.Assign) -> None:
-        """Evaluate the value before the targets, as Python does. So it has to be saved if a target awaits."""
+        """Compile an assignment. Python evaluates the value first, so it has to be saved if a target awaits."""
         if not awaits(*node.targets):
             node.value = self._value(node.value)
             self._statement(node)
@@ -456,7 +469,7 @@ class _Statements(_Expressions):
             self._emit("TARGET = VALUE", node, TARGET=self._value(target), VALUE=value)
 
     def _compile_augassign(self, node: ast.AugAssign) -> None:
-        """Read the target before the await, as Python does."""
+        """Compile ``x += await y``. As in Python, the target is read, and so saved, before the await."""
         target = node.target
         if not isinstance(target, ast.Name):
             target.value = self._save(target.value)
@@ -476,7 +489,7 @@ class _Statements(_Expressions):
         self._emit_if(test, body, last_in_body, self.block(node.orelse))
 
     def _compile_match(self, node: ast.Match) -> None:
-        """Let the ``match`` only choose a case, whose body follows as an ``if``. A resumption must not match again."""
+        """Compile ``match`` to record only the chosen case, with the bodies as ``if``s. Resuming must not rematch."""
         if awaits(*(case.guard for case in node.cases)):
             raise Unsupported("an await in the guard of a case", node.lineno)
         node.subject = self._value(node.subject)
@@ -489,8 +502,8 @@ class _Statements(_Expressions):
             self._expand("if CHOSEN == INDEX: BODY", node, CHOSEN=chosen, INDEX=index, BODY=body)
 
     def _compile_while(self, node: ast.While) -> None:
-        """Let a resumption enter the body without the test, which may have become false since it was passed."""
-        # An await becomes statements, so such a test moves into the body. Its ``break`` would skip an ``else``.
+        """Compile ``while``. A resumption enters the body without the test, which may have become false meanwhile."""
+        # A test with an await becomes statements, so it moves into the body. Its ``break`` would skip the ``else``.
         if awaits(node.test):
             template = """
                 IS_OVER = False
@@ -514,7 +527,10 @@ class _Statements(_Expressions):
 
     @contextmanager
     def _iterating(self, node: ast.For | ast.AsyncFor, function: str) -> Iterator[_SavedValue]:
-        """Give the loop in the block its iterator. Drop that when the loop is left, which closes a generator."""
+        """Emit a saved iterator around the loop that is compiled in the ``with`` block, and yield that saved value.
+
+        ``function`` is "iter" or "aiter". The iterator is dropped when the loop exits, which closes a generator.
+        """
         with self._own_values():
             items = self._value(node.iter)
         iterator = self._new_saved(node)
@@ -536,9 +552,9 @@ class _Statements(_Expressions):
             self._emit("ITERATOR = None", node, ITERATOR=iterator)
 
     def _compile_for(self, node: ast.For) -> None:
-        """Compile it as a ``while``, since Python's ``for`` keeps its iterator on the stack.
+        """Compile ``for`` as ``while``, since a native ``for`` keeps its iterator on the stack, which is not saved.
 
-        ``$support`` marks the end, because no iterator of a user's can yield it.
+        ``$support`` serves as the end sentinel, because no user's iterator can yield it.
         """
         template = """
             while (our_item := our_support.next(ITERATOR, our_support)) is not our_support:
@@ -550,7 +566,7 @@ class _Statements(_Expressions):
             self._expand(template, node, ITERATOR=iterator, TARGET=node.target, BODY=node.body, ORELSE=node.orelse)
 
     def _compile_asyncfor(self, node: ast.AsyncFor) -> None:
-        """Spell the statement out, as in PEP 492, so that its hidden await gets a number."""
+        """Desugar ``async for`` as in PEP 492, so that its implicit await becomes a numbered suspension point."""
         template = """
             IS_OVER = False
             while True:
@@ -568,7 +584,7 @@ class _Statements(_Expressions):
             self._expand(template, node, ITERATOR=iterator, IS_OVER=self._new_saved(node), **parts)
 
     def _compile_with(self, node: ast.With | ast.AsyncWith) -> None:
-        """Spell the statement out, as in PEP 343."""
+        """Desugar ``with`` or ``async with`` as in PEP 343, so that its manager is saved across suspensions."""
         item = node.items[0]
         body = node.body
         if len(node.items) > 1:
@@ -599,12 +615,12 @@ class _Statements(_Expressions):
     _compile_asyncwith = _compile_with
 
     def _compile_try(self, node: Any) -> None:
-        """Keep Python's own ``try``, so that a resumption enters it again and is protected by the same clauses.
+        """Compile ``try`` as a native ``try``, so that a resumption reenters it and is protected by the same clauses.
 
-        The parts are compiled in the order of the text, which gives their awaits their numbers.
+        The parts are compiled in source order, which determines the numbers of their awaits.
         """
-        # A suspension is a ``return``, which would run the ``finally``. So that becomes a guarded statement of its own,
-        # around the rest.
+        # A suspension is a ``return``, which would run the ``finally``. So the ``finally`` becomes a separate, guarded
+        # statement around the remainder.
         if node.finalbody:
             final = node.finalbody
             node.finalbody = []
@@ -617,7 +633,7 @@ class _Statements(_Expressions):
         if awaits(*(handler.type for handler in node.handlers)):
             raise Unsupported("an await in the class of an except clause", node.lineno)
         node.body = self.block(node.body)
-        if awaits(*node.handlers):  # Otherwise they stay as they are, since no resumption has to get into them.
+        if awaits(*node.handlers):  # Otherwise the handlers are unchanged, since no resumption has to enter them.
             self._waiting_handlers(node)
         node.orelse = self.block(node.orelse)
         self._emit_waiting("TRY", node, TRY=[node])
@@ -634,7 +650,10 @@ class _Statements(_Expressions):
         self._compile_try(node)
 
     def _waiting_handlers(self, node: ast.Try) -> None:
-        """Compile except clauses. One is resumed by raising its exception again, so that a bare ``raise`` works."""
+        """Compile ``except`` clauses with awaits. A resumption re-raises the saved exception to reenter its clause.
+
+        That also makes the exception current again, so that a bare ``raise`` works.
+        """
         last_in_body = len(self.sites)
         error = self._new_saved(node)
         for handler in node.handlers:
@@ -671,7 +690,11 @@ class _Statements(_Expressions):
         self._emit_waiting(template, node, PROTECTED=protected, FINAL=final)
 
     def _waiting_finally(self, node: ast.Try, protected: list[Any], final: list[Any]) -> None:
-        """Compile a ``finally`` with an await. It is resumed by leaving the ``try`` again, in the same way."""
+        """Compile a ``finally`` with an await.
+
+        The exit reason of the ``try`` body (completion, raise, return, break or continue) is saved. A resumption
+        repeats that exit to reenter the ``finally``, so that control flow continues correctly after it.
+        """
         last_protected = len(self.sites)
         ending = self._new_saved(node)
         recorder = _EndingRecorder(ending)
@@ -698,7 +721,7 @@ class _Statements(_Expressions):
 
 
 class _EndingRecorder(ast.NodeTransformer):
-    """Makes each ``return``, ``break`` and ``continue`` that leaves a block record that it does so."""
+    """Rewrites each ``return``, ``break`` and ``continue`` that leaves a block to save its exit reason first."""
 
     def __init__(self, ending: _SavedValue) -> None:
         self._ending = ending
@@ -707,7 +730,7 @@ class _EndingRecorder(ast.NodeTransformer):
         self.jumps: set[str] = set()
 
     def visit(self, node: ast.AST) -> Any:
-        """Return the replacement for a node."""
+        """Rewrite a jump out of a ``try`` body to save its kind, so that a resumed ``finally`` can repeat the jump."""
         if isinstance(node, (*SCOPES, _SuspendingReturn, ast.expr)):
             return node
         if isinstance(node, ast.Return):

@@ -1,7 +1,7 @@
-"""Pickle the values of a task's context variables, and what code holds in order to put them back.
+"""Pickle a task's context variables, and the objects that code holds in order to restore them, for snapshots.
 
-Those are a ``Context``, the ``Token`` from ``variable.set``, and the manager from ``decimal.localcontext``. Python
-pickles none of them. The variables themselves are pickled by ``python_types.context_variables``.
+Those objects are a ``Context``, the ``Token`` from ``variable.set``, and the manager from ``decimal.localcontext``.
+Python pickles none of them. The variables themselves are pickled by ``python_types.context_variables``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _Items = list[tuple[ContextVar[Any], Any]]
 
 @stored("SentName")
 class SentName(str):
-    """The name of a variable of the user's code. A variable can have no other mark, nor a weak reference."""
+    """A name that marks its ``ContextVar`` as user-defined. A variable supports neither attributes nor weakrefs."""
 
     __slots__ = ()
 
@@ -35,7 +35,7 @@ def new_variable(name: str, *default: Any) -> ContextVar[Any]:
 
 
 def as_users(variable: ContextVar[Any]) -> ContextVar[Any]:
-    """Return a variable to take the place of a new one. No library has that, so it can always go by value."""
+    """Return a user-defined replacement for a new variable. No library refers to it, so it can be pickled by value."""
     return new_variable(SentName(variable.name), *default_of(variable))
 
 
@@ -48,7 +48,7 @@ def default_of(variable: ContextVar[Any]) -> list[Any]:
 
 
 def items_of(context: Context) -> _Items:
-    """Return the variables and their values, in the order of their names. A context has them by their addresses."""
+    """Return a context's items, sorted by name. A context orders them by address, which differs between replicas."""
     return sorted(context.items(), key=lambda item: item[0].name)
 
 
@@ -61,7 +61,7 @@ def context_with(items: _Items) -> Context:
 
 
 def kept_for(callback: Any, context: Context | None) -> Context | None:
-    """Return the context that a callback has to keep, or None. asyncio's and ours need it only to start a task."""
+    """Return the context to store with a callback, or None. Library callbacks need it only if they start a task."""
     if not context:
         return None
     function = callback.func if type(callback) is partial else callback
@@ -73,11 +73,11 @@ def kept_for(callback: Any, context: Context | None) -> Context | None:
 
 @stored("ContextBuilder")
 class _Builder:
-    """Makes one context and its tokens again, in whichever order a pickle has them."""
+    """Rebuilds one context and its tokens during unpickling, in whichever order they appear in the pickle."""
 
     def __init__(self) -> None:
         self.context = Context()
-        #: For each variable that has a value, the token that takes it away. Only the first ``set`` gives such a one.
+        #: For each variable with a value, the token that unsets it. Only the first ``set`` returns such a token.
         self._first_tokens: dict[ContextVar[Any], Token[Any]] = {}
 
     def __reduce__(self) -> Any:
@@ -90,14 +90,14 @@ class _Builder:
         return token
 
     def token(self, variable: ContextVar[Any], old_value: Any) -> Token[Any]:
-        """Return a token that puts an old value back. The variable keeps its value, or gets it later in the pickle."""
+        """Return a token that restores ``old_value``. The variable keeps its value, or gets it later in the pickle."""
         present = self.context.get(variable)
         self.set(variable, old_value)
         token = self.set(variable, present)
         return self._first_tokens[variable] if old_value is Token.MISSING else token
 
     def erase(self, variable: ContextVar[Any]) -> None:
-        """Take the value of a variable away."""
+        """Unset a variable."""
         self.context.run(variable.reset, self._first_tokens.pop(variable))
 
 
@@ -122,7 +122,7 @@ def _fill_context(_context: Context, state: tuple[_Builder, _Items]) -> None:
 
 
 def _reduce_token(token: Token[Any]) -> Any:
-    # Only its text tells whether a token is used, and only the garbage collector knows its context.
+    # Only a token's repr reveals whether it was used, and only the garbage collector exposes its context.
     is_used = repr(token).startswith("<Token used")
     context = gc.get_referents(token)[0]
     old_values = [] if token.old_value is Token.MISSING else [token.old_value]
@@ -149,7 +149,7 @@ def _used_token(variable: ContextVar[Any], old_value: Any = Token.MISSING) -> To
 
 @stored("LocalDecimalContext")
 class _LocalDecimalContext:
-    """Takes the place of the manager from ``decimal.localcontext``, which cannot be given its two contexts."""
+    """A stand-in for the manager from ``decimal.localcontext``, which cannot be constructed from its two contexts."""
 
     def __init__(self, inside: decimal.Context, outside: decimal.Context) -> None:
         self._inside = inside
@@ -164,7 +164,7 @@ class _LocalDecimalContext:
 
 
 def _reduce_local_context(manager: Any) -> Any:
-    """Learn the manager's two contexts by using it, where that affects nobody."""
+    """Find the manager's two contexts by entering and exiting it in a scratch ``Context``, without side effects."""
     scratch = Context()
     inside = scratch.run(manager.__enter__)
     scratch.run(manager.__exit__, None, None, None)

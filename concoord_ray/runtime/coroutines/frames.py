@@ -1,7 +1,11 @@
-"""Frames: running async functions, in a form that can be pickled whenever they are suspended.
+"""Frames: picklable replacements for running coroutines and generators, so that snapshots can store suspended calls.
 
-A frame refers to what it awaits. So the frames of a task form a chain, which ends in a future or in ``TURN``. The
-frame of a generator is in that chain only while it waits. At a ``yield`` it is a value like any other.
+A ``Frame`` holds a function's variables and the number of its current await, and runs the resumable form of the
+function that ``compiler`` generates. *Native* coroutines and generators are Python's, which cannot be pickled.
+
+A frame refers to what it awaits, so a task's frames form a chain that ends in a future or in ``NEXT_ITERATION``. A
+generator's frame is in that chain only while it awaits. At a ``yield`` it is an ordinary value. A variable that cannot
+be pickled is unbound (a *loss*), or else the await is *refused* and raises TypeError (``frame_values``).
 """
 
 from __future__ import annotations
@@ -36,7 +40,7 @@ NO_SOURCE_ADVICE = "Define it in a file or a notebook"
 
 @stored("Turn")
 class Turn(Enum):
-    """The type of ``TURN``, which a frame awaits in ``sleep(0)``: the next round of the loop."""
+    """The type of ``NEXT_ITERATION``, which a frame awaits in ``sleep(0)``: the next iteration of the event loop."""
 
     TURN = "turn"
 
@@ -45,7 +49,7 @@ TURN = Turn.TURN
 
 
 class Definition:
-    """An async function without its closure, which is all that a coroutine tells of it."""
+    """An async function's code and globals, without its closure. A coroutine reveals no more about its function."""
 
     __slots__ = ("__weakref__", "code", "is_of_asyncio", "namespace", "program", "source")
 
@@ -62,7 +66,7 @@ class Definition:
 
     @staticmethod
     def of(code: CodeType, namespace: dict[str, Any]) -> Definition:
-        """Return the definition that all frames of a function share, so that a snapshot has it once."""
+        """Return the interned definition that all frames of a function share, so that a snapshot stores it once."""
         key = identity(code), identity(namespace)
         definition = _definitions.get(key)
         if definition is None:
@@ -78,17 +82,17 @@ class Definition:
 
     @property
     def is_machinery(self) -> bool:
-        """Whether the function only carries out a user's await, so that its lines would tell the user nothing."""
+        """Whether the function is library code that merely implements an await, so its lines mean nothing to users."""
         packages = "asyncio.", f"{__package__}.", f"{PACKAGE}.executor.outgoing."
         return self.module.startswith(packages) or self.module == contextlib.__name__
 
     @property
     def is_installed(self) -> bool:
-        """Whether this process has imported the function. Otherwise a caller has sent it."""
+        """Whether this process has imported the function, as opposed to receiving it by value from a caller."""
         return is_imported(self.namespace)
 
     def _compile(self) -> tuple[AsyncSource | None, Program | str | None]:
-        """Return the values of ``source`` and ``program``, and keep them for as long as the bytecode exists."""
+        """Compile the function, and return ``source`` and ``program``, cached for the lifetime of the bytecode."""
         code = self.code
         source = attached_source(code) or (read_source(code) if self.is_installed else None)
         program: Program | str | None = None
@@ -105,7 +109,8 @@ class Definition:
 #: By the identity of the bytecode, and of the globals. Equal bytecode may belong to different classes.
 _definitions: weakref.WeakValueDictionary[tuple[int, int], Definition] = weakref.WeakValueDictionary()
 _compiled: dict[int, tuple[AsyncSource | None, Program | str | None]] = {}
-#: Otherwise each ``await queue.get()`` would make its definition anew. Sent code is not kept: it ends with its objects.
+#: Strong references, so that each ``await queue.get()`` reuses its definition. Code sent by value is excluded, so that
+#: it is freed with its objects.
 _kept: deque[Definition] = deque(maxlen=256)
 
 
@@ -141,23 +146,23 @@ class Frame:
         #: The function's variables, which it shares with its nested functions.
         self.cells = cells
         self.saved = SavedValues()
-        #: The number of the await that the frame has begun last.
+        #: The number of the most recent await, or 0 if the frame has not started.
         self.position = 0
-        #: A frame, a future, ``TURN`` or a ``Yield``. None unless the frame is suspended.
+        #: A frame, a future, ``NEXT_ITERATION`` or a ``Yield``. None unless the frame is suspended.
         self.awaited: Any = None
-        #: The text of a TypeError that the present await will raise, however it ends.
+        #: The text of a TypeError that the current await will raise, whatever its outcome.
         self.refusal = ""
         #: Whether an await was refused while this frame was in its task's chain.
         self.was_refused = False
-        #: Whether this is a frame of another version's asyncio, whose code may fail here while it cleans up.
+        #: Whether the frame runs asyncio code from another Python version, which may fail here during its cleanup.
         self.is_foreign = False
-        #: The variables that were unbound because they could not be pickled, each with the error for its use.
+        #: The variables that were unbound because they could not be pickled, each with the error to raise on use.
         self.losses: dict[str, str] = {}
         self._error: BaseException | None = None
 
     @property
     def site(self) -> AwaitSite:
-        """The await at which the frame is suspended. A frame that has not begun needs all its variables."""
+        """The await at which the frame is suspended. A frame that has not started needs all its variables."""
         if not self.position:
             source: Any = self.definition.source
             return AwaitSite(source.line, frozenset(), frozenset(self.cells), is_cleanup=False)
@@ -178,7 +183,7 @@ class Frame:
 
     @property
     def missed_variable(self) -> str:
-        """The error for a variable that was unbound, and is needed after the present await; or else ""."""
+        """The error text for a variable that was unbound but is needed after the current await, or else ""."""
         missed = (name for name in self.losses if name in self.site.read_later and self.cells[name] == CellType())
         return "" if self.site.is_cleanup else self.losses.get(next(missed, ""), "")
 
@@ -194,7 +199,10 @@ class Frame:
             frame = frame.awaited
 
     def run(self, error: BaseException | None = None) -> Any:
-        """Run until the function ends, or is suspended and has set ``awaited``. The last await raises ``error``."""
+        """Start or resume the function. Return its result if it ends; if it suspends instead, ``awaited`` is set.
+
+        If ``error`` is given, the await at which the frame was suspended raises it, as with ``coroutine.throw``.
+        """
         program: Any = self.definition.program
         closure = tuple(map(self.cells.__getitem__, program.step.co_freevars))
         step = FunctionType(program.step, self.definition.namespace, None, None, closure)
@@ -207,31 +215,32 @@ class Frame:
         except Exception as failure:
             if self.is_foreign:
                 raise asyncio.CancelledError from failure
-            for name, text in self.losses.items():  # Say why a variable is unbound, if that is the failure.
+            for name, text in self.losses.items():  # Explain a NameError that is caused by a lost variable.
                 if isinstance(failure, NameError) and repr(name.partition("$")[0]) in str(failure):
                     raise TypeError(text).with_traceback(failure.__traceback__) from None
             raise
         finally:
-            # A traceback may keep the frame, but not on a restored replica. All must drop a generator at one moment.
+            # Drop the values of a finished frame explicitly. A traceback may keep the frame alive, but not on a
+            # restored replica, and all replicas must finalize a generator at the same point.
             if self.awaited is None:
                 self.saved.clear()
                 for name in program.unshared:
                     self.cells[name].cell_contents = None
 
     def with_cells(self, loop: FunctionType, keys: tuple[tuple[str, str], ...], at: int) -> FunctionType:
-        """Give a comprehension's loop its variables, which ``keys`` pairs with their keys in ``cells``."""
-        if not at:  # The lambdas of an earlier run keep their cells.
+        """Bind a comprehension's loop function to this frame's cells. ``keys`` pairs variables with cell keys."""
+        if not at:  # Use new cells, since lambdas from an earlier execution retain the old cells.
             self.cells.update((key, CellType()) for _, key in keys)
         cells = dict(zip(loop.__code__.co_freevars, loop.__closure__ or (), strict=True))
         cells.update((name, self.cells[key]) for name, key in keys)
         return FunctionType(loop.__code__, loop.__globals__, None, None, tuple(cells.values()))
 
-    # The compiled function calls these four. They return the value of an await, unless they set ``awaited``.
+    # The compiled function calls these four by name. They return the value of an await, unless they set ``awaited``.
 
     def begin(self, awaitable: Any) -> Any:
-        """Begin an await."""
+        """Start an await. Return its value if it completes at once, and otherwise set ``awaited`` to suspend."""
         if self.losses and self.missed_variable:
-            # Its result would be lost. So it is suspended before it can take anything, and then refused.
+            # The await will be refused and its result lost, so suspend before it can consume anything.
             if type(awaitable) is CoroutineType:
                 awaitable.close()
             self.awaited = awaitable if asyncio.isfuture(awaitable) else TURN
@@ -252,6 +261,7 @@ class Frame:
         return self._begin_other(awaitable)
 
     def _begin_other(self, awaitable: Any) -> Any:
+        """Start an await of a less common awaitable: ``anext`` with a default, or anything with an ``__await__``."""
         if type(awaitable) is asyncio_private.ANEXT_WITH_DEFAULT:
             return self.begin(resumable([awaitable]))
         if _is_old_style_coroutine(awaitable):
@@ -263,11 +273,11 @@ class Frame:
         return run_to_end(iterator) if inner is iterator else self.begin(inner)
 
     def begin_yield(self, value: Any) -> None:
-        """Stop at a ``yield``."""
+        """Suspend at a ``yield``."""
         self.awaited = Yield(value)
 
     def yield_from(self, iterator: Any) -> Any:
-        """Begin a ``yield from`` or go on with it, as in PEP 380."""
+        """Run one step of a ``yield from``, as in PEP 380: suspend with the next item, or return the final value."""
         sent = None if self.awaited is None else self.awaited.result()
         error = self._error
         self.awaited = self._error = None
@@ -285,10 +295,10 @@ class Frame:
         return None
 
     def resume(self) -> Any:
-        """Go on with the await at which the frame was suspended."""
+        """Resume the current await. If it was refused, let the inner frames unwind, and then raise TypeError."""
         if not self.refusal:
             return self._resume()
-        with contextlib.suppress(asyncio.CancelledError):  # It has only made the inner frames clean up.
+        with contextlib.suppress(asyncio.CancelledError):  # The cancellation served only to unwind the inner frames.
             self._resume()
         if self.awaited is None:
             text = self.refusal
@@ -319,18 +329,21 @@ def users_frame(chain: list[Frame]) -> Frame:
 
 
 def has_begun(coroutine: Any) -> bool:
-    """Return whether a coroutine has begun, or was closed."""
+    """Return whether a coroutine has started, or was closed."""
     return inspect.getcoroutinestate(coroutine) != inspect.CORO_CREATED
 
 
 def frame_for(coroutine: Any) -> Frame | None:
-    """Return a frame that takes the place of a new coroutine, and close that. None if it has to run as it is."""
+    """Convert a new coroutine to a frame, and close the coroutine. Return None if it has to run natively instead.
+
+    A coroutine runs natively if it has already started, or if its function has no await or cannot be compiled.
+    """
     frame = _copy_of(coroutine)
     if frame is None:
         return None
     if sys.version_info < (3, 11) and coroutine.cr_code is asyncio.wait.__code__:  # See ``_Support.started``.
         frame.cells["fs"].cell_contents = _Support.started(frame.cells["fs"].cell_contents)
-    if asyncio_private.CLOSE_KEEPS_ARGUMENTS:  # A generator among them would look shared, and so get no frame.
+    if asyncio_private.CLOSE_KEEPS_ARGUMENTS:  # A generator argument would look shared, and so not be converted.
         with contextlib.suppress(GeneratorExit):
             coroutine.throw(GeneratorExit)
     coroutine.close()
@@ -339,9 +352,9 @@ def frame_for(coroutine: Any) -> Frame | None:
 
 
 def _copy_of(native: Any) -> Frame | None:
-    """Return a frame that does what a new coroutine or generator would. None if its function is not compiled.
+    """Return a frame that is equivalent to an unstarted native coroutine or generator, or None if there can be none.
 
-    A plain generator may also have begun, if it is stopped outside of any ``for``, ``with`` and ``try``.
+    A plain generator may also have started, if it is suspended outside of any ``for``, ``with`` and ``try``.
     """
     unstarted = asyncio_private.unstarted_frame(native)
     theirs = unstarted or _stopped_frame(native)
@@ -376,9 +389,10 @@ def _stopped_frame(value: Any) -> FrameType | None:
 
 
 def make_variables_resumable(frame: Frame, names: Container[str] = ()) -> None:
-    """Serve ``create_task(consume(produce()))`` in a plain method, where no compiled code has seen the generator.
+    """Convert the native generators in a frame's variables to picklable ones, where ``resumable`` allows it.
 
-    The variables with these names get a frame even for a new plain generator.
+    This handles ``create_task(consume(produce()))`` in a plain method, where no compiled code has seen the generator.
+    An unstarted plain generator is converted only if the frame loops over its variable, or that is among ``names``.
     """
     if _REPLACED.isdisjoint(map(type, gc.get_referents(*frame.cells.values()))):
         return
@@ -392,15 +406,15 @@ def make_variables_resumable(frame: Frame, names: Container[str] = ()) -> None:
 
 _MANAGERS: Any = asyncio_private.GENERATOR_MANAGERS
 _REPLACED = frozenset({GeneratorType, AsyncGeneratorType, asyncio_private.ANEXT_WITH_DEFAULT, ContextVar, *_MANAGERS})
-#: The references to an item that only its list has, while ``sys.getrefcount`` looks at it.
+#: The result of ``sys.getrefcount`` for an item to which only its list refers.
 _SOLE_REFERENCE = 2
 
 
 def resumable(holder: list[Any]) -> Any:
-    """Return the one value in a list, with a generator on a frame in the place of a new one of Python's.
+    """Return the only item of ``holder``, converted to a picklable, frame-based generator if it is a native one.
 
-    A new ``ContextVar`` is replaced too, by one that a snapshot can keep. A generator or a variable to which anything
-    but the list refers stays as it is, since it must not become two.
+    A new ``ContextVar`` is also replaced by a picklable one. A value with other references is left unchanged, since the
+    copy and the original would diverge. It is passed in a list so that its reference count reveals this.
     """
     kind = type(holder[0])
     if issubclass(kind, _MANAGERS) and "gen" in vars(holder[0]):  # OpenTelemetry has a subclass.
@@ -418,13 +432,13 @@ def resumable(holder: list[Any]) -> Any:
     frame = _copy_of(holder[0])
     if frame is None:
         return holder[0]
-    holder.clear()  # The original lets go of its arguments.
+    holder.clear()  # Free the original, so that its arguments no longer look shared.
     make_variables_resumable(frame)
     return Generator(frame) if kind is GeneratorType else AsyncGenerator(frame)
 
 
 def _resumable_unless_plain(holder: list[Any]) -> Any:
-    """Do the same, but leave a new plain generator. One that has begun may soon be where no frame can replace it."""
+    """Like ``resumable``, but leave an unstarted plain generator. A started one may soon be impossible to convert."""
     kind = type(holder[0])
     if kind not in _REPLACED or (kind is GeneratorType and _stopped_frame(holder[0]) is None):
         return holder[0]
@@ -440,7 +454,10 @@ def _is_old_style_coroutine(value: Any) -> bool:
 
 
 def run_to_end(coroutine: Any) -> Any:
-    """Run a coroutine or generator that has no frame. If it has to wait, that await raises TypeError."""
+    """Run a native coroutine or generator that could not be converted to a frame, and return its result.
+
+    It cannot be pickled while suspended. So if it has to wait, it is cancelled and TypeError is raised.
+    """
     place = _why_without_frame(coroutine)
     try:
         asyncio_private.forget_await(next(coroutine) if hasattr(coroutine, "__next__") else coroutine.send(None))
@@ -464,7 +481,7 @@ def _why_without_frame(coroutine: Any) -> str:
 
 
 def function_of(coroutine: Any) -> FunctionType:
-    """Return a function that is as good as the one which has made a coroutine. That must not have begun."""
+    """Return a function that is equivalent to the one that created an unstarted coroutine."""
     closure = tuple(asyncio_private.closure_of(coroutine))
     function = FunctionType(coroutine.cr_code, coroutine.cr_frame.f_globals, None, None, closure)
     function.__qualname__ = coroutine.__qualname__
@@ -472,7 +489,7 @@ def function_of(coroutine: Any) -> FunctionType:
 
 
 def arguments_of(coroutine: Any) -> tuple[list[Any], dict[str, Any]]:
-    """Return the arguments with which its function gives the same coroutine again. It must not have begun."""
+    """Return the (args, kwargs) that recreate an unstarted coroutine when passed to its function, for pickling."""
     described = inspect.getargs(coroutine.cr_code)
     values = coroutine.cr_frame.f_locals
     count = coroutine.cr_code.co_argcount
@@ -486,7 +503,7 @@ def arguments_of(coroutine: Any) -> tuple[list[Any], dict[str, Any]]:
 
 
 class _Support:
-    """The ``$support`` of the ``compiler``: what compiled code needs, under names that no user's variable hides."""
+    """The ``$support`` of the ``compiler``: the helpers of compiled code, under names that users cannot shadow."""
 
     AssertionError = builtins.AssertionError
     BaseException = builtins.BaseException
@@ -509,7 +526,7 @@ class _Support:
     @staticmethod
     def without_ours(variables: Any) -> Any:
         """Return a result of ``locals()`` without the variables that the compiler has added."""
-        if type(variables) is not dict or "$support" not in variables:  # The user has a function of that name.
+        if type(variables) is not dict or "$support" not in variables:  # The user has shadowed ``locals`` or ``vars``.
             return variables
         return {name: value for name, value in variables.items() if "$" not in name}
 
@@ -524,7 +541,7 @@ class _Support:
 
     @staticmethod
     def caught(at: int) -> Any:
-        """Return the exception that is being handled. If a resumption has raised it, take that off its traceback."""
+        """Return the exception being handled, without the traceback entry that a resumption's re-raise has added."""
         error: Any = sys.exc_info()[1]
         if at and error.__traceback__.tb_next is not None:
             builtins.BaseException.with_traceback(error, error.__traceback__.tb_next)
@@ -532,7 +549,7 @@ class _Support:
 
     @staticmethod
     def started(awaitables: Any) -> Any:
-        """Turn coroutines into tasks, in their order. asyncio would start them in the order of their addresses."""
+        """Wrap coroutines in tasks, in order. asyncio would start them in address order, which is not deterministic."""
         if type(awaitables) not in (list, tuple, set, GeneratorType, Generator):
             return awaitables
         return [asyncio.ensure_future(item) if type(item) is CoroutineType else item for item in awaitables]

@@ -1,7 +1,7 @@
-"""Generators that run on a frame, and so can be pickled while they are stopped at a ``yield`` or an await.
+"""Generators that run on a picklable ``Frame``, so that snapshots can store them while they are suspended.
 
-Compiled code puts one in the place of a new generator of Python's (``frames.resumable``). They have the same methods,
-so the managers of ``contextlib`` drive them as they would the original.
+Compiled code substitutes them for new native generators (``frames.resumable``). They have the same methods, so the
+managers of ``contextlib`` drive them as they would the original.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Yield:
         self.value = value
 
     def result(self) -> Any:
-        """Return the value, and let go of it."""
+        """Return the value, and drop the reference to it."""
         value = self.value
         self.value = None
         return value
@@ -43,14 +43,14 @@ class FrameGenerator:
         self.frame = frame
 
     def __reduce__(self) -> NoReturn:
-        """Keep the generator inside its object. Snapshots use a reducer from ``pickles``."""
+        """Prevent the generator from leaving its object. Snapshots use a reducer from ``pickles`` instead."""
         raise TypeError(f"cannot pickle {self.__class__.__name__!r} object")
 
     def __del__(self) -> None:
-        """Close a generator that a task has dropped half-way, as Python does.
+        """Close an unfinished generator when a task drops its last reference, as Python does.
 
-        The garbage collector runs at other moments on each replica, and also takes discarded copies of the state. So
-        what it finds, and has marked as finalized beforehand, is not closed.
+        A generator that the cyclic garbage collector finds, and has already marked as finalized, is not closed. The
+        collector runs at different times on each replica, and also collects discarded copies of the state.
         """
         if self.frame is None or not self.frame.position or gc.is_finalized(self):
             return
@@ -61,7 +61,7 @@ class FrameGenerator:
         raise NotImplementedError
 
     def _enter(self, sent: Any, error: BaseException | None) -> bool:
-        """Prepare the frame to go on. Return False if the generator has ended, as a new one does by an error."""
+        """Prepare to resume the frame. Return False if the generator has ended, or gets an error before it starts."""
         frame = self.frame
         if frame is None or (error is not None and not frame.position):
             self.frame = None
@@ -81,11 +81,11 @@ class FrameGenerator:
 
 @stored("Generator")
 class Generator(FrameGenerator):
-    """Takes the place of a generator."""
+    """A picklable stand-in for a native generator."""
 
     @property  # type: ignore[misc]
     def __class__(self) -> Any:
-        """Let ``inspect.isgenerator`` be true."""
+        """Make ``inspect.isgenerator`` return True."""
         return GeneratorType
 
     def __iter__(self) -> Generator:
@@ -95,15 +95,15 @@ class Generator(FrameGenerator):
         return self._advance(None, None)
 
     def send(self, value: Any) -> Any:
-        """Let the ``yield`` return a value, and return the next item."""
+        """Resume with ``value`` as the result of the ``yield``, and return the next item."""
         return self._advance(value, None)
 
     def throw(self, *error: Any) -> Any:
-        """Let the ``yield`` raise, and return the next item."""
+        """Raise an exception at the ``yield``, and return the next item."""
         return self._advance(None, _exception(*error))
 
     def close(self) -> None:
-        """Let the ``yield`` raise GeneratorExit."""
+        """Raise GeneratorExit at the ``yield``."""
         try:
             self._advance(None, GeneratorExit())
         except (GeneratorExit, StopIteration):
@@ -113,6 +113,7 @@ class Generator(FrameGenerator):
     _close_dropped = close
 
     def _advance(self, sent: Any, error: BaseException | None) -> Any:
+        """Resume with a sent value or an exception, and return the next item. Raises StopIteration at the end."""
         if self._is_running:
             raise ValueError("generator already executing")
         if not self._enter(sent, error):
@@ -128,14 +129,14 @@ class Generator(FrameGenerator):
 
 @stored("AsyncGenerator")
 class AsyncGenerator(FrameGenerator):
-    """Takes the place of an async generator. Its async methods are compiled as a user's are.
+    """A picklable stand-in for a native async generator. Its async methods are compiled like users' methods.
 
-    A snapshot has their text, so the next release must keep the names that they use.
+    Snapshots store the source of those methods, so later releases must preserve the names that the methods use.
     """
 
     @property  # type: ignore[misc]
     def __class__(self) -> Any:
-        """Let ``inspect.isasyncgen`` be true."""
+        """Make ``inspect.isasyncgen`` return True."""
         return AsyncGeneratorType
 
     def __aiter__(self) -> AsyncGenerator:
@@ -145,11 +146,11 @@ class AsyncGenerator(FrameGenerator):
         return self._advance(None, None)
 
     def asend(self, value: Any) -> Any:
-        """Let the ``yield`` return a value, and return an awaitable for the next item."""
+        """Return an awaitable for the next item, with ``value`` as the result of the ``yield``."""
         return self._advance(value, None)
 
     def athrow(self, *error: Any) -> Any:
-        """Let the ``yield`` raise, and return an awaitable for the next item."""
+        """Return an awaitable for the next item, with an exception raised at the ``yield``."""
         return self._advance(None, _exception(*error))
 
     async def aclose(self) -> None:
@@ -162,7 +163,7 @@ class AsyncGenerator(FrameGenerator):
         raise RuntimeError("async generator ignored GeneratorExit")
 
     def _close_dropped(self) -> None:
-        LOOP.call_soon(self._start_closing)  # In the same round of the loop as with asyncio.
+        LOOP.call_soon(self._start_closing)  # In the same loop iteration as with asyncio.
 
     def _start_closing(self) -> None:
         LOOP.create_task(self.aclose())
@@ -184,14 +185,14 @@ class AsyncGenerator(FrameGenerator):
 
 
 class UntilYield:
-    """An awaitable that runs a frame up to its next ``yield``. The last one raises ``error``, unless that is None."""
+    """An awaitable that runs a frame to its next ``yield``. If ``error`` is set, the current ``yield`` raises it."""
 
     def __init__(self, frame: Any, error: BaseException | None) -> None:
         self.frame = frame
         self.error = error
 
     def __await__(self) -> Any:
-        """Serve a coroutine that has no frame. It cannot wait, so whoever runs it throws an error in."""
+        """Support being awaited by a native coroutine. That cannot be suspended, so its driver throws an error in."""
         self.frame.run(self.error)
         while self.frame.is_waiting:
             try:

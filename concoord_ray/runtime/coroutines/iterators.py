@@ -1,8 +1,8 @@
-"""Replace the iterator of a suspended ``for`` loop by one that can be pickled, and goes on in the same way.
+"""Replace the iterator of a suspended ``for`` loop with an equivalent one that survives pickling into a snapshot.
 
-Python pickles the iterator of a dict or a set as a list of the remaining items. A restored replica would then miss the
-changes that other calls make while the loop waits, and the other replicas would see them. So all replicas replace such
-an iterator at the loop's first suspension.
+Python pickles the iterator of a dict or set as a list of the remaining items. A restored replica would then miss the
+changes that other calls make while the loop waits, and diverge from the other replicas. So all replicas replace such an
+iterator at the loop's first suspension.
 """
 
 from __future__ import annotations
@@ -28,23 +28,23 @@ _VIEW_OF_BACKWARD = {type(reversed(getattr({}, view)())): view for view in _VIEW
 #: All iterators of an OrderedDict have this one type, whatever their view and their direction.
 _ORDERED: type = type(iter(OrderedDict()))
 _OF_SETS: type = type(iter(set()))
-#: Python's iterators that notice a change of their container.
+#: The native iterators that observe changes to their container.
 _FOLLOWING = frozenset({*_VIEW_OF_FORWARD, *_VIEW_OF_BACKWARD, _ORDERED, _OF_SETS})
 #: Among these is the bytecode of the generator expressions that give the members of an enum.
 _OF_ENUMS = EnumMeta.__iter__.__code__.co_consts + EnumMeta.__reversed__.__code__.co_consts
 
-#: The iterators around other iterators, which their ``__reduce__`` gives.
+#: The iterators that wrap other iterators, and expose them through ``__reduce__``.
 WRAPPERS = frozenset({enumerate, zip, map, filter})
 
-#: By the identity of an iterator: that iterator, so that no other one can get its address, and its replacement.
+#: Maps an iterator's identity to (iterator, replacement). Retaining the iterator prevents reuse of its address.
 Replacements = dict[int, tuple[Any, Any]]
 
 
 def picklable(value: Any, replacements: Replacements) -> Any:
-    """Return an iterator that can be pickled, and goes on as ``value`` would. Return any other value unchanged.
+    """Return a picklable iterator that continues as ``value`` would. Return any other value unchanged.
 
-    This uses the old iterator up. So all who share it, as in ``zip(keys, keys)``, must get the same new one, which is
-    noted in ``replacements``.
+    This exhausts the old iterator. So all references to it, as in ``zip(keys, keys)``, must get the same replacement,
+    which is memoized in ``replacements``.
     """
     if replacements and identity(value) in replacements:
         _, replacement = replacements[identity(value)]
@@ -93,13 +93,13 @@ def _called(function: Callable[[], Any]) -> Any:
 
 @stored("FollowingIterator")
 class FollowingIterator:
-    """The rest of a loop over a dict or a set. Like Python's iterator, it raises if the size has changed."""
+    """The remainder of a loop over a live dict or set. Like a native iterator, it raises if the size has changed."""
 
-    #: The text of the TypeError that the next turn raises, if the container was dropped.
+    #: The text of the TypeError that ``__next__`` raises, if the container was dropped as unpicklable.
     _loss = ""
 
     def __init__(self, container: Any, keys: list[Any], view: _View, size: int) -> None:
-        """``keys`` are those that are still to come. ``size`` is the length that the container must keep."""
+        """``keys`` are the keys that remain to be visited. ``size`` is the length that the container must keep."""
         self._container = container
         self._size = size
         self._keys = deque(keys)
@@ -109,6 +109,7 @@ class FollowingIterator:
         return self
 
     def __next__(self) -> Any:
+        """Return the next key, value or item, reading the live container so that changes by other calls are seen."""
         if self._loss:
             raise TypeError(self._loss)
         container = self._container
@@ -129,28 +130,28 @@ class FollowingIterator:
         return self._container, self._keys
 
     def drop_contents(self, text: str) -> None:
-        """Let go of the user's values, and have the next turn raise a TypeError with this text."""
+        """Drop the user's values, and make ``__next__`` raise a TypeError with this text."""
         self._container = ()
         self._keys.clear()
         self._loss = text
 
 
 def _following(iterator: Any) -> Iterator[Any]:
-    """Return the replacement for one of Python's iterators over a dict or a set."""
-    # Only the garbage collector can tell what an iterator iterates over.
+    """Return a picklable iterator with the same container and position as a native iterator over a dict or set."""
+    # Only the garbage collector exposes an iterator's container.
     containers = [part for part in gc.get_referents(iterator) if isinstance(part, (dict, set, frozenset))]
     if not containers:  # It is exhausted.
         return iter(())
     container = containers[0]
     try:
         keys, view = _remaining_keys(iterator, container)
-    except RuntimeError:  # The loop has changed the container already, which its next turn has to report.
+    except RuntimeError:  # The loop has already changed the container's size, so its next iteration has to raise.
         return FollowingIterator(container, [], "keys", size=-1)
     return FollowingIterator(container, keys, view, size=len(container))
 
 
 def _remaining_keys(iterator: Any, container: Any) -> tuple[list[Any], _View]:
-    """Use an iterator up. Return the keys that it had yet to visit, and which part of their entries it yields."""
+    """Exhaust a dict's or set's iterator. Return its remaining keys, and whether it yields keys, values or items."""
     kind = type(iterator)
     if kind is _ORDERED:
         return _remaining_ordered_keys(iterator)
@@ -164,10 +165,10 @@ def _remaining_keys(iterator: Any, container: Any) -> tuple[list[Any], _View]:
 
 
 def _remaining_ordered_keys(iterator: Any) -> tuple[list[Any], _View]:
-    """Do the same for the iterator of an OrderedDict.
+    """Exhaust an OrderedDict's iterator. Return its remaining keys, and whether it yields keys, values or items.
 
-    What it yields does not show its direction, since values may be equal. But it refers to the dict, to its next key
-    if there is one, and last to a tuple if it yields items.
+    The yielded values do not reveal the direction, since they may be equal. So this reads the iterator's referents: the
+    dict, the next key if there is one, and finally a tuple if the iterator yields items.
     """
     keys: list[Any] = []
     view: _View = "keys"

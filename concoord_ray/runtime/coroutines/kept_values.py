@@ -1,16 +1,17 @@
-"""See to it that a suspended frame has only values that a snapshot can hold. Any other would cost its object.
+"""Ensure that the frames of a suspended async method hold only picklable values, so that its object can be snapshotted.
 
-A value that is known to be harmless is replaced: a traceback by an empty one, and the iterator of a dict by one that
-can be pickled (``iterators``). Any other is unbound if the function does not seem to read it again, as a leftover
-``re.Match``. Otherwise the await is refused (``refused_awaits``). The same goes for the generators that a frame holds.
+Known harmless cases are replaced: a traceback by an empty one, and a dict's iterator by a picklable one
+(``iterators``). Any other unpicklable value is unbound if the function does not appear to read it again, such as a
+leftover ``re.Match``. Otherwise the await is *refused*: it raises TypeError (``refused_awaits``). The same applies to
+the generators that a frame holds. A frame's values are its variables and its numbered temporaries (``Frame.saved``).
 
-The snapshot cannot do this job alone. It has to drop a value on all replicas in one slot, and is discarded until then,
-so a steady stream of calls with such values would never get one. And by then the await may have taken an item from a
-queue.
+Checking only at snapshot time would not suffice. A snapshot that finds such a value is discarded, so that all replicas
+can drop the value in the same slot. With a steady stream of such calls, no snapshot would ever succeed. By then, the
+await might also have consumed an item from a queue.
 
-So the search runs at a suspension, and has to be cheap. It looks only at the first ``_BUDGET`` parts of a value, asks
-a pickler only about types that it does not know, and is skipped if no user's frame has moved (``Task._advance``). What
-it misses is found by the snapshot, and unbound by ``unbind_unpicklable``.
+So the search runs at each suspension, and has to be cheap. It visits only the first ``_BUDGET`` parts of a value, runs
+a pickler only on unknown types, and is skipped if no user frame has advanced (``Task._advance``). Whatever it misses is
+found by the snapshot, and unbound by ``unbind_unpicklable``.
 """
 
 from __future__ import annotations
@@ -51,10 +52,10 @@ from concoord_ray.runtime.coroutines.pickles import empty_traceback
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import or_nothing
 
-#: How many parts of one value a suspension looks at.
+#: The maximum number of parts of one value that a suspension visits.
 _BUDGET = 100
 
-#: These are state in their own right, or code, or have only plain parts.
+#: Types that need no check: they are replicated state in their own right, or code, or have only plain parts.
 _TRUSTED = (
     *(type, ModuleType, Primitive, AlwaysPicklable, *asyncio_private.FUTURES, asyncio.AbstractEventLoop),
     *(asyncio.Event, asyncio.Lock, asyncio.Condition, asyncio.Semaphore, asyncio.Queue),
@@ -86,7 +87,7 @@ class _Loss(NamedTuple):
     is_needed: bool = True
 
     def unbind(self) -> None:
-        """Take the value from its frame."""
+        """Remove the value from its frame."""
         if isinstance(self.key, int):
             self.frame.saved.pop(self.key, None)
         else:
@@ -95,15 +96,15 @@ class _Loss(NamedTuple):
 
 
 def keep_values(frames: list[Frame]) -> RefusedAwait | None:
-    """Leave only picklable values in the frames of a task that was just suspended, or return why it cannot wait.
+    """Unbind the unpicklable values of a task that was just suspended, or return a refusal if one is still needed.
 
-    The frames of a refused await keep their values, so that a ``with`` statement can close its file.
+    The frames of a refused await retain all their values, so that a ``with`` statement can still close its file.
     """
     _replace_iterators(frames)
     losses: list[_Loss] = []
     for frame in frames:
         of_frame = _losses_of(frame, frames)
-        if of_frame:  # A plain generator is faster than a frame, so it gets one only now.
+        if of_frame:  # A native generator is faster than a frame, so it is converted only when that proves necessary.
             make_variables_resumable(frame, frame.site.read_later)
             of_frame = _losses_of(frame, frames)
         if (of_frame or frame.losses) and not _is_cleaning_up(frame):
@@ -117,12 +118,15 @@ def keep_values(frames: list[Frame]) -> RefusedAwait | None:
 
 
 def _is_cleaning_up(frame: Frame) -> bool:
-    """Return whether a frame deals with a refusal. It may then wait at the cost of its values, as to release a lock."""
+    """Return whether a frame is unwinding after a refusal. It may then await, as for a release, but loses values."""
     return bool(frame.refusal) or (frame.was_refused and frame.site.is_cleanup)
 
 
 def keep_context(frames: list[Frame], context: Context) -> RefusedAwait | Context:
-    """Return the context with which a task that was just suspended will go on, or else why it cannot wait."""
+    """Check the context variables of a task that was just suspended. Return the context to resume with, or a refusal.
+
+    A task that is already unwinding after a refusal is not refused again, and loses the offending variables instead.
+    """
     kept = []
     for variable, value in contexts.items_of(context):
         text = _complaint_about_variable(users_frame(frames), variable, value)
@@ -145,7 +149,7 @@ def _complaint_about_variable(frame: Frame, variable: ContextVar[Any], value: An
 
 
 def stopped_generators(frames: list[Frame]) -> list[Frame]:
-    """Return the frames of the generators that these frames hold at a ``yield``, perhaps through one another."""
+    """Return the frames of the generators, suspended at a ``yield``, that these frames hold directly or indirectly."""
     found = list(frames)
     for frame in found:  # The loop appends to it.
         for _, value in (*_variables(frame), *frame.saved.items()):
@@ -154,7 +158,7 @@ def stopped_generators(frames: list[Frame]) -> list[Frame]:
 
 
 def _replace_iterators(frames: list[Frame]) -> None:
-    """Forget the saved values of finished statements, and make the iterators of running loops picklable."""
+    """Discard the temporaries of finished statements, and make the iterators of running loops picklable."""
     replacements: Replacements = {}
     for frame in frames:
         for key in frame.saved.keys() - frame.site.saved:
@@ -164,16 +168,16 @@ def _replace_iterators(frames: list[Frame]) -> None:
                 frame.saved[key] = picklable(value, replacements)
     if not replacements:
         return
-    # A variable may have the iterator of a loop, which is used up now: ``for key in keys: ...``, then ``next(keys)``.
+    # A variable may alias a loop's iterator, which is now exhausted: ``for key in keys: ...``, then ``next(keys)``.
     if _replace_variables(frames, replacements):
-        # Then other tasks may have been given it too, as in ``gather(work(keys), work(keys))``.
+        # Other tasks may then share the iterator too, as in ``gather(work(keys), work(keys))``.
         call = current()
         for task in call.effects.tasks_of(call.object_id).pending.values():
             _replace_variables(task.frames, replacements)
 
 
 def _replace_variables(frames: list[Frame], replacements: Replacements) -> bool:
-    """Give the variables of these frames the replacements of their iterators. Return whether any had one."""
+    """Substitute the replaced iterators in these frames' variables. Return whether any variable was affected."""
     cells = [
         frame.cells[name] for frame in frames for name, value in _variables(frame) if identity(value) in replacements
     ]
@@ -183,9 +187,9 @@ def _replace_variables(frames: list[Frame], replacements: Replacements) -> bool:
 
 
 def _losses_of(frame: Frame, holders: list[Frame]) -> list[_Loss]:
-    """Return the unpicklable values of a frame, and of the generators that it holds. Those in ``holders`` are done.
+    """Return the unpicklable values of a frame and of the generators that it holds, skipping the frames in ``holders``.
 
-    A loss that is not ``is_needed`` is merely unbound. Any other refuses the await, since the code would miss it later.
+    A value ``is_needed`` if the code will read it after the await, which must then be refused. Others can be unbound.
     """
     values: list[tuple[str | int, Any]] = []
     for name, value in _variables(frame):
@@ -200,7 +204,7 @@ def _losses_of(frame: Frame, holders: list[Frame]) -> list[_Loss]:
         if _is_trusted(type(value)):
             continue
         found = _search(value)
-        # A number stands for a part of the expression that has awaited, and that expression is yet to be finished.
+        # An integer key is a temporary of an unfinished statement, and is therefore always needed.
         is_needed = isinstance(key, int) or key in frame.site.read_later
         if (culprit := _unpicklable_type(found.opaque)) is not None:
             losses.append(_Loss(frame, key, _complaint(frame, _described(key), culprit), is_needed))
@@ -213,7 +217,7 @@ def _losses_of(frame: Frame, holders: list[Frame]) -> list[_Loss]:
 
 
 def unbind_unpicklable(frame: Frame, is_unpicklable: Callable[[Any], bool]) -> bool:
-    """Unbind the values of a suspended frame that a snapshot has failed at. Return whether there were any."""
+    """Unbind the values of a suspended frame that have made a snapshot fail. Return whether there were any."""
     values: list[tuple[str | int, Any]] = [*_variables(frame), *frame.saved.items()]
     keys = [key for key, value in values if is_unpicklable(value)]
     for key in keys:
@@ -245,14 +249,14 @@ def _complaint(frame: Frame, value: str, culprit: type | None) -> str:
 
 
 class _Found(NamedTuple):
-    #: The parts of which only a pickler can tell whether they can be pickled.
+    #: The parts whose picklability only a pickler can determine.
     opaque: list[Any]
     #: The frames of the generators that are in no task's chain.
     generators: list[Frame]
 
 
 def _search(value: Any) -> _Found:
-    """Go through the first parts of a value."""
+    """Search a value breadth-first, up to ``_BUDGET`` parts, for suspended generators and for parts to trial-pickle."""
     call = current()
     todo = [value]
     seen = set()
@@ -283,9 +287,9 @@ def _search(value: Any) -> _Found:
 
 
 def _detach_from_thread(value: Any) -> None:
-    """Let tenacity find its progress on any thread, since a local ensemble resumes a task on any.
+    """Make tenacity's retry state thread-independent, since a local ensemble may resume a task on any thread.
 
-    It has that in a ``threading.local``. ``python_types.dropped_attributes`` takes it into snapshots.
+    tenacity stores that state in a ``threading.local``. ``python_types.dropped_attributes`` saves it in snapshots.
     """
     if str(type(value).__module__).startswith("tenacity.") and "_local" in getattr(value, "__dict__", ()):
         vars(value)["_local"] = SimpleNamespace(**vars(vars(value)["_local"]))
@@ -297,7 +301,7 @@ def _unpicklable_type(parts: list[Any]) -> type | None:
         return None
     if unloadable := next(filter(_cannot_be_loaded, map(type, parts)), None):
         return unloadable
-    if current().effects.can_snapshot(parts):  # One pickler for all: to make one takes a while.
+    if current().effects.can_snapshot(parts):  # Try all parts together first, because creating a pickler is slow.
         return None
     return next((type(part) for part in parts if not current().effects.can_snapshot(part)), None)
 
@@ -307,12 +311,12 @@ def _is_ordinary(kind: Any) -> bool:
 
 
 def _cannot_be_loaded(kind: Any) -> bool:
-    """Return whether pickle writes the instances of a class, but fails to make the empty one that it would fill."""
+    """Return whether a class's instances can be pickled but not unpickled, because an empty instance is unusable."""
     has_arguments = hasattr(kind, "__getnewargs__") or hasattr(kind, "__getnewargs_ex__")
     if has_arguments or not _is_ordinary(kind) or kind in copyreg.dispatch_table:
         return False
     try:
-        if kind.__new__ is object.__new__ and hasattr(kind, "__getattr__"):  # A proxy may look for its target for ever.
+        if kind.__new__ is object.__new__ and hasattr(kind, "__getattr__"):  # An empty proxy may recurse infinitely.
             hasattr(object.__new__(kind), "__setstate__")
     except (TypeError, LookupError, RecursionError):
         return True
@@ -320,7 +324,7 @@ def _cannot_be_loaded(kind: Any) -> bool:
 
 
 def _parts_of(value: Any) -> Any:
-    """Return the parts on which it depends whether a value can be pickled. None if only a pickler can tell."""
+    """Return the components that determine whether a value is picklable, or None if only a pickler can tell."""
     kind: Any = type(value)
     if kind is CellType:
         return gc.get_referents(value)
@@ -335,7 +339,7 @@ def _parts_of(value: Any) -> Any:
     if issubclass(kind, BaseException) and kind.__reduce__ is BaseException.__reduce__:
         return value.args, vars(value), value.__cause__
     if _is_reduced_to_parts(kind):
-        # All that follows the function which makes the value: its arguments and its state.
+        # Skip the constructor, and return its arguments and the state.
         return or_nothing(value.__reduce_ex__, pickle.HIGHEST_PROTOCOL)[1:] or None
     return None
 

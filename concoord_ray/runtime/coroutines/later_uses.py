@@ -1,7 +1,8 @@
-"""Read from an async function's text which methods and attributes it may still use after one of its awaits.
+"""Static analysis of which methods and attributes an async function may still use after one of its awaits.
 
-An upgrade asks this of each suspended frame, so that it can refuse a class without a method that the frame will call.
-A method that the frame has called already does not count: it may well be renamed while calls are suspended in it.
+A suspended frame continues with its old code after an upgrade. So the upgrade runs this analysis on each frame, and
+refuses a new class that lacks a method that the frame will call. Methods that it has already called do not count, so
+they may be renamed while calls are suspended in them. A *stop* is the syntax node at which a frame is suspended.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _AWAITING = frozenset({"create_task", "ensure_future", "gather", "shield", "wait
 
 
 class Arguments(NamedTuple):
-    """The arguments of a call in the text."""
+    """The shape of a call's arguments in the source."""
 
     n_positional: int
     keywords: tuple[str, ...]
@@ -40,16 +41,16 @@ class LaterUse(NamedTuple):
 
 @functools.lru_cache(maxsize=256)
 def uses_after(source: AsyncSource, line: int | None) -> tuple[LaterUse, ...]:
-    """Return the uses that may follow the await in a line; with None, those of a function that has not begun."""
+    """Return the calls and attribute accesses that may follow the await on ``line``, or all of them if that is None."""
     function = source.parse()
     stop = None if line is None else _find_stop(function, line)
     later = function.body if stop is None else list(_parts_after(function, stop))
     nodes = [node for part in later for node in ast.walk(part)]
-    # The await itself may call a function again and again, as ``wait_for(lambda: self._is_ready())`` does.
+    # The await itself may call a function repeatedly, as ``wait_for(lambda: self._is_ready())`` does.
     awaited = [] if stop is None else list(ast.walk(stop))
     nodes += (node for part in awaited if isinstance(part, ast.Lambda) for node in ast.walk(part))
     # A nested function may be defined before the await, and called during or after it.
-    # One that the await calls itself has a frame of its own, which knows better what is left of it.
+    # A nested function that the await calls directly is skipped, because its own frame is analysed more precisely.
     running = {node.func for node in awaited if isinstance(node, ast.Call)}
     names = {node.id for node in (*awaited, *nodes) if isinstance(node, ast.Name) and node not in running}
     for nested in ast.walk(function):
@@ -59,11 +60,12 @@ def uses_after(source: AsyncSource, line: int | None) -> tuple[LaterUse, ...]:
 
 
 def _uses_in(nodes: list[ast.AST], class_name: str) -> Iterator[LaterUse]:
+    """Yield a ``LaterUse`` for each called name in ``nodes``, and each required attribute of a name or ``super()``."""
     calls = {node.func: node for node in nodes if isinstance(node, ast.Call)}
     awaited = {operand for node in nodes for operand in _awaited_by(node)}
     updated = {node.target for node in nodes if isinstance(node, ast.AugAssign)}
     attributes = [node for node in nodes if isinstance(node, ast.Attribute)]
-    # The function does not rely on an attribute that it assigns to, or asks for as in ``hasattr(self, "total")``.
+    # The function does not rely on an attribute that it assigns, or tests for as in ``hasattr(self, "total")``.
     optional = {node.attr for node in attributes if isinstance(node.ctx, ast.Store) and node not in updated}
     for call in calls.values():
         if isinstance(call.func, ast.Name):
@@ -95,7 +97,7 @@ def _arguments_of(call: ast.Call) -> Arguments | None:
 
 
 def _find_stop(function: FunctionNode, line: int) -> ast.AST | None:
-    """Return the last await or yield that begins in a line, or else the head of its ``async with`` or ``async for``."""
+    """Return the last await or yield that starts on a line, or else the head of its ``async with`` or ``async for``."""
     stops = [node for node in ast.walk(function) if isinstance(node, (ast.Await, ast.Yield, ast.YieldFrom))]
     if in_line := [node for node in stops if node.lineno == line]:
         return max(in_line, key=lambda node: (node.end_lineno, node.end_col_offset))
@@ -108,7 +110,10 @@ def _find_stop(function: FunctionNode, line: int) -> ast.AST | None:
 
 
 def _parts_after(function: FunctionNode, stop: ast.AST) -> Iterator[ast.AST]:
-    """Yield the parts of a function that may run after ``stop``, from the innermost block outwards."""
+    """Yield the parts of a function that may run after ``stop``, from the innermost block outwards.
+
+    Once a ``return`` is unavoidable, only the enclosing ``except`` and ``finally`` clauses are still reachable.
+    """
     parents = {child: parent for parent in ast.walk(function) for child in ast.iter_child_nodes(parent)}
     child = stop
     has_returned = False
@@ -120,7 +125,7 @@ def _parts_after(function: FunctionNode, stop: ast.AST) -> Iterator[ast.AST]:
             parts = _next_in(parent, child)
         yield from parts
         rest_of_block = _rest_of_block(parent, child)
-        # A ``break`` or ``continue`` may skip the ``return``, and a handler may go on after an exception.
+        # A ``break`` or ``continue`` may skip the ``return``, and a handler may continue after an exception.
         may_jump = any(isinstance(node, (ast.Break, ast.Continue)) for part in rest_of_block for node in ast.walk(part))
         if getattr(parent, "handlers", None) and child in parent.body:
             has_returned = False
@@ -136,7 +141,7 @@ def _rest_of_block(parent: ast.AST, child: ast.AST) -> list[Any]:
 
 
 def _next_in(parent: Any, child: ast.AST) -> list[Any]:
-    """Return the children of a node that may run after one of them."""
+    """Return the children of ``parent`` that may run after ``child``, allowing for loops and exclusive branches."""
     children = list(ast.iter_child_nodes(parent))
     if isinstance(parent, (ast.For, ast.AsyncFor, ast.While)) and child not in parent.orelse:
         return [part for part in children if part is not getattr(parent, "iter", None)]

@@ -1,7 +1,8 @@
-"""The event loop that replicated code sees.
+"""The deterministic asyncio event loop on which replicated code runs.
 
-The loop has no state, and all objects share it. A callback that is ready goes to the state machine, which runs it
-before the next command. One for later is an alarm of the ensemble. Futures and tasks belong to an object's ``Tasks``.
+The loop is stateless, and shared by all objects. It passes a ready callback to the state machine, which runs it before
+the next command. A delayed callback becomes an alarm in ensemble time. Futures and tasks belong to an object's
+``Tasks``.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class Callback(Primitive):
     def __init__(
         self, owner: Any, function: Callable[..., object], args: tuple[Any, ...], context: Context | None
     ) -> None:
-        """``owner`` is the ``Tasks`` of the object whose code the function is."""
+        """``owner`` is the ``Tasks`` of the object that the function belongs to."""
         self.owner = owner
         self.object_id = owner.object_id
         #: None once the callback is cancelled.
@@ -46,12 +47,12 @@ class Callback(Primitive):
             self.context = kept_for(function, inherited)
 
     def set_alarm(self, delay_s: float, when_s: float) -> None:
-        """Have the callback scheduled after a delay."""
+        """Schedule the callback after a delay."""
         effects = current().effects
         self._when_s = when_s
         self.lead_ns = effects.clock_ahead_ns(self.object_id)
-        if delay_s <= LONGEST_DELAY_S:  # Programs wait for ever by ``sleep(math.inf)``.
-            # Rounding must not decide between two timers for the same moment.
+        if delay_s <= LONGEST_DELAY_S:  # Programs use ``sleep(math.inf)`` to wait forever.
+            # Round to the nanosecond, so that floating-point error cannot reorder two timers for the same instant.
             self._alarm = effects.alarm(self, (round(max(0.0, delay_s) * 1e9) + 0.5) / 1e9)
 
     def cancel(self) -> None:
@@ -93,7 +94,7 @@ def _refusal(facility: str) -> Callable[..., NoReturn]:
     return refuse
 
 
-#: The stubs of the loop's methods promise asyncio's own handles, which cannot be pickled.
+#: Untyped, because the type stubs promise asyncio's handle classes, which cannot be pickled and so are not used here.
 _AbstractLoop: Any = asyncio.AbstractEventLoop
 
 
@@ -141,7 +142,7 @@ class _Loop(_AbstractLoop):  # type: ignore[misc]
         return False
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Do nothing. A future calls this when it is collected, which differs between replicas: see ``Tasks.ended``."""
+        """Do nothing. Garbage collection of a future calls this, at a nondeterministic time. See ``Tasks.ended``."""
 
     call_soon_threadsafe = call_soon
     run_in_executor = set_default_executor = _refusal("a thread")
@@ -160,7 +161,7 @@ def _the_loop() -> Any:
 
 
 def _owner_of(callback: Any) -> Any:
-    """Return the ``Tasks`` of the object to which a callback belongs: a task's own, or else the one that is running."""
+    """Return the ``Tasks`` that a callback belongs to: the owner of its receiver, or else the running object's."""
     receiver = getattr(callback, "__self__", None)
     if isinstance(receiver, Owned):
         return receiver.owner
@@ -170,7 +171,7 @@ def _owner_of(callback: Any) -> Any:
 
 
 def refuse_foreign_task(task: Any) -> None:
-    """Raise TypeError for one of asyncio's own tasks. It has a coroutine that no snapshot could hold."""
+    """Raise TypeError for a native asyncio task, whose coroutine no snapshot could store."""
     if issubclass(type(task), TASKS):
         if not getattr(task.get_coro(), "cr_running", True):
             task.get_coro().close()  # Else Python warns, at some later moment, that it was never awaited.
@@ -181,7 +182,7 @@ def refuse_foreign_task(task: Any) -> None:
 
 
 class Owned:
-    """Base of tasks, whose steps belong to their own object, whichever code wakes them."""
+    """Base of tasks and call queues, whose callbacks belong to their ``owner``, whichever object schedules them."""
 
     __slots__ = ()
     owner: Any
@@ -198,5 +199,5 @@ class running:  # noqa: N801  # Used as a function, like contextlib's own.
         set_running_loop(LOOP)
 
     def __exit__(self, *_: object) -> None:
-        """Put it back."""
+        """Restore the previous running loop."""
         set_running_loop(self._outer)

@@ -1,8 +1,9 @@
-"""Drop what only the event loop holds, and no snapshot can hold. Whoever would have got it gets a TypeError instead.
+"""Drop unpicklable values that only the event loop holds, so that snapshots succeed. Their recipients get a TypeError.
 
-The loop holds values in a frame, a future, a callback, a context variable, and a task that has not begun. Most of
-those values are used within one command, and may then be anything. So they are looked at only after a snapshot has
-failed, by the sweep that all replicas make in one slot (``snapshots.cache_sweep``).
+The loop holds values in frames, futures, callbacks, context variables and unstarted tasks. Most such values are
+consumed within one command, and need not be picklable. So they are checked only after a snapshot has failed, by a sweep
+that all replicas run in the same slot (``snapshots.cache_sweep``). Each ``_drop_`` function returns a description of
+the affected holder, or "" if it has dropped nothing.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ _Predicate = Callable[[Any], bool]
 def drop_unpicklable(holder: Any, is_unpicklable: _Predicate) -> str:
     """Drop the unpicklable values of a frame, an iterator, a future or a callback.
 
-    Return the holder's description, or "" if it had none.
+    Return a description of ``holder``, or "" if it held no such value.
     """
     kind = type(holder)
     if kind is Frame:
         return holder.place if kept_values.unbind_unpicklable(holder, is_unpicklable) else ""
     if kind is Callback:
         return _drop_call(holder, is_unpicklable)
-    if kind is FollowingIterator:  # The test of its frame has skipped it, as it skips all objects of this package.
+    if kind is FollowingIterator:  # The check of its frame has skipped it, like all objects of this package.
         return _drop_iterated(holder, is_unpicklable)
     if not issubclass(kind, asyncio_private.FUTURES) or holder.get_loop() is not LOOP:
         return ""
@@ -47,11 +48,11 @@ def drop_unpicklable(holder: Any, is_unpicklable: _Predicate) -> str:
         _drop_arguments(holder, is_unpicklable),
         _drop_context(holder, is_unpicklable),
     ]
-    return max(descriptions)  # Any that is not empty will do.
+    return max(descriptions)  # Any non-empty description will do.
 
 
 def _drop_iterated(iterator: FollowingIterator, is_unpicklable: _Predicate) -> str:
-    """Let a ``for`` loop raise in its next turn."""
+    """Drop the unpicklable container of a ``for`` loop, so that its next iteration raises."""
     if not is_unpicklable(iterator.contents):
         return ""
     name = "a suspended for loop"
@@ -60,7 +61,7 @@ def _drop_iterated(iterator: FollowingIterator, is_unpicklable: _Predicate) -> s
 
 
 def _drop_call(callback: Callback, is_unpicklable: _Predicate) -> str:
-    """Let a callback raise. The futures that it was given get the error too, since it was probably to set them."""
+    """Replace an unpicklable callback with one that raises, and fails the futures that it was probably meant to set."""
     is_lost = not _holds_only_futures(callback.function) and is_unpicklable((callback.function, callback.args))
     if not is_lost and not _is_context_lost(callback.context, is_unpicklable):
         return ""
@@ -78,7 +79,7 @@ def _is_context_lost(context: Context | None, is_unpicklable: _Predicate) -> boo
 
 
 def _drop_outcome(future: Any, is_unpicklable: _Predicate) -> str:
-    """Put a TypeError in the place of a result or an exception."""
+    """Replace a future's unpicklable result or exception with a TypeError."""
     state = asyncio_private.state_of(future)
     has_failed = state.exception is not None
     value = state.exception if has_failed else state.result
@@ -93,7 +94,7 @@ def _drop_outcome(future: Any, is_unpicklable: _Predicate) -> str:
 
 
 def _drop_done_callbacks(future: Any, is_unpicklable: _Predicate) -> str:
-    """Let the callbacks of a future raise."""
+    """Replace each done callback that is unpicklable, or has an unpicklable context, with one that raises."""
     state = asyncio_private.state_of(future)
     name = ""
     kept_contexts = list(state.contexts)
@@ -109,9 +110,9 @@ def _drop_done_callbacks(future: Any, is_unpicklable: _Predicate) -> str:
 
 
 def _drop_gathered(future: Any, is_unpicklable: _Predicate) -> str:
-    """Let a ``gather`` raise if a child has lost its result. It would return the TypeError as if that were the result.
+    """Make a pending ``gather`` raise if the result of one of its children was dropped.
 
-    It has seen that child succeed already, and does not look again.
+    It has already seen that child succeed, so it would otherwise return the TypeError as if that were the result.
     """
     name = ""
     for child in asyncio_private.children_of(future):
@@ -122,7 +123,7 @@ def _drop_gathered(future: Any, is_unpicklable: _Predicate) -> str:
 
 
 def _drop_arguments(task: Any, is_unpicklable: _Predicate) -> str:
-    """Let a task raise that has not begun and has no frame, because its function has no await."""
+    """Fail an unstarted task whose native coroutine is unpicklable. It has no frame, as its function has no await."""
     if not isinstance(task, Task) or type(task.coroutine) is not CoroutineType or not is_unpicklable(task.coroutine):
         return ""
     name = _name_of_future(task)
@@ -131,7 +132,7 @@ def _drop_arguments(task: Any, is_unpicklable: _Predicate) -> str:
 
 
 def _drop_context(task: Any, is_unpicklable: _Predicate) -> str:
-    """Let a task raise that has lost a context variable. It would go on with the variable's default."""
+    """Drop a task's unpicklable context variables, and make it raise rather than continue with their defaults."""
     if not isinstance(task, Task) or task.context is None:
         return ""
     items = contexts.items_of(task.context)
@@ -155,7 +156,7 @@ def _fail_at_start(task: Task, text: str) -> None:
 
 
 def _holds_only_futures(function: Any) -> bool:
-    """Return whether a callback is a task's step, or that of ``gather`` and the like. Its futures are swept instead."""
+    """Return whether a callback is a task's step, or part of ``gather`` or the like. Its futures are swept instead."""
     return getattr(function, "__module__", None) in (asyncio.gather.__module__, Task.__module__)
 
 
@@ -177,7 +178,7 @@ def _complaint(value: str) -> str:
     )
 
 
-# These take the place of what was dropped.
+# Stand-ins for dropped values.
 
 
 @stored("fail")

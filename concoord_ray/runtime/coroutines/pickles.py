@@ -1,6 +1,7 @@
-"""Pickle what async code leaves in the replicated state, and Python cannot pickle or would tie to its own version.
+"""Reducers for the futures, coroutines and closures that async code leaves in the replicated state.
 
-Only the picklers of state use these reducers. So a future or a coroutine cannot leave its object as a result.
+Python either cannot pickle these, or would tie the pickle to its version. Only the picklers of state use these
+reducers, so a future or coroutine cannot leave its object as a result. *Installed* code is importable on the replica.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from concoord_ray.runtime.coroutines.source import AsyncSource
 
 
 def reducer_of(value: Any) -> Callable[[Any], Any] | None:
-    """Return the reducer for a function of Python's, or for all values of a class. None if they need none from here."""
+    """Return the reducer for a value, or None if it needs none here. Except for functions, only its class matters."""
     kind = type(value)
     if kind is FunctionType:
         is_nested = "<locals>" in value.__qualname__
@@ -71,7 +72,7 @@ def _new_future(cls: Any, number: Any) -> Any:
 
 @stored("fill_future")
 def _fill_future(future: Any, saved: tuple[Any, ...]) -> None:
-    """Give a new future its state and its attributes. It uses the base's methods: a task refuses ``set_result``."""
+    """Restore an unpickled future's state and attributes, through the base class, as a task refuses ``set_result``."""
     fields, attributes = saved
     state = asyncio_private.FutureState(*fields)
     base = asyncio_private.base_of(type(future))
@@ -89,7 +90,7 @@ def _fill_future(future: Any, saved: tuple[Any, ...]) -> None:
 
 
 def reset_future(future: Any, state: asyncio_private.FutureState) -> None:
-    """Give a future another state, even if it is done. No callback runs."""
+    """Overwrite a future's state, even if it is done, without running any callback."""
     asyncio_private.base_of(type(future)).__init__(future, loop=LOOP)
     _fill_future(future, (state, {}))
 
@@ -108,7 +109,7 @@ def _fill_queue(queue: Any, attributes: dict[str, Any]) -> None:
 
 
 def _reduce_definition(definition: Definition) -> Any:
-    """Refer to a function in such a way that it keeps its code and its globals, as a stored lambda does."""
+    """Reduce an async function so that it retains its code and globals, as a stored lambda does."""
     if definition.is_installed and definition.source is not None:
         return _installed_definition, (definition.module, definition.source)
     closure = tuple(CellType() for _ in definition.code.co_freevars)
@@ -122,7 +123,7 @@ def _sent_definition(function: FunctionType) -> Definition:
 
 @stored("installed_definition")
 def _installed_definition(module: str, source: AsyncSource) -> Definition:
-    """Return the installed function. If that has changed, a frame goes on with the text that it began with."""
+    """Return the installed function. If that has changed, recompile the source that the frame started with."""
     namespace = vars(importlib.import_module(module))
     code = _installed_code(module, source.qualname)
     if code is not None:
@@ -136,7 +137,7 @@ _former_code = functools.lru_cache(compile_original)
 
 
 def _installed_code(module: str, qualname: str) -> CodeType | None:
-    """Find the bytecode of a function, or of one that is nested in it. None if there is not exactly one."""
+    """Find the bytecode of an installed, possibly nested function by name. Return None unless the match is unique."""
     outer, _, inner = qualname.partition(".<locals>.")
     owner: Any = importlib.import_module(module)
     for name in outer.split("."):
@@ -179,7 +180,7 @@ def _spent_coroutine() -> Any:
 
 @stored("empty_traceback")
 def empty_traceback() -> TracebackType:
-    """Return what a suspended frame keeps for a traceback. None would tell ``__aexit__`` that nothing was raised."""
+    """Return the stand-in for a traceback in a suspended frame. To ``__aexit__``, None would mean no exception."""
     return _EMPTY_TRACEBACK
 
 
@@ -193,7 +194,7 @@ def _unknown() -> Any:
     yield
 
 
-#: The frame of a new generator leads to no other frames. Its file has the same name on every node.
+#: A new generator's frame refers to no other frames. Its filename is fixed, so that it is the same on every node.
 _unknown.__code__ = _unknown.__code__.replace(co_filename="<before an await>", co_firstlineno=1)
 _EMPTY_TRACEBACK = TracebackType(None, _unknown().gi_frame, 0, 1)
 
@@ -202,11 +203,11 @@ _EMPTY_TRACEBACK = TracebackType(None, _unknown().gi_frame, 0, 1)
 
 
 def _reduce_closure(function: FunctionType) -> Any:
-    """Reduce a nested function of Python's by its name, and not by its bytecode."""
+    """Reduce a nested function of the standard library by name, since its bytecode depends on the Python version."""
     module = function.__module__
     cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
     arguments = module, function.__qualname__, function.__code__.co_argcount, cells, function.__defaults__
-    return _closure, arguments, None  # Our picklers take a mere pair for a name, and use it again.
+    return _closure, arguments, None  # This package's picklers would treat a pair as a name, and reuse it.
 
 
 @stored("asyncio_closure")
@@ -222,9 +223,9 @@ def _closure(module: str, qualname: str, n_parameters: int, cells: dict[str, Cel
 
 @stored("Vanished")
 class Vanished:
-    """Takes the place of a function or class of asyncio that this version of Python does not have.
+    """A stand-in for a function or class of asyncio that this version of Python does not have.
 
-    Only tasks refer to such things, and the upgrade to this version cancels them.
+    Only tasks refer to such objects, and the upgrade to this version cancels all tasks.
     """
 
     def __init__(self, *_: object, **__: object) -> None:

@@ -1,8 +1,8 @@
-"""Withdraw an await at which a frame cannot be kept (``kept_values``), so that it takes nothing.
+"""Unwind a *refused* await, at which a frame would be unpicklable (``frame_values``), so that it consumes nothing.
 
-The frames inside the await get CancelledError, and clean up as after any cancellation. Then it raises TypeError. Tasks
-and futures that were made for it are cancelled, as the two in ``gather(queue.get(), queue.get())``. Older ones are left
-alone, since others may wait for them.
+The frames inside the await get CancelledError, and clean up as after any cancellation. The await then raises TypeError.
+Tasks and futures that were created for it are cancelled, such as the two in ``gather(queue.get(), queue.get())``. Older
+futures are left alone, since other tasks may wait for them.
 """
 
 from __future__ import annotations
@@ -17,15 +17,16 @@ from concoord_ray.runtime.coroutines import asyncio_private
 from concoord_ray.runtime.coroutines.frames import TURN, Frame, frame_for
 from concoord_ray.runtime.coroutines.kept_values import RefusedAwait
 
-#: A loop that catches the error would never let other calls run. So after this many in a row, each comes after a pause.
+#: A loop that catches the TypeError would starve other calls. So after this many consecutive refusals, each is delayed.
 _PROMPT_REFUSALS = 20
 _PAUSE_S = 1.0
 
 
 def withdraw(refusal: RefusedAwait, frames: list[Frame], new_futures: Iterable[Any], n_refusals: int) -> None:
-    """Prepare the frames of a task, which must then be run with CancelledError.
+    """Cancel the futures of a refused await, and mark the task's frames, which must then be run with CancelledError.
 
-    The task has made ``new_futures`` in this step, and has had ``n_refusals`` since it last waited without one.
+    ``new_futures`` were created in the task's current step. ``n_refusals`` counts its consecutive refusals, for
+    backoff.
     """
     innermost = frames[-1]
     # The tasks of ``as_completed`` lead to a queue, in whose ``get`` the chain ends.
@@ -33,7 +34,7 @@ def withdraw(refusal: RefusedAwait, frames: list[Frame], new_futures: Iterable[A
     for future in [future for future in new_futures if _leads_to(future, [innermost.awaited, *queues])]:
         future.cancel()
     if innermost.definition.code is asyncio.wait_for.__code__ and innermost is not refusal.frame:
-        # Up to Python 3.11, it would pass CancelledError on to the future that it was given.
+        # Up to Python 3.11, ``wait_for`` would propagate CancelledError to the future that it was given.
         with contextlib.suppress(GeneratorExit):
             innermost.run(GeneratorExit())
         frames[-2].awaited = TURN
@@ -41,6 +42,7 @@ def withdraw(refusal: RefusedAwait, frames: list[Frame], new_futures: Iterable[A
         frame.was_refused = True
     refusal.frame.refusal = refusal.text
     if n_refusals > _PROMPT_REFUSALS:
+        # Back off: splice in a frame that sleeps after the inner frames have unwound, before the TypeError.
         pause: Any = frame_for(_pause_afterwards(_PAUSE_S))
         pause.run()
         pause.awaited = refusal.frame.awaited
@@ -53,7 +55,7 @@ def _leads_to(future: Any, targets: list[Any]) -> bool:
     for value in reached:  # The loop appends to it.
         if any(value is target for target in targets):
             return True
-        # A task goes on by itself, whoever wakes it.
+        # Do not follow the chain through another task, which continues independently of what wakes it.
         if value is future or (isinstance(value, asyncio_private.FUTURES) and not isinstance(value, asyncio.Task)):
             reached += [woken for woken in asyncio_private.woken_by(value) if all(woken is not old for old in reached)]
     return False

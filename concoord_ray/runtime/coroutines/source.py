@@ -1,9 +1,9 @@
-"""The source text of async functions and generators, from which replicas compile them again.
+"""The source text of async functions and generators, which replicas recompile into a picklable form (``compiler``).
 
-A replica cannot read the user's files, so the text travels inside the function's bytecode, with the lines that
-tracebacks show (``pickling.tracebacks``). Only an installed module, such as asyncio, is read on the replica.
+A replica cannot read the user's files, so the text is attached to the function's bytecode as a constant, with the lines
+that tracebacks show (``pickling.tracebacks``). Only installed modules, such as asyncio, are read on the replica.
 
-A file may have been edited since it was imported. So a text counts only if it compiles to the function's own bytecode.
+A file may have been edited since it was imported. So a text is accepted only if it compiles to the function's bytecode.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ MARK = "concoord source"
 #: The line number under which the ``AsyncSource`` of an async function is attached.
 WHOLE = 0
 #: A key in the globals of functions that an upgrade has replaced, and that suspended calls or stored values still use.
-#: Its value is the id of the present code with which those functions share their unchanged helpers.
+#: Its value is the id of the current code with which those functions share their unchanged helpers.
 OLDER = "__concoord_older__"
 
 SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
 FunctionNode = ast.FunctionDef | ast.AsyncFunctionDef
-#: The flags of bytecode that has a ``yield``, and of all whose source is needed.
+#: The code flags of generators, and of all functions whose source is needed.
 YIELDS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 _RESUMABLE = inspect.CO_COROUTINE | YIELDS
 
@@ -57,7 +57,7 @@ class AsyncSource(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The function's own name."""
+        """The function's unqualified name."""
         return self.qualname.rpartition(".")[2]
 
     def parse(self) -> FunctionNode:
@@ -96,7 +96,7 @@ def is_resumable(code: CodeType) -> bool:
 
 
 def is_imported(namespace: dict[str, Any]) -> bool:
-    """Return whether these are the globals of an imported module, and not those of code that was sent."""
+    """Return whether these are the globals of an imported module, and not of code that was sent by value."""
     return getattr(sys.modules.get(str(namespace.get("__name__"))), "__dict__", None) is namespace
 
 
@@ -107,8 +107,8 @@ def attached_source(code: CodeType) -> AsyncSource | None:
 
 
 def lines_of_file(code: CodeType) -> list[str]:
-    """Return the lines of a function's file or cell; none if there is no such thing."""
-    # From Python 3.13 on, the interpreter keeps what was typed into it, apart from the files.
+    """Return the lines of a function's file or notebook cell, or an empty list if it has neither."""
+    # From Python 3.13 on, the interpreter caches interactive input separately from files.
     return linecache.getlines(code.co_filename) or getattr(linecache, "_getlines_from_code", lambda _: [])(code)
 
 
@@ -118,7 +118,7 @@ def read_source(code: CodeType) -> AsyncSource | None:
         return None
     lines = lines_of_file(code)
     text = "".join(lines)
-    # The function may have moved in its file, and ``%autoreload`` numbers its lines anew.
+    # The function may have moved in its file, and ``%autoreload`` renumbers lines. So try the nearest candidates first.
     namesakes = _functions(text).get(code.co_name, [])
     for function in sorted(namesakes, key=lambda function: abs(function.line - code.co_firstlineno)):
         source = AsyncSource(
@@ -133,7 +133,7 @@ def read_source(code: CodeType) -> AsyncSource | None:
         try:
             if _behaviour(code) in map(_behaviour, _compilations(source, function, _rewriter_of(code, text))):
                 return source
-        except SyntaxError:  # It has other nonlocal variables, for example.
+        except SyntaxError:  # For example, the candidate has different nonlocal variables.
             continue
     return None
 
@@ -156,7 +156,7 @@ def _parse(text: str) -> ast.Module:
 
 @functools.lru_cache(maxsize=8)
 def _functions(text: str) -> dict[str, list[_FoundFunction]]:
-    """Return the functions of a file, by their names."""
+    """Index all functions in a file's text by name, including nested functions, with what is needed to compile each."""
     try:
         module = _parse(text)
     except (SyntaxError, ValueError):  # The file is being edited.
@@ -196,9 +196,9 @@ _Rewriter = Callable[[ast.Module], None] | None
 
 
 def _compilations(source: AsyncSource, found: _FoundFunction, rewrite: _Rewriter) -> Iterator[CodeType]:
-    """Yield a text's bytecode as an import makes it, as a notebook does, and as ``%autoreload`` does.
+    """Yield a function's bytecode as an import would compile it, as a notebook would, and as ``%autoreload`` would.
 
-    They differ, since Python calls ``a.b()`` in another way if it has seen ``a`` imported, and marks some line breaks.
+    These differ, since Python compiles ``a.b()`` differently if ``a`` was imported, and marks some line breaks.
     """
     variables = source.free_variables
     for imports in found.imports:
@@ -216,7 +216,7 @@ def _rewriter_of(code: CodeType, text: str) -> _Rewriter:
 
 
 def _behaviour(value: Any) -> Any:
-    """Return what is equal for two functions or constants that do the same, wherever they were defined."""
+    """Return a comparison key for bytecode or a constant that ignores where it was defined, such as line numbers."""
     kind = type(value)
     if kind is CodeType:
         steps: list[tuple[int, Any]] = []
@@ -230,13 +230,16 @@ def _behaviour(value: Any) -> Any:
         return kind(map(_behaviour, value))
     if kind is str:  # The qualified name of a nested class is a constant.
         return value.rpartition(".<locals>.")[2]
-    return hex(value) if kind is int else repr(value), kind  # ``==`` would take 1 for 1.0, and 0.0 for -0.0.
+    return hex(value) if kind is int else repr(value), kind  # ``==`` would equate 1 with 1.0, and 0.0 with -0.0.
 
 
 def compile_inside(
     function: Any, variables: Iterable[str], source: AsyncSource, imports: Iterable[str] = (), rewrite: _Rewriter = None
 ) -> CodeType:
-    """Compile a function inside another that has these variables, and inside its class, which mangles names."""
+    """Compile a function's syntax tree in a synthetic copy of its original scope, and return its bytecode.
+
+    An outer function makes ``variables`` free variables, and an outer class reproduces the mangling of private names.
+    """
     function.name = "$inner"
     module: Any = ast.parse("class Outer:\n async def outer(): pass")
     (cls,) = module.body

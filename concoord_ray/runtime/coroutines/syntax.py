@@ -1,4 +1,8 @@
-"""Questions about the syntax tree of an async function, and the rewriting before and after the ``compiler``."""
+"""Syntax tree queries, code templates and auxiliary passes for the ``compiler`` of async functions.
+
+That compiler generates a resumable *step function*, whose variables are nonlocal cells in a picklable frame. It returns
+to suspend, and ``$at`` says at which await to resume. In templates, ``our_x`` stands for the internal ``$x``.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +20,12 @@ COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp)
 #: Whether a comprehension runs in the frame of the function around it (PEP 709).
 _INLINES_COMPREHENSIONS = sys.version_info >= (3, 12)
 _STOPS = (ast.Await, ast.AsyncFor, ast.AsyncWith, ast.Yield, ast.YieldFrom)
-#: The nodes that may keep the value of an operand, or pass it on.
+#: The nodes that may store the value of an operand, or pass it on.
 _KEEPING = (
     *(ast.AnnAssign, ast.Assign, ast.Attribute, ast.BoolOp, ast.Call, ast.Dict, ast.IfExp, ast.List, ast.NamedExpr),
     *(ast.Return, ast.Tuple, ast.Yield, ast.keyword, *COMPREHENSIONS),
 )
-#: In a template, a name with this prefix stands for a variable of ours. No name of a user's begins with ``$``.
+#: In a template, this prefix stands for ``$``, which marks internal variables. No user's name can begin with ``$``.
 _OURS = "our_"
 
 
@@ -36,7 +40,7 @@ class Unsupported(Exception):
 
 
 def own_nodes(node: ast.AST) -> Iterator[ast.AST]:
-    """Yield a node and all below it, except those that belong to a nested function, class or generator expression."""
+    """Yield a node and its descendants, except those inside a nested function, class or generator expression."""
     yield node
     children = list(ast.iter_child_nodes(node))
     if isinstance(node, SCOPES):
@@ -56,9 +60,9 @@ def awaits(*nodes: ast.AST | None) -> bool:
 
 
 def statements(template: str, at: Any, **parts: Any) -> list[Any]:
-    """Parse a template, on the line of the node ``at``. Each keyword replaces a name in it.
+    """Parse a code template into statements, located at the node ``at``. Each keyword replaces a placeholder name.
 
-    A part is a node, a list of statements, or a constant.
+    A replacement is a node, a list of statements, or a constant.
     """
     module = ast.parse(textwrap.dedent(template))
     for node in ast.walk(module):
@@ -70,13 +74,13 @@ def statements(template: str, at: Any, **parts: Any) -> list[Any]:
 
 
 def expression(template: str, at: Any, **parts: Any) -> ast.expr:
-    """Do the same as ``statements``, for an expression."""
+    """Like ``statements``, but for a template that is an expression."""
     value: ast.expr = statements(f"({template}),", at, **parts)[0].value.elts[0]
     return value
 
 
 def step_function(name: str, body: list[Any], variables: set[str], global_names: Iterable[str], at: ast.AST) -> Any:
-    """Return a function with compiled statements. Its variables are cells, and so outlast a suspension's ``return``."""
+    """Wrap compiled statements in a function. Its variables are cells, and so survive a suspension's ``return``."""
     step = statements("def step(our_frame, our_saved, our_support, our_at): pass", at)[0]
     step.name = name
     declarations = ast.Global(sorted(global_names)), ast.Nonlocal(sorted(variables))
@@ -127,7 +131,7 @@ def parameters(function: FunctionNode | ast.Lambda) -> list[str]:
 
 
 def local_variables(function: FunctionNode) -> set[str]:
-    """Return the names that a function binds, except for its globals and the variables of its comprehensions."""
+    """Return a function's local variables, which become its frame's cells. Comprehension variables are excluded."""
     nodes = [node for statement in function.body for node in own_nodes(statement)]
     loops = [node for node in nodes if isinstance(node, ast.comprehension)]
     of_comprehensions = {part for loop in loops for part in ast.walk(loop.target)}
@@ -147,9 +151,9 @@ def local_variables(function: FunctionNode) -> set[str]:
 
 
 def mentions(function: FunctionNode) -> list[tuple[int, int, str, bool]]:
-    """Return each use of a name, in the order of the text: its line, its column, the name, and whether it is read.
+    """Return (line, column, name, is_read) for each use of a name, in source order, for liveness analysis at awaits.
 
-    What Python evaluates after the text to its right, such as the target of an assignment, counts as standing there.
+    A name that Python evaluates after the text to its right, such as an assignment's target, is placed after that text.
     """
     places: dict[ast.AST, tuple[Any, Any]] = {}
     updated = set()
@@ -202,6 +206,7 @@ class ForClosure(ast.NodeTransformer):
 
     @override
     def visit_Call(self, node: ast.Call) -> Any:
+        """Make a bare ``super()`` explicit, and make ``as_completed`` start its coroutines in a deterministic order."""
         self.generic_visit(node)
         name = getattr(node.func, "id", None) or getattr(node.func, "attr", None)
         if isinstance(node.func, ast.Name) and name == "super" and not node.args and self._first_parameter:
@@ -211,7 +216,7 @@ class ForClosure(ast.NodeTransformer):
                 ast.copy_location(ast.Name(self._first_parameter, ast.Load()), node),
             ]
         elif name == "as_completed" and node.args and not isinstance(node.args[0], ast.Starred):
-            # It would put coroutines into a set, and so start them in the order of their addresses.
+            # ``as_completed`` would put the coroutines into a set, and so start them in address order.
             node.args[0] = expression("our_support.started(GIVEN)", node, GIVEN=node.args[0])
         return node
 
@@ -220,7 +225,7 @@ class ForClosure(ast.NodeTransformer):
 
 
 def _looped_over(function: FunctionNode) -> list[ast.AST]:
-    """Return all parts of the expressions over which a function iterates, or in which it is, while it is stopped."""
+    """Return all subexpressions of the iterables and context managers that are in use across an await or yield."""
     heads: list[ast.AST] = []
     for node in (node for statement in function.body for node in own_nodes(statement)):
         if isinstance(node, ast.YieldFrom):
@@ -235,14 +240,18 @@ def _looped_over(function: FunctionNode) -> list[ast.AST]:
 
 
 class ResumableResults(ast.NodeTransformer):
-    """Passes the results of calls to ``frames.resumable``, where they may be generators that outlast an await.
+    """Wraps calls in ``frames.resumable`` where their results may be generators that have to survive an await.
 
-    A plain generator is much faster than a frame, so it gets one only for a loop that may stop. The result of
-    ``locals()`` loses our variables on this occasion.
+    A native generator is much faster than a frame, so a plain generator is converted only for a loop that may suspend.
+    This pass also removes the internal variables from the result of ``locals()``.
     """
 
     def __init__(self, function: FunctionNode) -> None:
-        """Choose the calls, before the function is compiled."""
+        """Select the calls to wrap: those whose results are stored, and those that feed a loop that may suspend.
+
+        This must run before the function is compiled. It walks the assignments backwards, so that it also finds the
+        calls that reach such a loop through variables, as in ``items = produce()`` followed by ``for x in items``.
+        """
         self._looped = set(_looped_over(function))
         #: The variables that the heads of those loops use.
         self.variables = {node.id for node in self._looped if isinstance(node, ast.Name)}
@@ -258,6 +267,7 @@ class ResumableResults(ast.NodeTransformer):
 
     @override
     def visit(self, node: ast.AST) -> Any:
+        """Wrap a selected call to make a resulting generator picklable, and hide ``$`` variables from ``locals()``."""
         if not isinstance(node, SCOPES):
             self.generic_visit(node)
         if not isinstance(node, ast.Call):
@@ -286,16 +296,16 @@ def mangled(name: str, class_name: str) -> str:
 
 
 class ComprehensionScopes(ast.NodeTransformer):
-    """Moves comprehensions into nested functions, where their variables hide those of the compiled function.
+    """Moves comprehensions into nested functions, where their variables shadow those of the compiled function.
 
-    Renaming the variables would not do: ``eval``, ``locals()`` and pandas's ``query`` look them up by name. For such
-    lookups, each nested function also has all the variables that it does not hide.
+    Renaming the variables would not work: ``eval``, ``locals()`` and pandas's ``query`` look them up by name. For such
+    lookups, each nested function also captures all the variables that it does not shadow.
     """
 
     def __init__(
         self, step: ast.FunctionDef, loops: dict[ast.AST, dict[str, str]], variables: set[str], class_name: str
     ) -> None:
-        """``loops`` has the compiled comprehensions with an await, and for each variable its key in ``Frame.cells``."""
+        """``loops`` maps each compiled comprehension with an await to its variables' keys in ``Frame.cells``."""
         self._own = {node for statement in step.body for node in own_nodes(statement)}
         self._globals = {name for node in step.body if isinstance(node, ast.Global) for name in node.names}
         self._loops = loops
@@ -304,11 +314,12 @@ class ComprehensionScopes(ast.NodeTransformer):
 
     @override
     def visit(self, node: Any) -> Any:
+        """Give a comprehension a separate scope if it awaits, or if it is inlined and shadows a frame variable."""
         if node in self._loops:
             self._visit_inside(node, set(self._loops[node]))
             node.body = self._call_of_loop(node)
             return node
-        # An inlined comprehension that hides a nonlocal variable may assign to it, or show it in ``locals()``.
+        # An inlined comprehension that shadows a nonlocal variable may assign to it, or show it in ``locals()``.
         if not _INLINES_COMPREHENSIONS or not isinstance(node, COMPREHENSIONS) or node not in self._own:
             return self.generic_visit(node)
         first = node.generators[0]
@@ -331,7 +342,7 @@ class ComprehensionScopes(ast.NodeTransformer):
         self._visible = outer
 
     def _call_of_loop(self, loop: ast.If) -> list[Any]:
-        """Return the statements that run a comprehension's loop, and that suspend the function if the loop does."""
+        """Return statements that run a comprehension's loop in a nested step function, and propagate its suspension."""
         cells = self._loops[loop]
         visible = self._visible.union(cells)
         inner = step_function("<comprehension>", loop.body, visible, self._globals - visible, loop)
@@ -352,7 +363,7 @@ class ComprehensionScopes(ast.NodeTransformer):
 
 
 class _OuterAssignments(ast.NodeTransformer):
-    """Lets each ``:=`` of a comprehension still assign outside it, now that a lambda surrounds the comprehension."""
+    """Rewrites each ``:=`` in a comprehension that was wrapped in a lambda, so that it still assigns outside."""
 
     @override
     def visit_Lambda(self, node: ast.Lambda) -> Any:

@@ -1,18 +1,19 @@
-"""Tasks, and the calls that wait for them. This is all that the wait queue sees of async methods.
+"""Picklable asyncio tasks and futures for async methods, and the parked calls that wait for those tasks.
 
-The call of an async method is a task. Its first step runs at once. If the task is then suspended, the call is parked in
-its object's ``Tasks``, and is answered in the step in which the task ends.
+Each call of an async method is a task, whose first step runs at once. A task runs a chain of picklable ``frames``. If
+it suspends, the call is parked in its object's ``Tasks``, and gets its reply in the step in which the task ends. An
+await is *refused*, and raises TypeError, if a frame would not be picklable there (``frame_values``).
 
 Invariants:
 
-- Between two commands, every frame of a task that has not ended is suspended or new, and can be pickled.
+- Between commands, every frame of an unfinished task is suspended or unstarted, and can be pickled.
 - A task is in ``Tasks.pending`` exactly until it ends.
 - A call that is cancelled, or times out, leaves its queue at once, like any other. Its task then gets CancelledError.
 
-**A caller's cancellation** also reaches the calls whose refs the task awaits. asyncio finds the way there: ``gather``
-and a ``TaskGroup`` pass a cancellation on, and ``shield`` does not. But a ``wait_for`` that times out cancels the same
-awaits, and must leave their calls running. So each task that the caller's cancellation reaches gets a
-``_CallersCancellation``, and passes it on to what it cancels in turn.
+**A caller's cancellation** also propagates to the outgoing calls whose refs the task awaits. It follows asyncio's
+rules: ``gather`` and ``TaskGroup`` propagate it, and ``shield`` does not. But a ``wait_for`` that times out cancels the
+same awaits, and must leave their calls running. To tell the two apart, each task that a caller's cancellation reaches
+is tagged with a ``_CallersCancellation``, and passes the tag on to whatever it cancels.
 """
 
 from __future__ import annotations
@@ -40,17 +41,17 @@ from concoord_ray.runtime.coroutines.refused_awaits import withdraw
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.runtime.waiting import Raised, WaitQueue
 
-#: The most tasks of one object. Tasks that each start two more would otherwise take all memory.
+#: The maximum number of tasks per object. Tasks that each start two more would otherwise exhaust memory.
 _MOST_TASKS = 500_000
 
 
 @stored("CallersCancellation")
 class _CallersCancellation(NamedTuple):
-    """Says that a task is cancelled because a caller has cancelled its call."""
+    """Tags a task that is being cancelled because a caller has cancelled its call."""
 
     #: The number of the call's task.
     call: int
-    #: The number of the object's newest future at that moment. Later ones belong to the task's cleanup.
+    #: The number of the object's newest future at that moment. Later futures belong to the task's cleanup.
     last_number: int
 
 
@@ -64,7 +65,7 @@ class Future(NativeFuture[Any]):
 
     @property  # type: ignore[misc]
     def __class__(self) -> Any:
-        """Let ``isinstance(future, asyncio.Future)`` be true, even if a library has rebound that name."""
+        """Make ``isinstance(future, asyncio.Future)`` true, even if a library has rebound that name."""
         return asyncio.Future
 
     @override
@@ -81,18 +82,18 @@ class Future(NativeFuture[Any]):
         return was_pending
 
     def _cancelled_call(self) -> int:
-        """Return the number of the call whose cancellation the running task passes on to this future; or else 0."""
+        """Return the number of the call whose cancellation the running task propagates to this future, or else 0."""
         cause: _CallersCancellation | None = getattr(asyncio.current_task(LOOP), "cancellation", None)
         return cause.call if cause is not None and self.number <= cause.last_number else 0
 
     def wakes_other_than(self, ref: object) -> bool:
-        """Return whether anything but a ref's own callback waits. After an ``asyncio.wait``, nothing does."""
+        """Return whether the future has a callback other than the ref's. After an ``asyncio.wait``, it has none."""
         callbacks = asyncio_private.waking_callbacks(self)
         return any(getattr(callback, "__self__", None) is not ref for callback in callbacks)
 
     @override
     def add_done_callback(self, fn: Any, /, *, context: Context | None = None) -> None:
-        # With ``eager_start=True``, such a task has taken its first step without the loop.
+        # With ``eager_start=True``, a native task has run its first step without the loop, and is first seen here.
         refuse_foreign_task(getattr(fn, "__self__", None))
         super().add_done_callback(fn, context=copy_context() if context is None else context)
 
@@ -113,18 +114,19 @@ class Task(Future, Owned):
     _n_cancels = 0
     cancellation: _CallersCancellation | None = None
     _name: str | None = None
-    #: How many of the task's last steps have ended in ``sleep(0)``.
+    #: The number of consecutive steps that have ended in ``sleep(0)``.
     n_spins = 0
-    #: The ``asyncio_private.waits_for`` of the task at the moment at which it has failed.
+    #: The futures of the ``asyncio.wait`` calls that were waiting for this task when it failed.
     _waits: Sequence[Any] = ()
     #: The values of the context variables. Most tasks have none, and then keep no context between two steps.
     context: Context | None = None
-    #: How many awaits were refused since the task last waited in the ordinary way.
+    #: The number of consecutive refused awaits.
     _n_refusals = 0
-    #: During a step: the futures and tasks that it has made.
+    #: The futures and tasks that the current step has created. It exists only during a step.
     new_futures: list[Future]
 
     def __init__(self, owner: Tasks, coroutine: Any, method: str) -> None:
+        """Convert the coroutine to a frame if possible, inherit the context variables, and register with ``owner``."""
         super().__init__(loop=LOOP)
         self.owner = owner
         self.number = owner.next_number()
@@ -140,7 +142,7 @@ class Task(Future, Owned):
 
     @property  # type: ignore[misc]
     def __class__(self) -> Any:
-        """Let ``isinstance(task, asyncio.Task)`` be true. That class is written in C, and cannot be pickled."""
+        """Make ``isinstance(task, asyncio.Task)`` true. That class is written in C, and cannot be pickled."""
         return asyncio.Task
 
     @property
@@ -155,7 +157,7 @@ class Task(Future, Owned):
         return users_frame(frames).place if frames else self.method
 
     def dependants(self) -> Iterator[Task]:
-        """Yield the tasks of this one's ``TaskGroup``s, and those for which it waits in ``wait_for``."""
+        """Yield the tasks in this task's ``TaskGroup``s, and the tasks that it awaits through ``wait_for``."""
         for frame in self.frames:
             is_wait_for = frame.definition.is_of_asyncio and frame.definition.code.co_name == "wait_for"
             for value in (*frame.variables().values(), *frame.saved.values()):
@@ -164,7 +166,7 @@ class Task(Future, Owned):
                 yield from asyncio_private.tasks_in_group(value, self)
 
     def get_coro(self) -> NoReturn:
-        """Refuse, since a frame has taken the place of the coroutine."""
+        """Raise TypeError, since a frame has replaced the coroutine."""
         raise TypeError(
             "A replicated method cannot use Task.get_coro(), since its tasks keep no coroutine. Use get_name() to tell "
             "tasks apart."
@@ -192,11 +194,11 @@ class Task(Future, Owned):
         return self.cancel_with_call(call, msg) if call else self._cancel(msg)
 
     def cancel_with_call(self, call: int, msg: Any = None) -> bool:
-        """Cancel the task because the caller of a call has cancelled that."""
-        # A repeat with the call's idempotency key may time out too, and must not cancel the calls of the cleanup.
+        """Cancel this task on behalf of a caller that has cancelled the call whose task has the number ``call``."""
+        # Keep the first tag: an idempotent retry may time out too, and must not cancel the cleanup's calls.
         if self.cancellation is None or self.cancellation.call != call:
             self.cancellation = _CallersCancellation(call, self.owner.last_number)
-        # This task passes the cancellation on, so what it awaits must find it as the running one.
+        # Become the current task, so that the awaited future finds the tag when it is cancelled.
         with running():
             outer = asyncio_private.swap_current_task(LOOP, self)
             try:
@@ -205,12 +207,13 @@ class Task(Future, Owned):
                 asyncio_private.swap_current_task(LOOP, outer)
 
     def _cancel(self, msg: Any) -> bool:
+        """Cancel the awaited future, or if that is impossible, have the next step raise CancelledError."""
         if self.done():
             return False
         current().effects.changing_tasks()
         self._n_cancels += 1
         for frame in self.frames:
-            frame.refusal = ""  # Or its await would raise TypeError in place of this cancellation.
+            frame.refusal = ""  # Otherwise its await would raise TypeError instead of CancelledError.
         if self._waiting is None or not self._waiting.cancel(msg=msg):
             self._must_cancel = True
             self._message = msg
@@ -221,7 +224,7 @@ class Task(Future, Owned):
         return self._n_cancels
 
     def uncancel(self) -> int:
-        """Take back one call of ``cancel``, and return ``cancelling()``."""
+        """Undo one call of ``cancel``, and return ``cancelling()``."""
         self._n_cancels = max(0, self._n_cancels - 1)
         if not self._n_cancels and asyncio_private.UNCANCEL_RESCINDS:
             self._must_cancel = False
@@ -236,13 +239,13 @@ class Task(Future, Owned):
             LOOP.call_soon(self.step)
 
     def report_failure_soon(self, _ended_wait: object = None) -> None:
-        """Report in the next round. ``wait_for`` and ``as_completed`` take two rounds to retrieve an exception."""
+        """Report in the next iteration, since ``wait_for`` and ``as_completed`` take two to retrieve an exception."""
         LOOP.call_soon(self.report_failure)
 
     def report_failure(self) -> None:
-        """Raise the task's exception unless somebody has retrieved it. From a callback, that is reported.
+        """Raise the task's exception if it is still unretrieved. This runs as a callback, whose errors are reported.
 
-        An ``asyncio.wait`` for the task has to end first, since its caller cannot retrieve the exception before.
+        Any ``asyncio.wait`` for the task has to end first, since its caller cannot retrieve the exception earlier.
         """
         self._waits = [wait for wait in self._waits if not wait.done()]
         if self._waits:
@@ -251,15 +254,16 @@ class Task(Future, Owned):
             self.result()
 
     def step(self, _awaited: object = None) -> None:
-        """Run until the coroutine ends or is suspended."""
-        # ``gather`` ends with its first cancelled branch. The others' calls must be cancelled before any undo is sent.
+        """Run the task until it ends or suspends, delivering any pending cancellation, as ``asyncio.Task`` does."""
+        # ``gather`` ends with its first cancelled branch. Yield until the other branches have cancelled their outgoing
+        # calls too, so that this task's cleanup cannot send an undo before those cancellations.
         if self.cancellation is not None and _is_unwinding(self._waiting):
             LOOP.call_soon(self.step)
             return
         error = None
         if self._must_cancel:
             self._must_cancel = False
-            # An awaited future that is cancelled has an error of its own to raise.
+            # If the awaited future is cancelled, it raises CancelledError itself.
             if self._waiting is None or not self._waiting.cancelled():
                 error = asyncio.CancelledError(*(() if self._message is None else (self._message,)))
         self._waiting = None
@@ -285,15 +289,18 @@ class Task(Future, Owned):
             self.owner.ended(self)
 
     def _advance(self, error: BaseException | None, context: Context) -> None:
-        """Run the coroutine, whose last await raises ``error``. Then wait for its next await, or set the result."""
+        """Resume the coroutine, throwing ``error`` into it if given. Then wait for its next await, or set the result.
+
+        If the coroutine suspends with unpicklable values, that await is refused, and the coroutine is resumed again.
+        """
         if type(self.coroutine) is not Frame:
-            if error is not None:  # It is cancelled before it has begun.
+            if error is not None:  # The task was cancelled before it started.
                 self.coroutine.close()
                 raise error
             self._finish(run_to_end(self.coroutine))
             return
         frame = self.coroutine
-        if error is not None and not frame.position:  # The same.
+        if error is not None and not frame.position:  # Also cancelled before it started.
             raise error
         in_asyncio = _await_of_asyncio(frame) if frame.position else None
         result = frame.run(error)
@@ -308,16 +315,16 @@ class Task(Future, Owned):
             self._wait_for(self.frames[-1].awaited, context)
 
     def _keep(self, context: Context, was_in_asyncio: Frame | None) -> RefusedAwait | None:
-        """Make the task that was just suspended fit for a snapshot, or return why its await has to be refused.
+        """Make the task that was just suspended picklable and return None, or return why its await must be refused.
 
-        ``was_in_asyncio`` is the ``_await_of_asyncio`` from before this step.
+        ``was_in_asyncio`` is the outermost of the asyncio frames in which the task was suspended before this step.
         """
         if context:
             kept = keep_context(self.frames, context)
             if isinstance(kept, RefusedAwait):
                 return kept
             self.context = kept
-        # ``notify_all`` wakes every ``Condition.wait_for``, and most wait again. Their callers' frames have not moved.
+        # Skip the check if no user frame has advanced, as when ``notify_all`` wakes a ``wait_for`` that waits again.
         if was_in_asyncio is not None and was_in_asyncio is _await_of_asyncio(self.coroutine):
             return None
         frames = self.frames
@@ -333,6 +340,7 @@ class Task(Future, Owned):
             NativeFuture.set_result(self, result)
 
     def _wait_for(self, awaited: Any, context: Context) -> None:
+        """Schedule the next step for when ``awaited`` is ready. If it cannot be awaited, throw an error in instead."""
         self.n_spins = self.n_spins + 1 if awaited is TURN else 0
         if awaited is TURN:
             LOOP.call_soon(self.step)
@@ -354,9 +362,9 @@ class Task(Future, Owned):
 class CallTask(Task):
     """The task of a call."""
 
-    #: Whether the method is marked ``@acquires``, so that the call ends with its caller.
+    #: Whether the method is marked ``@acquires``, so that the call is cancelled when its caller ends.
     takes = False
-    #: Whether the call was parked. Until then, ``Tasks.call`` answers it.
+    #: Whether the call was parked. Until then, ``Tasks.call`` returns its result directly.
     was_parked = False
     #: The call's idempotency key, if it has one and was suspended.
     key: Any = None
@@ -364,19 +372,19 @@ class CallTask(Task):
     def __init__(self, owner: Tasks, coroutine: Any, method: str) -> None:
         super().__init__(owner, coroutine, method)
         self.starter = self.number
-        #: The parked call. There are more if it was repeated with its idempotency key, and none if its caller has gone.
+        #: The parked call, plus any retries with its idempotency key. Empty if the caller has ended.
         self.waiters: list[Waiter] = []
-        #: The tasks that this call has started, and that have failed. It may yet await them.
+        #: The failed tasks that this call has started, and may still await.
         self.failed: list[Task] = []
 
     def hold_failure(self, task: Task) -> None:
-        """Keep a failed task until the call ends. Forget those that it has awaited, since it may run for days."""
+        """Retain a failed task until the call ends. Discard failures already retrieved, as a call may run for days."""
         while self.failed and not asyncio_private.is_unretrieved(self.failed[-1]):
             self.failed.pop()
         self.failed.append(task)
 
     def take_key(self, key: CallKey) -> None:
-        """Give the suspended call its idempotency key."""
+        """Register the suspended call under its idempotency key."""
         self.key = key
         self.owner.keyed[key.text] = self
 
@@ -403,7 +411,7 @@ class Tasks(Primitive):
     outbox: Any = None
     #: Its ``outgoing.mailbox.Mailbox``, once it has called another object.
     mailbox: Any = None
-    #: The calls that wait to begin, once ``max_concurrency`` has had to be checked.
+    #: The calls that wait to start. It is created when ``max_concurrency`` is first checked.
     call_queue: CallQueue | None = None
 
     def __init__(self, object_id: int) -> None:
@@ -461,7 +469,7 @@ class Tasks(Primitive):
         return future
 
     def create_task(self, coroutine: Any, name: object, context: Context | None) -> Task:
-        """Start a task."""
+        """Implement ``loop.create_task``: create a picklable task, link it to the current call, and schedule it."""
         wrapped = asyncio_private.awaitable_in(coroutine)
         if hasattr(type(wrapped), "concoord_future"):  # ``ensure_future`` of a ref, which needs no task.
             coroutine.close()
@@ -486,7 +494,10 @@ class Tasks(Primitive):
         return task
 
     def call(self, coroutine: Any, *, takes: bool) -> Any:
-        """Begin the current call, whose method has returned a coroutine. Return its result, or ``PARKED``."""
+        """Run the first step of the current call's coroutine, and return its result, or ``PARKED`` if it suspends.
+
+        If the call cannot be parked, because too many calls wait or it has no caller, the task is cancelled.
+        """
         task = CallTask(self, coroutine, current().method)
         task.takes = takes
         if self.call_queue is not None:
@@ -497,29 +508,32 @@ class Tasks(Primitive):
             try:
                 return self.park(task)
             except (Overloaded, RuntimeError) as error:
-                # It may not have to wait at all, as in ``wait_for(queue.get(), 1)`` with an item in the queue.
+                # Parking failed, but may be unnecessary, as in ``wait_for(queue.get(), 1)`` with an item ready.
                 current().effects.run_callbacks()
                 if task.cancel():
-                    raise (inner(error) if type(error) is Overloaded else error) from None  # The method has begun.
+                    raise (inner(error) if type(error) is Overloaded else error) from None  # The method has started.
         outcome = task.outcome()
         if type(outcome) is Raised:
             raise outcome.error
         return outcome
 
     def park(self, task: CallTask) -> Any:
-        """Let the current call wait for a task, and return ``PARKED``. Raises Overloaded."""
+        """Park the current call until a task ends, and return ``PARKED``. Raises Overloaded."""
         parked = self._queue.park_returned(self, note=task)
         task.was_parked = True
         task.waiters.append(next(reversed(self._queue)))
         return parked
 
     def waiter_of(self, task: Task) -> Waiter | None:
-        """Return the parked call that has started a task, perhaps through other tasks; None if it waits no more."""
+        """Return the parked call that started a task, directly or indirectly, or None if that call no longer waits."""
         starter = self.pending.get(task.starter)
         return starter.waiters[-1] if isinstance(starter, CallTask) and starter.waiters else None
 
     def ended(self, task: Task) -> None:
-        """Answer the calls that wait for a task that has just ended, or note its exception."""
+        """Unregister a finished task, reply to its parked calls, and arrange to report unretrieved exceptions.
+
+        While the call that started a failed task is running, it may still await that task, so the report is deferred.
+        """
         del self.pending[task.number]
         failed = []
         if isinstance(task, CallTask):
@@ -533,10 +547,11 @@ class Tasks(Primitive):
                 starter.hold_failure(task)
             else:
                 failed.append(task)
-        for other in failed:  # The task's own callbacks come first, and may retrieve the exception.
+        for other in failed:  # The task's done callbacks run first, and may retrieve the exception.
             LOOP.call_soon(other.report_failure_soon)
 
     def _answer(self, task: CallTask) -> None:
+        """Reply to the parked calls of a finished task, and store its outcome under its idempotency key, if any."""
         effects = current().effects
         if not task.was_parked:
             task.outcome()  # The caller gets the exception, so it must not be reported.
@@ -572,7 +587,7 @@ class Tasks(Primitive):
 
     @override
     def _quarantined(self, waiter: Waiter) -> None:
-        """Cancel only the task. One object's fault must not stop the work that it has given to others."""
+        """Cancel the task, but not its outgoing calls. One object's fault must not stop work in other objects."""
         task: CallTask = waiter.note
         self._forget(waiter)
         if not task.waiters:
@@ -581,7 +596,7 @@ class Tasks(Primitive):
 
     @override
     def _abandoned(self, waiter: Waiter) -> None:
-        """Let the task go on without its caller, as the call of a Ray actor does."""
+        """Let the task continue without its caller, as a Ray actor does, unless the call acquires something."""
         if waiter.note.takes:
             self._gone(waiter)
         else:
@@ -597,7 +612,7 @@ class Tasks(Primitive):
 
 
 def _tasks_behind(future: Any) -> Iterator[Task]:
-    """Yield a future if it is a task, and the tasks among its branches if it is that of a ``gather``."""
+    """Yield a future if it is a task, or the tasks among its branches if it is a ``gather`` future."""
     if isinstance(future, Task):
         yield future
     for branch in asyncio_private.children_of(future):
@@ -605,9 +620,9 @@ def _tasks_behind(future: Any) -> Iterator[Task]:
 
 
 def _is_unwinding(future: Any) -> bool:
-    """Return whether a caller's cancellation is about to go on from a task behind a future, or from one below that."""
+    """Return whether a task behind ``future``, or a descendant, has yet to propagate a caller's cancellation."""
     for task in _tasks_behind(future):
-        if task.done() or task.cancellation is None or task.n_spins:  # One that spins has had its turn.
+        if task.done() or task.cancellation is None or task.n_spins:  # A task in ``sleep(0)`` has already run.
             continue
         is_ready = task._waiting is None or task._waiting.done()
         if is_ready or any(map(_is_unwinding, (task._waiting, *task.dependants()))):
@@ -616,7 +631,7 @@ def _is_unwinding(future: Any) -> bool:
 
 
 def _await_of_asyncio(frame: Frame) -> Frame | None:
-    """Return the frame of a chain from which on all are asyncio's. None if the innermost one is not."""
+    """Return the outermost frame of the run of asyncio frames that ends a chain, or None if it ends in other code."""
     first = None
     while type(frame) is Frame:  # Every step runs this twice, and ``Frame.chain`` would take twice as long.
         if not frame.definition.is_of_asyncio:

@@ -1,12 +1,12 @@
-"""Take suspended tasks through an upgrade: each finishes with the code that it began with.
+"""Carry suspended tasks across an upgrade of their class: each task finishes with the code that it started with.
 
-An upgrade leaves each frame with its old function. That function has globals of its own from then on, with the old
-helpers and constants, and the new classes (``upgrades.class_replacement``). Only the frame refers to this code, so it
-is in snapshots for as long as the frame is. A frame moves to the new function only if that would do the same. It then
-no longer counts as older, and has the new line numbers and Ray tasks.
+An upgrade leaves each frame with its old function. That function gets private globals, with the old helpers and
+constants but the new classes (``upgrades.class_replacement``). Only the frame refers to this code, so snapshots store
+it for as long as the frame exists. A frame switches to the new function only if the two are equivalent. It then no
+longer counts as running older code, and uses the new line numbers and Ray tasks.
 
-Another version of Python cancels all tasks, because their frames of asyncio's functions cannot go on there. Otherwise
-only a task that has hung or crashed is cancelled, if it would keep older code.
+A change of Python version cancels all tasks, because their frames of asyncio's functions cannot be resumed. Otherwise
+only a task that has hung or crashed is cancelled, if it would continue with older code.
 """
 
 from __future__ import annotations
@@ -36,9 +36,10 @@ class NewCode:
         behaviour_of_globals: Callable[[CodeType, dict[str, Any]], object],
         old_helper: Callable[[dict[str, Any], Any], Any],
     ) -> None:
-        """``behaviour_of_globals`` is equal for two functions if the helpers and constants that they use are.
+        """Index the new async functions by name.
 
-        ``old_helper(globals, value)`` returns the old version of an edited function, and any other value as it is.
+        ``behaviour_of_globals`` returns equal values for two functions that use equal helpers and constants.
+        ``old_helper(globals, value)`` returns the old version of an edited function, and any other value unchanged.
         """
         self._behaviour_of_globals = behaviour_of_globals
         self._old_helper = old_helper
@@ -52,7 +53,7 @@ class NewCode:
                     self._by_name.setdefault(source.name, []).append((source, definition))
 
     def adopt(self, tasks: Tasks) -> None:
-        """Move the frames whose code is unchanged to the new functions. The others keep their old ones."""
+        """Switch the frames whose code is unchanged to the new functions. All other frames retain their old code."""
         tasks.may_run_older_code = False
         for task in tasks.pending.values():
             for frame in all_frames(task):
@@ -67,11 +68,11 @@ class NewCode:
                         frame.saved[key] = self._old_helper(frame.definition.namespace, value)
 
     def _find_equal(self, old: Definition) -> Definition | None:
-        """Return the new function that does the same as an old one. None if that, or anything it uses, is edited."""
+        """Return the new function that is equivalent to ``old``, or None if its code or its helpers have changed."""
         if old.is_installed or old.source is None:
             return None
         candidates = self._by_name.get(old.source.name, [])
-        # The new class may have another name. So without a namesake, a function of any class will do.
+        # The class may have been renamed. So if no qualified name matches, try the same-named functions of any class.
         namesakes = [
             (source, new)
             for source, new in candidates
@@ -88,7 +89,7 @@ class NewCode:
 
 @functools.lru_cache
 def _meaning(source: AsyncSource) -> tuple[object, ...]:
-    """Return what is equal for two functions that differ only in layout, comments, docstring and annotations."""
+    """Return a comparison key for a function that ignores layout, comments, docstring and annotations."""
     function = source.parse()
     body = function.body[1:] if ast.get_docstring(function) is not None else function.body
     parameters = [node.arg for node in ast.walk(function.args) if isinstance(node, ast.arg)]
@@ -108,7 +109,7 @@ def runs_older_code(task: Task) -> bool:
 
 
 def cancel_for_other_python(tasks: Tasks) -> list[str]:
-    """Cancel an object's tasks, which another version of Python has suspended. Return the await of each."""
+    """Cancel an object's tasks, which were suspended under another Python version. Return their awaits' locations."""
     places = []
     for task in list(tasks.pending.values()):
         for frame in task.frames:
@@ -119,7 +120,7 @@ def cancel_for_other_python(tasks: Tasks) -> list[str]:
 
 
 def with_dependants(cancelled: Iterable[Task]) -> set[Task]:
-    """Return tasks that were just cancelled, and those that these will cancel in their next steps."""
+    """Return the tasks that were just cancelled, plus the tasks that they will cancel in their next steps."""
     found = set(cancelled)
     todo = list(found)
     for task in todo:  # The loop appends to it.

@@ -1,4 +1,4 @@
-"""Wrap all private names of cloudpickle and of Python's pickle that this package needs. No other module uses them.
+"""Wrappers for all private names of cloudpickle and pickle that this package needs. No other module uses those names.
 
 There are no fallbacks. Stored data depend on these names too: a pickle of a class names cloudpickle's functions, and
 passes their arguments by position. So the requirement on cloudpickle has an upper bound. ``make versions`` checks that
@@ -24,7 +24,7 @@ from cloudpickle import cloudpickle  # noqa: TID251
 
 from concoord_ray.protocol.tags import stored
 
-# The functions that pickles call. An unpickler can replace them, see ``unpickling.Makers``.
+# The functions that pickles call. An unpickler can replace them: see ``unpickling.Factories``.
 
 #: (module name) -> module
 import_module: Callable[[str], ModuleType] = cloudpickle.subimport
@@ -39,9 +39,9 @@ make_function: Callable[..., FunctionType] = cloudpickle._make_function
 #: (empty class or enum, (attributes, slots)) -> the class, now with its attributes
 fill_class: Callable[..., Any] = cloudpickle._class_setstate
 
-#: The position of the class id among the arguments of each function that has one. cloudpickle normally draws the id at
-#: random. If the id is None, cloudpickle creates the class without adding it to its table of classes. Our picklers put
-#: a ``Version`` in place of the id.
+#: The position of the class id among the arguments of each function that takes an id. cloudpickle normally generates a
+#: random id. If the id is None, cloudpickle creates the class without adding it to its table of classes. Our picklers
+#: replace the id with a ``Version``.
 CLASS_ID_POSITION = {make_empty_class: 4, make_empty_enum: 5, make_typevar: 5}
 
 #: cloudpickle's reducers, by type.
@@ -61,21 +61,21 @@ def pickles_by_value(code: Any) -> bool:
     if issubclass(type(code), (type, FunctionType, ModuleType)):
         return not cloudpickle._should_pickle_by_reference(code)
     place = cloudpickle._lookup_module_and_qualname(code, name=getattr(code, "__qualname__", code.__name__))
-    if place is None:  # No module has it under its name.
+    if place is None:  # It cannot be found under its name in any module.
         return True
     module, _ = place
     return bool(cloudpickle._is_registered_pickle_by_value(module))
 
 
 def has_class_id(cls: type) -> bool:
-    """Return whether cloudpickle has drawn an id for a class, which it does when it first copies the class."""
+    """Return whether cloudpickle has assigned an id to a class, which happens when it first copies the class."""
     return cls in cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS
 
 
 def discarded_among(namesakes: list[type]) -> list[type]:
-    """Return the classes that may be garbage: Ray's cloudpickle makes an empty copy even of a class that it has.
+    """Return which of these same-named classes may be garbage, or an empty list if Ray's internals have changed.
 
-    If Ray's internals change: return none.
+    Ray's cloudpickle creates an empty copy even of a class that it already tracks, and then discards the copy.
     """
     tracked = getattr(sys.modules.get("ray.cloudpickle.cloudpickle"), "_DYNAMIC_CLASS_TRACKER_BY_CLASS", ())
     others = [cls for cls in namesakes if cls not in tracked]
@@ -103,14 +103,14 @@ def with_globals(reduction: Any, namespace: Any) -> Any:
 
 
 def add_global(reduction: Any, name: str, value: Any) -> None:
-    """Let a function be restored with a global that it does not use. cloudpickle would leave that out."""
+    """Add to a function's reduction a global that the function does not use, which cloudpickle would omit."""
     _, (_, namespace, *_), *_ = reduction
     namespace[name] = value
 
 
 @stored("fill_function")
 def _fill_function(function: FunctionType, state: Any) -> None:
-    """Fill a function, but keep the globals that it has. Other objects may have changed them since it was pickled."""
+    """Set a function's state, but keep existing globals: other objects may have changed them since it was pickled."""
     _, slots = state
     for name in slots["__globals__"].keys() & function.__globals__.keys():
         del slots["__globals__"][name]
@@ -143,7 +143,7 @@ def with_own_cells(reduction: Any, function: FunctionType) -> Any:
 
 
 class ConvertingUnpickler(_Unpickler):
-    """Python's slow unpickler, extended so that ``convert`` can replace each instance before anything hashes it."""
+    """The pure-Python unpickler, extended so that ``convert`` can replace each instance before anything hashes it."""
 
     def __init__(self, file: Any, finder: Any, convert: Callable[[Any], Any]) -> None:
         """``finder`` is the ``unpickling.Finder`` that looks up the classes and handles in the pickle."""
@@ -152,13 +152,13 @@ class ConvertingUnpickler(_Unpickler):
         self._convert = convert
 
     def _new(self: Any) -> None:
-        """Create an instance. A named tuple is complete already, since no ``BUILD`` follows to give it a state."""
+        """Handle ``NEWOBJ``. A named tuple is converted here, because no ``BUILD`` follows to set its state."""
         self.load_newobj()
         if issubclass(type(self.stack[-1]), tuple):
             self.stack[-1] = self._convert(self.stack[-1])
 
     def _build(self: Any) -> None:
-        """Give an instance its state, and convert it. Later references in the pickle get the converted one too."""
+        """Handle ``BUILD``, convert the instance, and update the memo so that later references get the result."""
         self.load_build()
         built = self.stack[-1]
         converted = self.stack[-1] = self._convert(built)

@@ -1,8 +1,12 @@
-"""Replacements for the caches and dispatchers of ``functools`` in replicated code.
+"""Replacements for ``lru_cache``, ``cached_property`` and ``singledispatch`` of ``functools`` in replicated code.
 
-Python's own cannot be pickled, and would make replicas differ: one that was just restored has an empty cache, and one
-that has answered a read has a fuller one. Nor can the results be left out, since a cached function may make a key, or a
-dict that calls fill. So they are replicated state, and a read that has to store one is executed again as a command.
+The originals cannot be pickled, and would make replicas diverge: a freshly restored replica has an empty cache, and a
+replica that has served a read has extra entries. Nor can snapshots omit the results, since a cached function may
+generate a key, or return a dict that later calls fill. So cached results are replicated state, and a read that needs to
+store a result is re-executed as a *command* (a call that goes through the log).
+
+Results for *plain* arguments (numbers, strings, bytes, None) are shared by all objects. Other results are stored in the
+called object, under the cache's ``version``: a hash of the cached function.
 """
 
 from __future__ import annotations
@@ -26,27 +30,28 @@ from concoord_ray.runtime.pickling.class_versions.code_versions import LruCache,
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 
 _MISSING = object()
-#: The entry in place of a result that no snapshot could hold.
+#: Stored in place of a result that cannot be pickled into a snapshot.
 _UNSTORABLE = NotImplemented
-#: The ``CommandCache.version`` of a cache around another callable than a plain function.
+#: The ``CommandCache.version`` of a cache that wraps a callable other than a plain function.
 _UNVERSIONED = b""
 
 
 class CommandCache:
-    """``functools.lru_cache`` with results that commands store in the replicated state.
+    """A ``functools.lru_cache`` whose results are replicated state, and are stored only by commands.
 
-    Results for plain arguments are in ``entries``, and all objects of a class share them, as they share a global. Other
-    arguments, such as ``self``, may be the state of an object. Their results are in the ``Record.caches`` of the object
-    that was called. A result that no snapshot could hold is remembered only until the end of its command. If that
-    shows only later, ``snapshots.cache_sweep`` drops it.
+    Results for plain arguments are in ``entries``, which all objects of a class share like a global. Other arguments,
+    such as ``self``, may be part of an object's state, so their results are in the called object's ``Record.caches``.
+    An unpicklable result is cached only until its command ends. If a result becomes unpicklable later,
+    ``snapshots.cache_sweep`` evicts it. The attribute names of this class are pickled, and are hashed into class
+    versions.
     """
 
-    #: A hash of the function and of all that it uses, so that an upgrade keeps the results unless that was edited. It
-    #: is None for a cache that a method has made.
+    #: A hash of the function and of all code that it uses, so that an upgrade keeps the results unless that code was
+    #: edited. None for a cache that a method created.
     version: bytes | None = _UNVERSIONED
-    #: How often ``cache_clear`` was called. Each object forgets its results when it next finds another number here.
+    #: The number of ``cache_clear`` calls. Each object lazily discards its results when it sees that this has changed.
     clears = 0
-    #: Whether a sweep has dropped a result. The cache then stores no new ones, or it might fail every snapshot.
+    #: Whether a sweep has evicted a result. The cache then stores nothing new, or it might make every snapshot fail.
     was_swept = False
     __wrapped__: Callable[..., Any]
 
@@ -58,15 +63,18 @@ class CommandCache:
         self._command: CallContext | None = None
 
     def __reduce__(self) -> Any:
-        """Leave out what ``reduce_cache`` adds: it is no part of the version of a class."""
+        """Omit the attributes that ``reduce_cache`` adds, because they must not affect the version of a class."""
         state = {name: value for name, value in vars(self).items() if name not in ("entries", "version", "clears")}
         return _new_cache, (), {**state, "_cached": None, "_command": None}
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        """Return the function's result, from the cache if it is there."""
+        """Return the cached result, or call the function and store its result in the replicated state.
+
+        If the result cannot be stored there, fall back to a temporary cache that lasts for the executing call only.
+        """
         call = executing()
         is_shared = _is_plain((*args, *kwargs.values()))
-        # An object keeps its results under the cache's version, so a cache without one can keep only shared results.
+        # Per-object results are keyed by the cache's version, so an unversioned cache can store only shared results.
         if call is None or (self.version == _UNVERSIONED and not is_shared):
             return self._temporary_cache()(*args, **kwargs)
         maxsize, typed = self._parameters
@@ -94,7 +102,7 @@ class CommandCache:
         return self if instance is None else MethodType(self, instance)
 
     def _entries_of_object(self, call: CallContext) -> OrderedDict[Any, Any]:
-        """Return the results that the called object keeps. They start anew if ``cache_clear`` was called since."""
+        """Return the called object's cached results, first discarding them if ``cache_clear`` has been called since."""
         caches = call.effects.caches(call.object_id)
         if caches.get((self.version, "clears"), 0) != self.clears:
             if not call.effects.may_store():
@@ -105,7 +113,7 @@ class CommandCache:
         return entries
 
     def _temporary_cache(self) -> Any:
-        """Return an ``lru_cache`` of the function that lasts for the executing call, and is no part of the state."""
+        """Return an ``lru_cache`` of the function that lasts for the executing call, and is not replicated."""
         command = executing()
         if self._cached is None or command is not self._command:
             self._cached = functools.lru_cache(*self._parameters)(self.__wrapped__)
@@ -113,7 +121,10 @@ class CommandCache:
         return self._cached
 
     def _store_if_picklable(self, call: CallContext, entries: OrderedDict[Any, Any], key: Any, result: Any) -> None:
-        """Store a result. If no snapshot could hold it, warn, and store a mark so that it is not tried again."""
+        """Cache a result if it is picklable. Otherwise warn, and store ``_UNSTORABLE`` to skip the check next time.
+
+        An unpicklable entry would make snapshots fail. If the key itself is unpicklable, nothing is stored.
+        """
         if not call.effects.can_snapshot(key):
             return
         if call.effects.can_snapshot(result):
@@ -143,17 +154,17 @@ class CommandCache:
         return {"maxsize": maxsize, "typed": typed}
 
     def cache_clear(self) -> None:
-        """Forget the shared results, and those of all objects."""
+        """Discard the shared results, and the results of every object."""
         self._cached = None
         if (call := executing()) is not None and call.effects.may_store():
             self.entries.clear()
-            if self.version is not None:  # Otherwise objects keep no results of their own.
+            if self.version is not None:  # Otherwise there are no per-object results.
                 self.clears += 1
             self._entries_of_object(call).clear()
 
 
 def _make_key(args: tuple[Any, ...], kwargs: dict[str, Any], *, typed: bool) -> Any:
-    """Return the key for a call's arguments as functools makes it, so that its entries can be taken over."""
+    """Return the same cache key as functools does, so that the entries of an ``lru_cache`` can be copied over."""
     key = (*args, ..., *chain.from_iterable(kwargs.items())) if kwargs else args
     if typed:
         return key + tuple(map(type, (*args, *kwargs.values())))
@@ -204,11 +215,11 @@ def make_replicable(member: Any) -> Any:
 
 
 def reduce_cache(given: Any, *, is_state: bool) -> Any:
-    """Return the ``__reduce__`` tuple for an ``lru_cache`` or a ``CommandCache``. Only state keeps its results."""
+    """Return the reduction of an ``lru_cache`` or ``CommandCache``. Cached results are included only in state."""
     cache = make_replicable(given)
     make, args, state = cache.__reduce__()
     if is_state:
-        # Python's own cache is in the state only if a method has made it.
+        # A standard ``lru_cache`` is in the state only if a method created it.
         state["version"] = cache.version if cache is given else None
         state["clears"] = cache.clears
         state["entries"] = cache.entries if cache is given else OrderedDict(_entries_of(given))
@@ -218,19 +229,20 @@ def reduce_cache(given: Any, *, is_state: bool) -> Any:
 
 
 def _entries_of(cache: Any) -> Iterator[tuple[Any, Any]]:
-    """Yield the keys and results of Python's own ``lru_cache``, which shows them only to the garbage collector.
+    """Yield the keys and results of a standard ``lru_cache``, so that they can be copied into a ``CommandCache``.
 
-    If it has a ``maxsize``, it refers to each key and then its result, the oldest first. Else they are in its dict.
+    Only ``gc.get_referents`` exposes them. A bounded cache refers to each key and then its result, oldest first. An
+    unbounded cache stores them in a dict.
     """
     referents = gc.get_referents(cache)
     entries = next(part for part in reversed(referents) if type(part) is dict and part is not vars(cache))
     if cache.cache_parameters()["maxsize"] is not None:
-        # It also refers to its own class, and to that of the links in its list.
+        # The cache also refers to its class, and to the class of its linked list's nodes.
         referents = [part for part in referents if not (type(part) is type and part.__name__.startswith("_lru_"))]
         pairs = zip(referents[::2], referents[1::2], strict=False)
         entries = dict(islice(pairs, len(entries)))
     for key, result in entries.items():
-        if type(key) is tuple:  # functools puts a bare ``object()`` before the keywords, and ``CommandCache`` ``...``.
+        if type(key) is tuple:  # Keyword arguments follow a marker: ``object()`` in functools, ``...`` here.
             yield tuple(... if type(part) is object else part for part in key), result
         else:
             yield key, result

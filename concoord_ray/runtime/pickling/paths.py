@@ -1,4 +1,7 @@
-"""Find the attribute, item or global through which a value is reached, so that an error can name it."""
+"""Find the attribute, item or global through which a value is reached, so that an error message can name it.
+
+The *culprit* is the value that made pickling fail, in an object's state or in a class being sent to the replicas.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +34,9 @@ _SHOWN_CHARACTERS = 100
 
 
 class Variable(NamedTuple):
-    """A global, a class attribute, a default or a variable of a closure."""
+    """A global, a class attribute, a parameter default or a closure variable."""
 
-    #: The words that name it in an error, such as "the global 'LOCK' of the module shop".
+    #: Its description in an error message, such as "the global 'LOCK' of the module shop".
     description: str
     #: The expression for it, such as "LOCK".
     name: str
@@ -41,7 +44,7 @@ class Variable(NamedTuple):
 
 
 def variables_used_by(cls: type) -> Iterator[Variable]:
-    """Yield the variables that are sent to the replicas with a class, including those of its helpers."""
+    """Yield the variables that are sent to the replicas with a class, including those of the code that it uses."""
     modules: set[ModuleType] = set()
     for code in code_used_by(cls):
         if type(code) is FunctionType:
@@ -56,7 +59,7 @@ def variables_used_by(cls: type) -> Iterator[Variable]:
 
 
 def _globals(module: str, values: dict[str, Any], user: str, seen: set[ModuleType]) -> Iterator[Variable]:
-    """Yield the globals that the function ``user`` names, also those that it reaches as ``settings.LOCK``."""
+    """Yield the globals that the function named ``user`` uses, including indirect ones such as ``settings.LOCK``."""
     for name, value in values.items():
         if type(value) is not ModuleType:
             yield Variable(f"the global {name!r} of the module {module}, which {user} uses,", name, value)
@@ -66,9 +69,9 @@ def _globals(module: str, values: dict[str, Any], user: str, seen: set[ModuleTyp
 
 
 def where_used(cls: type, culprit: Any) -> str:
-    """Return words for an error that name the variable through which a class refers to ``culprit``."""
+    """Return a phrase for an error message that names the variable through which a class refers to ``culprit``."""
     if type(culprit) is ReferenceType and issubclass(type(culprit()), (WeakKeyDictionary, WeakValueDictionary)):
-        culprit = culprit()  # Its reference to itself is in the defaults of a callback.
+        culprit = culprit()  # A weak dictionary has a weak reference to itself in the defaults of a callback.
     kind = type_name(type(culprit))
     for variable, path in _search(list(variables_used_by(cls)), culprit):
         if path == variable.name:
@@ -78,7 +81,10 @@ def where_used(cls: type, culprit: Any) -> str:
 
 
 def decorator_error(cls: type, culprit: Any) -> TypeError | None:
-    """Return the error for a value that cannot be sent, if a library's decorator in a class has it; or else None."""
+    """Return an error that blames a library's decorator for holding ``culprit``, or None if no decorator holds it.
+
+    The user never wrote the decorator's closure variables, so the error quotes the ``@`` lines of the method instead.
+    """
     for wrapper in sent_functions(cls):
         function = next(functions_in(wrapper))
         if function is wrapper or not is_installed(wrapper.__code__.co_filename):
@@ -105,7 +111,7 @@ def path_to(instance: Any, culprit: Any) -> str:
 
 
 def _search(roots: list[Variable], culprit: Any, skipped: Any = None) -> Iterator[tuple[Variable, str]]:
-    """Yield each path from a root to ``culprit``, with that root, the shortest first."""
+    """Search breadth-first from the roots, and yield (root, path) for each path found to ``culprit``."""
     seen = {identity(skipped), *(identity(root.value) for root in roots)}
     todo = deque((root, root.name, root.value) for root in roots)
     while todo:
@@ -129,18 +135,19 @@ def came_by_value(cls: type) -> bool:
 
 
 def references_of(parent: Any) -> Iterator[tuple[str, Any]]:
-    """Yield (accessor, value) for all that an object refers to, such as (".jobs", []). Runs no user code."""
+    """Yield (accessor, value) for everything that an object refers to, such as (".jobs", []). Runs no user code."""
     kind = type(parent)
     yield from _items_of(parent)
     if kind.__module__ in ("builtins", "itertools") and hasattr(kind, "__next__"):  # It may wrap another iterator.
         yield from (("", value) for value in gc.get_referents(parent) if hasattr(type(value), "__next__"))
     if kind is FunctionType:
         for name, cell in zip(parent.__code__.co_freevars, parent.__closure__ or (), strict=True):
-            yield from ((f".<{name}>", value) for value in gc.get_referents(cell))  # An unset cell has none.
+            yield from ((f".<{name}>", value) for value in gc.get_referents(cell))  # An unset cell has no referent.
     yield from attributes_of(parent)
 
 
 def _items_of(parent: Any) -> Iterator[tuple[str, Any]]:
+    """Yield (accessor, value) for the keys and items of a builtin container, bypassing any overridden methods."""
     kind = type(parent)
     if issubclass(kind, dict):
         for key, value in dict.items(parent):
@@ -156,9 +163,9 @@ def _items_of(parent: Any) -> Iterator[tuple[str, Any]]:
 
 
 def attributes_of(parent: Any) -> Iterator[tuple[str, Any]]:
-    """Yield that part of ``references_of`` which is in an object's ``__dict__`` and slots."""
+    """Yield (accessor, value) for the attributes in an object's ``__dict__`` and slots."""
     kind = type(parent)
-    # The attributes of a module or of an installed class are in no pickle, and would lead all over the process.
+    # The attributes of a module or an installed class are never pickled, and would lead the search all over the heap.
     is_searched = came_by_value(parent) if issubclass(kind, type) else kind is not ModuleType
     if is_searched:
         with contextlib.suppress(AttributeError):  # It has no ``__dict__``.

@@ -1,8 +1,8 @@
 """Shared generators: the random generators that belong to an installed module, such as the one of ``numpy.random``.
 
-An executor seeds them anew for each call, so their state is no part of any object. A value that refers to one, as
-``from random import choice`` does, is pickled with the generator's **place** instead of a copy. A place is a name for
-``pkgutil.resolve_name``, such as "torch:default_generator".
+An executor reseeds them for each call, so their state is not part of any object. A value that refers to a shared
+generator, as ``from random import choice`` does, is pickled with the generator's **location** instead of a copy. A
+location is a name for ``pkgutil.resolve_name``, such as "torch:default_generator".
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from concoord_ray.runtime.safe_repr import identity, type_name
 #: The names of the types of generators, without their modules.
 TYPE_NAMES = frozenset({"Random", "RandomState", "Generator"})
 _KINDS = frozenset({"random.Random", "numpy.RandomState", "numpy.Generator", "torch.Generator"})
-#: The place of the generator behind the functions of ``random``.
+#: The location of the generator behind the functions of ``random``.
 OF_RANDOM = "random:seed.__self__"
 _WELL_KNOWN = (OF_RANDOM, "numpy.random:rand.__self__", "torch:default_generator")
 
-#: The place of each generator that ``share`` has found, and the generator, by its identity.
+#: (location, generator) for each generator that ``register_shared`` has found, by the generator's identity.
 _places: dict[int, tuple[str, Any]] = {}
 
 
@@ -33,7 +33,7 @@ def kind_of(value: Any) -> str:
 
 
 def well_known() -> Iterator[tuple[str, Any]]:
-    """Yield (place, generator) for the global generators of ``random``, NumPy and PyTorch, if these are imported."""
+    """Yield (location, generator) for the global generators of ``random``, NumPy and PyTorch, where imported."""
     for place in _WELL_KNOWN:
         module, _, path = place.partition(":")
         try:
@@ -45,7 +45,7 @@ def well_known() -> Iterator[tuple[str, Any]]:
 
 
 def place_of(generator: Any) -> str | None:
-    """Return the place of a shared generator, and None for any other value."""
+    """Return the location of a shared generator, or None for any other value."""
     if identity(generator) in _places:
         place, _ = _places[identity(generator)]
         return place
@@ -53,10 +53,7 @@ def place_of(generator: Any) -> str | None:
 
 
 def share(module: str) -> Iterator[tuple[str, Any]]:
-    """Record the generators among the globals of a module that was just imported, and yield each after its place.
-
-    A generator that has a place already keeps it, and is left out.
-    """
+    """Register the new generators among the globals of a freshly imported module, and yield (location, generator)."""
     for name, value in list(getattr(sys.modules.get(module), "__dict__", {}).items()):
         if kind_of(value) and not place_of(value):
             place = f"{module}:{name}"

@@ -1,4 +1,7 @@
-"""The things that an encoded value refers to, and does not contain: replicated objects, and values of ObjectRefs."""
+"""References from an encoded value to things outside it: replicated objects, and the values of ObjectRefs.
+
+A *family* is a set of replicated objects that are addressed by key, and created on first use.
+"""
 
 from __future__ import annotations
 
@@ -32,21 +35,21 @@ class Reference:
 
 @stored("proxy_of")
 def proxy_of(handle: Any, cls: type, kinds: dict[str, str]) -> Any:
-    """Unpickle a ``concoord.proxy``. The handle makes it, because a replica has its own kinds of both."""
+    """Unpickle a ``concoord.proxy``. The handle creates it, because replicas have their own handle and proxy types."""
     return handle.concoord_proxy(cls, kinds)
 
 
 def check_ensemble(handles: Iterable[Reference], name: str) -> None:
-    """Raise ValueError if one of the ``handles`` in a call's arguments is not of the ensemble called ``name``.
+    """Raise ValueError if a handle in a call's arguments belongs to an ensemble other than the one called ``name``.
 
-    The replicas cannot tell if that ensemble is a copy, which was recovered under another name.
+    The replicas cannot detect this if the other ensemble is a copy that was recovered under another name.
     """
     if any(handle.concoord_ensemble_name() not in ("", name) for handle in handles):
         raise ValueError(OF_ANOTHER_ENSEMBLE)
 
 
 def mark_of(target: int | FamilyKey) -> str:
-    """Return the text by which ``ids_of_handles`` finds a handle in a pickle. A key's needs none: it keeps nothing."""
+    """Return the marker by which ``ids_of_handles`` finds a handle. A family key needs none: it is not refcounted."""
     return f"<concoord object {target}>" if isinstance(target, int) else ""
 
 
@@ -71,7 +74,7 @@ def family_keys(
 
 @stored("Placeholder")
 class Placeholder(NamedTuple):
-    """Stands for an argument that the caller gave as an ObjectRef. Its value is at ``position`` in ``Call.values``."""
+    """A stand-in for an argument that was passed as an ObjectRef. Its value is at ``position`` in ``Call.values``."""
 
     position: int
 
@@ -82,10 +85,10 @@ def mentions_objects(data: bytes) -> bool:
 
 
 def mentions_tasks(data: bytes) -> bool:
-    """Return the same for Ray's tasks and the classes of its actors, also inside of functions."""
+    """Return whether a pickle may contain Ray remote functions or actor classes, even inside other functions."""
     return b"RemoteTask" in data or b"RemoteClass" in data  # The tags in ``ray_tasks``.
 
 
 def mentions_refs(data: bytes) -> bool:
-    """Return the same for ``ObjectRef``s."""
+    """Return whether a pickle may contain ``ObjectRef``s."""
     return b"arriving_ref" in data  # The tag of ``ray_refs.arriving_ref``.

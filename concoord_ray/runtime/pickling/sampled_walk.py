@@ -1,7 +1,9 @@
 """Hash a value with a bounded amount of work: all of a small value, and a sample of a large one.
 
-A *budget* limits the work. Each value costs one unit, and so do every 64 characters of a text. A container that exceeds
-the budget contributes its size, and as many consecutive items as the budget allows. A *seed* chooses where these begin.
+The walk turns the value into *tokens*, the byte strings that are hashed. A *budget* limits the work. Each value costs
+one unit, as do every 64 characters of a string. A container that exceeds the budget contributes its size, and as many
+consecutive items as the budget allows. A *seed* chooses where the sample starts. A *plain* value is a number, string,
+bytes or None. Each ``_add`` method appends to ``tokens``, and returns how much of its budget it used.
 
 Equal values have equal digests in every process, given the same budget and seed:
 
@@ -10,8 +12,8 @@ Equal values have equal digests in every process, given the same budget and seed
 - It does not matter whether two references lead to one object or to equal copies. A replica that executed the log may
   share a constant between its code and its state, where a replica restored from a snapshot has a copy.
 
-``code_digests`` and ``state_digests`` use this walk. The digests of the former are stored, so the tokens, their order
-and the division of the budget must never change.
+``code_digests`` (class versions) and ``state_digests`` (comparing replicas) use this walk. Code digests are stored, so
+the tokens, their order and the division of the budget must never change.
 """
 
 from __future__ import annotations
@@ -39,10 +41,10 @@ from concoord_ray.runtime.pickling.value_parts import (
 from concoord_ray.runtime.safe_repr import identity, type_name
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 
-#: The number of characters of a text that cost one unit of the budget.
+#: The number of characters of a string that cost one unit of the budget.
 _CHARACTERS_PER_UNIT = 64
-#: A set has no order, so it cannot be sampled. It is digested whole if it fits into the remaining budget, and otherwise
-#: contributes only its size. A set of plain values may exceed the budget by this factor.
+#: A set has no order, so it cannot be sampled. It is digested in full if it fits into the remaining budget, and
+#: otherwise contributes only its size. A set of plain values may exceed the budget by this factor.
 _SET_FACTOR = 16
 _NUMBERS = frozenset(map(identity, (int, float, bool, type(None))))
 _TEXTS = frozenset(map(identity, (str, bytes)))
@@ -51,20 +53,16 @@ _T = TypeVar("_T")
 
 
 class SampledWalk:
-    """Walks over a value as a tree, and collects the *tokens*: the byte strings that are hashed to make the digest.
-
-    A subclass says what the parts of an object are. Each ``_add`` method appends to ``tokens``, and returns how much of
-    its budget it has used.
-    """
+    """Walks a value as a tree and collects its tokens. A subclass defines what the parts of an object are."""
 
     def __init__(self, seed: int, describe: Callable[[type], TypeInfo], instead: Instead | None = None) -> None:
         self.tokens: list[bytes] = []
         self._seed = seed
         self._types = TypeInfos(describe)
         self._instead = instead
-        #: The nesting level of each object that is being walked, by identity.
+        #: The nesting level of each object on the current path, by identity.
         self._open: dict[int, int] = {}
-        #: For ``_once``, by function and identity: a value, which keeps its identity in use, and the result.
+        #: For ``_memoized``: (value, result) by (function, identity). Holding the value prevents reuse of its identity.
         self._results: dict[tuple[Any, int], tuple[Any, Any]] = {}
 
     def digest(self, value: Any, budget: int) -> bytes:
@@ -77,7 +75,7 @@ class SampledWalk:
         raise NotImplementedError
 
     def _once(self, read: Callable[..., _T], value: Any, *more: Any) -> _T:
-        """Return ``read(value, *more)``, called once in a walk: the budget does not cover what that may cost."""
+        """Return ``read(value, *more)``, computed once per walk because the budget does not cover its cost."""
         key = read, identity(value)
         if key not in self._results:
             self._results[key] = value, read(value, *more)
@@ -85,7 +83,7 @@ class SampledWalk:
         return result
 
     def _walk(self, value: Any, budget: int) -> int:
-        """Replace ``tokens`` by those of a value, and return how much of the budget that has used."""
+        """Replace ``tokens`` with the tokens of a value, and return how much of the budget was used."""
         self.tokens = []
         self._open = {}
         try:
@@ -99,7 +97,7 @@ class SampledWalk:
             self._results.clear()
 
     def _add(self, value: Any, budget: int) -> int:
-        """Add any value. ``budget`` must be at least 1, and is never exceeded."""
+        """Add the tokens of any value, recursively. ``budget`` must be at least 1, and is never exceeded."""
         if identity(type(value)) in PLAIN:
             return self._add_plain(value, budget)
         key = identity(value)
@@ -128,6 +126,7 @@ class SampledWalk:
         return budget - left
 
     def _add_plain(self, value: Any, budget: int) -> int:
+        """Add a plain value. A string or bytes that exceeds the budget contributes its length and a sample."""
         cost = 1
         if identity(type(value)) in _TEXTS and len(value) > _CHARACTERS_PER_UNIT:
             cost = min(budget, 1 + len(value) // _CHARACTERS_PER_UNIT)
@@ -160,12 +159,15 @@ class SampledWalk:
             if not left:
                 break
             n_later -= 1
-            # One unit is kept for each later item, so that no item is left out if the budget suffices for all.
+            # Reserve one unit for each later item, so that no item is omitted if the budget suffices for all of them.
             left -= self._add(item, max(1, left // 2, left - n_later))
         return budget - left
 
     def _add_unordered(self, container: Any, value: Any, budget: int) -> int:
-        """Add values whose order may differ between processes. Each gets an equal budget, and the tokens are sorted."""
+        """Add a container whose iteration order may differ between processes, such as a set.
+
+        Each member gets an equal budget and the members' tokens are sorted, so the order cannot affect the digest.
+        """
         size: int = container.__len__(value)
         self.tokens.append(encode_plain(size))
         if size > _SET_FACTOR * budget:
@@ -215,7 +217,7 @@ def hash_tokens(tokens: Iterable[bytes]) -> bytes:
 
 
 def spread(seed: int, salt: int, size: int) -> int:
-    """Return a pseudo-random index below ``size``, by SplitMix64. Evenly spaced seeds cover all indexes evenly."""
+    """Return a pseudo-random index below ``size``, using SplitMix64. Evenly spaced seeds cover all indexes evenly."""
     mixed = (seed * 0x9E3779B97F4A7C15 + salt * 0xD1B54A32D192ED03) & 0xFFFFFFFFFFFFFFFF
     mixed = ((mixed ^ (mixed >> 30)) * 0xBF58476D1CE4E5B9) & 0xFFFFFFFFFFFFFFFF
     mixed = ((mixed ^ (mixed >> 27)) * 0x94D049BB133111EB) & 0xFFFFFFFFFFFFFFFF
@@ -223,10 +225,7 @@ def spread(seed: int, salt: int, size: int) -> int:
 
 
 def in_turn(objects: Sequence[_T], seed: int, limit: int) -> list[_T]:
-    """Return at most ``limit`` of the objects.
-
-    Different seeds select different objects, so every object is selected before long.
-    """
+    """Return at most ``limit`` consecutive objects. The seed chooses the start, so all are eventually selected."""
     if len(objects) <= limit:
         return list(objects)
     start = spread(seed, 0, len(objects))

@@ -1,10 +1,10 @@
 """Tracebacks of replicated methods, with the file, line number and source line of the user's code.
 
-A replica cannot read the user's files: they may be on another machine, or edited since, or cells of a notebook. So the
-process that sends a function attaches its source lines to the bytecode, as one more constant that no instruction uses.
-They then go wherever the bytecode goes, into the log and into snapshots. They are not part of a class's version.
+A replica cannot read the user's files: they may be on another machine, edited since, or cells of a notebook. So the
+process that sends a function attaches its source lines to the bytecode, as an extra constant that no instruction uses.
+The lines then follow the bytecode into the log and into snapshots. They are not part of a class's version.
 
-The text of a traceback is part of a reply, so it must be the same on every replica. It has no path of a replica's node.
+A traceback's text is part of a reply, so it must be identical on every replica, and contains no node-specific path.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.coroutines.source import MARK, has_source, read_source
 
-#: The frames of these packages are shown although they are ours: their functions are the methods that users call.
+#: The internal packages whose frames are shown, because their functions are the methods that users call.
 _SHOWN_PACKAGES = (f"{PACKAGE}.objects.", f"{PACKAGE}.cli.classic.")
 
 
@@ -29,7 +29,7 @@ def with_source(code: CodeType) -> CodeType:
 
 
 def forget_sources() -> None:
-    """Let ``with_source`` read the files again, since one of them did not match its code and may be put back."""
+    """Make ``with_source`` reread the files. A file that did not match its code may have been reverted since."""
     _with_source.cache_clear()
 
 
@@ -40,7 +40,7 @@ def _with_source(code: CodeType, file: str) -> CodeType:
     numbers = sorted({number for _, _, number in code.co_lines() if number})
     lines = tuple((number, linecache.getline(file, number).strip()) for number in numbers)
     constants = (with_source(constant) if type(constant) is CodeType else constant for constant in code.co_consts)
-    whole = read_source(code)  # Replicas compile an async function again.
+    whole = read_source(code)  # Replicas recompile an async function, so they need its full source.
     return code.replace(co_consts=(*constants, (MARK, lines) if whole is None else whole.as_constant()))
 
 

@@ -1,17 +1,18 @@
-"""Take a value apart, in order to hash it. Pickles cannot be hashed, since equal values may pickle to different bytes.
+"""Decompose a value into *parts* for hashing. Pickles cannot be hashed, since equal values may pickle differently.
 
-``parts_of`` is the rule: an object consists of all that its pickle would carry, with two exceptions. A cached property
-is no part of it. And an array, a table or a tensor consists of its items and labels, however they lie in memory
-(``array_and_table_parts``). The only user code that runs is the code that pickle would call, such as ``__getstate__``.
+``parts_of`` defines the rule: an object consists of everything that its pickle would contain, with two exceptions.
+Cached properties are excluded. And an array, table or tensor consists of its items and labels, regardless of memory
+layout (``array_and_table_parts``). The only user code that runs is what pickle would call, such as ``__getstate__``.
 
-The hashes that follow this rule differ in which mistake is the worse one:
+The hashes that follow this rule differ in which error they must avoid:
 
-- ``state_digests`` and ``result_digests`` must never find equal values different, since a repair or a quarantine would
-  follow. So they leave out whatever they cannot read, or a snapshot does not keep exactly.
-- ``fingerprints`` must never find different arguments equal, since a call would be dropped. So it leaves out only what
-  ``==`` ignores too, and raises if there is something that it cannot read.
+- ``state_digests`` and ``result_digests`` compare replicas. They must never report equal values as different, since the
+  object would be repaired or quarantined. So they omit whatever they cannot read, or a snapshot does not preserve
+  exactly.
+- ``fingerprints`` deduplicates calls. It must never report different arguments as equal, since a call would be dropped.
+  So it omits only what ``==`` also ignores, and raises if it cannot read something.
 
-Ensembles store fingerprints, so a change of this module must not change any value's parts, nor their order.
+Ensembles store fingerprints, so a change to this module must not change any value's parts, or their order.
 """
 
 from __future__ import annotations
@@ -40,12 +41,12 @@ PLAIN = frozenset(map(identity, PLAIN_TYPES))
 TOKEN_MARK = b"\xc1"
 #: No hash looks into objects that are nested more deeply.
 MAX_DEPTH = 100
-#: A dict or deque with more items is read from its newest item backwards, and a sample is taken from this many.
-#: Getting to the sample means iterating over the items before it. That writes to their reference counts, which copies
-#: memory pages that are shared with the standby process. With a million items, all calls would pause for a second.
+#: A dict or deque with more items than this is read backwards from its newest item, and only this many are sampled
+#: from. Reaching the sample means iterating over the preceding items. That updates their reference counts, which
+#: triggers copy-on-write of pages shared with the standby process. With a million items, all calls would pause for a
+#: second.
 REACH = 10_000
-#: Thousands of values may share one text or one row. Up to these lengths it is quicker to read it again each time than
-#: to remember it.
+#: Thousands of values may share one string or row. Up to these lengths, rereading it is faster than memoizing it.
 SHORT_TEXT = 1000
 SHORT_ROW = 64
 
@@ -55,9 +56,9 @@ _CONTAINERS: dict[int, type] = {
     identity(Counter): dict,
     identity(defaultdict): dict,
 }
-#: The pickled state of these ends with None until anyone looks at their ``__dict__``, as a snapshot does.
+#: The pickled state of these types ends with None until something reads their ``__dict__``, as a snapshot does.
 _WITH_LAZY_DICT = functools.partial, io.BytesIO, io.StringIO
-#: A class with one of these members has a say in how its instances are pickled.
+#: A class that defines one of these members customizes how its instances are pickled.
 _PICKLING_HOOKS = frozenset(
     {"__reduce__", "__reduce_ex__", "__getstate__", "__getnewargs__", "__getnewargs_ex__", "__getattribute__"}
     | {"__slots__"}
@@ -65,7 +66,7 @@ _PICKLING_HOOKS = frozenset(
 #: The size of an instance that has no state in C.
 _ORDINARY_BYTES = type("Ordinary", (), {}).__basicsize__
 
-#: Returns the hash of some memory: ``checksum_of`` or ``strong_hash_of``.
+#: Returns the hash of a buffer: ``checksum_of`` or ``strong_hash_of``.
 Hash = Callable[[Any], bytes]
 #: Returns the parts of a value that is not read through its pickle, such as an array.
 Reader = Callable[[Any], "list[Any]"]
@@ -74,30 +75,30 @@ Instead = Callable[[Any], "list[Any] | None"]
 
 
 class TypeInfo(NamedTuple):
-    """How to take the instances of one class apart."""
+    """How to decompose the instances of one class."""
 
-    #: The bytes that stand for the class in a hash.
+    #: The bytes that represent the class in a hash.
     token: bytes
-    #: The name of the nearest base that is a container, or has its own ``__reduce__``.
+    #: The name of the nearest base that is a container, or defines ``__reduce__``.
     pickled_by: str
-    #: The builtin class whose methods read the items, so that those of a subclass do not run. None for no container.
+    #: The builtin class whose methods read the items, bypassing a subclass's overrides. None if not a container.
     container: Any
-    #: Whether an instance has nothing but its items, as a list has, and not a subclass of list.
+    #: Whether an instance has only items and no attributes: true for list, false for a subclass of list.
     has_only_items: bool
-    #: Whether an instance has nothing but its ``__dict__``, so that ``vars`` reads it, much sooner than ``parts_of``.
+    #: Whether an instance's entire state is its ``__dict__``, which ``vars`` reads much faster than ``parts_of``.
     has_only_dict: bool
     reduce: Callable[[Any], Any]
     read: Reader | None
-    #: The names of cached properties, and of the hash that attrs caches. These are not state: a read may have stored
-    #: one on a single replica.
+    #: The names of cached properties, and of the hash that attrs caches. These are not replicated state: a read may
+    #: have stored a value on a single replica.
     cached: frozenset[str]
 
 
 def describe_type(cls: type, name: str, read: Reader | None = None) -> TypeInfo:
-    """Return the ``TypeInfo`` of a class. ``name`` stands for the class in hashes."""
+    """Return how to decompose instances of a class. ``name`` represents it in hashes, and ``read`` replaces pickle."""
     reduce: Callable[[Any], Any]
     if is_iterator(cls):
-        # A restored iterator may have another class, and only the items that were left.
+        # A restored iterator may have a different class and only the remaining items, so all iterators hash alike.
         name = "iterator"
         reduce = _reduce_to_nothing
     else:
@@ -125,14 +126,14 @@ def consists_of_dict(cls: type) -> bool:
     is_written_in_python = type(cls) is type and cls.__basicsize__ == _ORDINARY_BYTES and not cls.__itemsize__
     if not (is_written_in_python and bases and cls.__dictoffset__):
         return False
-    # Some classes of these two packages have a reader, or caches of their own.
+    # Some classes of these two packages have a custom reader, or internal caches.
     if cls in copyreg.dispatch_table or type_name(cls).startswith(("pandas.", "concoord_ray.")):
         return False
     return all(_PICKLING_HOOKS.isdisjoint(vars(base)) for base in bases)
 
 
 def is_iterator(cls: type) -> bool:
-    """Return whether a class is one of Python's own iterators."""
+    """Return whether a class is one of Python's built-in iterators."""
     return hasattr(cls, "__next__") and cls.__module__ in ("builtins", "itertools", "_collections")
 
 
@@ -153,6 +154,7 @@ def _reduce_without_empty_dict(value: Any) -> Any:
 
 
 def _pickling_base(cls: type) -> type:
+    """Return the nearest base that determines how a class is pickled: a container, or a class with ``__reduce__``."""
     # A subclass of set counts as a set even if it has a ``__reduce__``, which would list the members in any order.
     for set_type in (set, frozenset):
         if issubclass(cls, set_type):
@@ -171,7 +173,7 @@ _BUILTIN_INFOS = {
 
 
 class TypeInfos:
-    """The ``TypeInfo`` of each class that one hasher has met. It must not outlive the values that are hashed."""
+    """A per-hasher cache of ``TypeInfo``s. It is keyed by identity, so it must not outlive the values being hashed."""
 
     def __init__(self, describe: Callable[[type], TypeInfo]) -> None:
         self._describe = describe
@@ -187,7 +189,7 @@ class TypeInfos:
 
 # The parts of an object.
 
-#: Given an object, its ``TypeInfo`` and a dict of its attributes, returns those attributes that count.
+#: Given an object, its ``TypeInfo`` and a dict of its attributes, returns the attributes to hash.
 SelectAttributes = Callable[[Any, TypeInfo, "dict[str, Any]"], "dict[str, Any]"]
 
 
@@ -215,13 +217,16 @@ def parts_of(value: Any, info: TypeInfo, select: SelectAttributes = without_cach
     items = []
     if list_items is not None or dict_items is not None:
         items.append([list(list_items or ()), list(dict_items or ())])
-    # This number says where the attributes begin, so that an argument is never taken for an item or an attribute.
+    # This number encodes where the attributes begin, so that an argument is never mistaken for an item or attribute.
     layout = 2 * len(arguments) + len(items)
     return [layout, *arguments, *items, *_attribute_parts(value, info, state, select)]
 
 
 def name_parts(value: Any) -> list[Any] | None:
-    """Return the name of a class, function, module, enum member or shared generator. Return None for other values."""
+    """Return the parts of a value that is hashed by name, or None for any other value.
+
+    Classes, functions, modules, enum members and library-wide random generators are hashed by name.
+    """
     cls = type(value)
     if issubclass(cls, type):
         return [type_name(value)]
@@ -239,7 +244,7 @@ def name_parts(value: Any) -> list[Any] | None:
 def split_reduction(reduced: tuple[Any, ...]) -> tuple[tuple[Any, ...], Any, Any, Any]:
     """Return (arguments, state, items of a list, items of a dict) from a ``__reduce__`` tuple.
 
-    The arguments begin with the function that takes them, unless that is just the ``__new__`` of the value's class.
+    The arguments begin with the reduction's callable, unless that is just the ``__new__`` of the value's class.
     """
     function, args, state, list_items, dict_items = (*reduced, None, None, None)[:5]
     arguments = args[1:] if function is copyreg.__newobj__ else (function, *args)  # type: ignore[attr-defined]
@@ -257,7 +262,7 @@ def is_attribute_dict(state: Any) -> bool:
 
 
 def _attribute_parts(value: Any, info: TypeInfo, state: Any, select: SelectAttributes) -> list[Any]:
-    """Return the names in an object's pickled state, sorted and as one text, and then their values."""
+    """Return the parts of a pickled state: one string with the sorted attribute names, followed by their values."""
     if state is None:
         return [""]
     if has_slot_values(state):
@@ -271,13 +276,13 @@ def _attribute_parts(value: Any, info: TypeInfo, state: Any, select: SelectAttri
         others = {name: attribute for name, attribute in attributes.items() if name != "__dict__"}
         return _attribute_parts(value, info, (attributes["__dict__"], others), select)
     names = sorted(attributes)
-    if "_cache" in attributes and type_name(type(value)).startswith("pandas."):  # It keeps its cached properties there.
+    if "_cache" in attributes and type_name(type(value)).startswith("pandas."):  # pandas's cached properties.
         names.remove("_cache")
     return [repr(names), *map(attributes.__getitem__, names)] if names else [""]
 
 
 def _container_setting(container: Any) -> Any:
-    """Return the argument that a container was given besides its items: ``maxlen`` or ``default_factory``."""
+    """Return a container's ``maxlen`` or ``default_factory``, or None if it has neither."""
     if issubclass(type(container), deque):
         return container.maxlen
     return container.default_factory if issubclass(type(container), defaultdict) else None
@@ -297,8 +302,8 @@ def _container_state(value: Any) -> Any:
 def items_between(container: Any, value: Any, start: int, stop: int) -> list[Any]:
     """Return the items of a value between two indexes. ``container`` is its ``TypeInfo.container``, and not a set.
 
-    The result for a dict has each key followed by its value. Beyond ``REACH`` items, index 0 of a dict or deque is its
-    newest item.
+    The result for a dict has each key followed by its value. In a dict or deque with more than ``MAX_SCAN_ITEMS``
+    items, index 0 is the newest item.
     """
     if container is list or container is tuple:
         return list(container.__getitem__(value, slice(start, stop)))
@@ -315,7 +320,7 @@ def are_plain(values: Iterable[Any]) -> bool:
 
 
 def are_short_and_plain(values: Collection[Any]) -> bool:
-    """Return whether all values are of ``PLAIN_TYPES``, and none is a long text."""
+    """Return whether all values are of ``PLAIN_TYPES``, and none is a long string or bytes."""
     return are_plain(values) and max(map(length_hint, values), default=0) <= SHORT_TEXT
 
 
@@ -325,21 +330,21 @@ def is_long_text(value: Any) -> bool:
 
 
 def checksum_of(memory: Any) -> bytes:
-    """Return a quick hash. It suffices to compare replicas, where a collision only lets one accident go unnoticed."""
+    """Return a fast checksum. It suffices for comparing replicas, where a collision only hides one divergence."""
     return crc32(memory).to_bytes(4, "big")
 
 
 def strong_hash_of(memory: Any) -> bytes:
-    """Return a hash for keys and versions, where a collision would give a wrong answer."""
+    """Return a cryptographic hash, for keys and versions, where a collision would give a wrong result."""
     return hashlib.blake2b(memory, digest_size=16).digest()
 
 
 class LongTexts:
-    """Hashes each long text once, however many values share it."""
+    """Memoizes the hashes of long strings and bytes, which many values may share."""
 
     def __init__(self, hash_of: Hash) -> None:
         self._hash_of = hash_of
-        #: By identity: a text, which is kept so that its identity is not used again, and its hash.
+        #: (text, hash) by identity. Holding the text prevents reuse of its identity.
         self._hashes: dict[int, tuple[Any, bytes]] = {}
 
     def shortened(self, value: Any) -> Any:
@@ -363,5 +368,5 @@ def plain_token(value: Any) -> bytes:
 
 
 def cycle_token(levels_up: int) -> bytes:
-    """Return the bytes to hash for a reference to an enclosing object, which is so many levels further out."""
+    """Return the bytes to hash for a back reference to the enclosing object that is ``levels_up`` levels out."""
     return TOKEN_MARK + b"^" + encode_plain(levels_up)

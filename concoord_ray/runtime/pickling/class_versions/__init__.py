@@ -1,5 +1,5 @@
-"""Tell whether two processes have the same class.
+"""Determine whether two processes have the same class.
 
-A user's class travels with its bytecode (``sent_by_value``), a name (``class_names``) and a version (``code_versions``,
+A user's class is sent with its bytecode (``sent_by_value``), a name (``class_names``) and a version (``code_versions``,
 from ``code_digests``). ``schema_evolution`` converts values between two versions.
 """

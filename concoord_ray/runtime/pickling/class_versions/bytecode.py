@@ -1,4 +1,4 @@
-"""Read from a function which variables it uses, which of them it changes, and which modules it imports."""
+"""Bytecode analysis: which variables a function uses, which of them it mutates, and which modules it imports."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _CHANGING = frozenset(
     }
 )  # fmt: skip
 _SWAPS = frozenset({"SWAP", "ROT_TWO", "ROT_THREE"})
-#: The answers for so many functions are kept. To encode one class, each of its functions is read some twenty times.
+#: The size of the caches, in functions. Encoding one class analyses each of its functions about twenty times.
 _CACHED = 4096
 
 
@@ -47,7 +47,7 @@ def variables_of(function: FunctionType) -> Variables:
 
 
 def assigns_to_global(code: CodeType) -> bool:
-    """Return whether a function, or one inside it, assigns to a global."""
+    """Return whether a function, or a function nested in it, assigns to a global."""
     return any(step.opname == "STORE_GLOBAL" for inner in nested_code(code) for step in dis.get_instructions(inner))
 
 

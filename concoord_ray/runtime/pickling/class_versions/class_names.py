@@ -22,7 +22,7 @@ def found_at(module: object, qualname: str) -> Any:
 
 
 def full_name_of(code: Any) -> str:
-    """Return the ``Version.full_name`` of a class. Ray's copy of a class gets the name of the original."""
+    """Return "module:Outer.Inner" for a class or Ray's copy of it, or "" if that name does not identify the class."""
     module = code.__module__
     name = getattr(code, "__qualname__", code.__name__)
     in_module = found_at(module, name)
@@ -41,7 +41,7 @@ def name_of(code: Any) -> str:
     if "." not in name and issubclass(type(code), type) and found_at(code.__module__, name) is None:
         if code not in _copies:
             _name_copies(code.__module__)
-        # The search misses a compiled class, and takes milliseconds, so it is not repeated for one.
+        # The search misses compiled classes and takes milliseconds, so cache the failure too.
         name = _copies.setdefault(code, name)
     return f"{code.__module__}:{name.rpartition('<locals>.')[2]}"
 

@@ -1,8 +1,8 @@
-"""Digest a piece of a user's code, or a constant or variable of it: for a class's version, and to notice a change.
+"""Digest a piece of user code, or one of its constants or variables: for a class's version, and to detect changes.
 
-Snapshots store these digests, and callers send them. If a release changed one, an unedited class would count as another
-version, and an untouched global as changed by a method. So they have a fixed rule for the parts of an object, which is
-coarser than ``value_parts.parts_of``: it overlooks the ``maxlen`` of a deque, for example.
+Snapshots store these digests, and callers send them. If a release changed a digest, an unedited class would count as
+another version, and an untouched global as modified by a method. So the rule for an object's *parts* (the values to
+hash for it) is frozen. It is coarser than ``value_parts.parts_of``: it ignores the ``maxlen`` of a deque, for example.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ _FLAT_ITEMS: dict[str, Callable[[Any], Any]] = {
 def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: None) -> bytes:
     """Return a 16-byte hash of a value, or of a sample of it. ``sampled_walk`` explains the budget and the seed.
 
-    Classes, functions and modules count by their names. ``instead`` may return the values to digest in place of an
-    object; for a class that is one value, its name. Raises MemoryError if this process has no memory left.
+    Classes, functions and modules are hashed by name. ``substitute`` may return the values to digest in place of an
+    object; for a class it returns one value, the name. Raises MemoryError if this process has no memory left.
     """
 
     def describe(cls: type) -> TypeInfo:
@@ -60,6 +60,7 @@ class _CodeWalk(SampledWalk):
         return cast("list[Any]", or_nothing(self._read_parts, value, info, budget))
 
     def _read_parts(self, value: Any, info: TypeInfo, budget: int) -> list[Any]:
+        """Return the values to hash for an object: its name, an array sample, or the contents of its pickle."""
         if issubclass(type(value), type):
             return [type_name(value)]
         name = name_parts(value)
@@ -81,7 +82,7 @@ class _CodeWalk(SampledWalk):
 
 
 def _state_parts(state: Any, info: TypeInfo) -> list[Any]:
-    """Return the names in a pickled state, sorted and as one text, and then their values."""
+    """Return the parts of a pickled state: one string with the sorted attribute names, followed by their values."""
     if state is None:
         return []
     if has_slot_values(state):

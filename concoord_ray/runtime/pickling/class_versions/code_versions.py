@@ -9,9 +9,12 @@ To be equal in all those processes, the hash leaves out line numbers, file names
 and the name of the function in which a class was defined. Replicas treat two classes that are otherwise equal as one,
 for example two ``namedtuple("Point", "x y")`` of the same module.
 
-A class that an annotation refers to does count as used. It is sent with the function, so the replicas keep it as a part
+A class that an annotation refers to does count as used. It is sent with the function, so the replicas store it as part
 of the code, and only a new version can replace it. The annotations of a function with ``@beartype`` count in full,
 since they decide which calls it accepts.
+
+The code that a class uses forms a graph. Each by-value class or function is a *vertex*, and has a *token*: the hash of
+its content, in which other vertices appear only by name. A version is the hash of all reachable tokens.
 """
 
 from __future__ import annotations
@@ -78,7 +81,7 @@ _BUDGET = 20_000
 
 #: The attributes with double underscores that are part of a class's version although they are not methods.
 _DATA = frozenset({"__annotations__", "__dataclass_fields__", "__match_args__", "__orig_bases__", "__slots__"})
-#: Whether Python evaluates annotations only when they are read. It then keeps them in a class under these names.
+#: Whether Python evaluates annotations lazily. It then stores them in a class under the following names.
 HAS_LAZY_ANNOTATIONS = sys.version_info >= (3, 14)
 OF_ANNOTATIONS = frozenset({"__annotations__", "__annotations_cache__", "__annotate_func__"})
 #: The flag that a function has from Python 3.14 on if its first constant is a docstring.
@@ -134,7 +137,7 @@ def version_of(code: Any) -> Version:
 
 
 def read_again(code: Any) -> None:
-    """Compute the version of a class again. ``version_of`` does so only if one of its methods was replaced."""
+    """Recompute the version of a class. ``version_of`` does so only if one of the class's methods was replaced."""
     _versions.pop(code, None)
     _compute_versions(code)
 
@@ -151,7 +154,7 @@ def sent_version(code: Any) -> Version | None:
 
 
 def _method_identities(code: Any) -> tuple[int, ...]:
-    """Return the identity of each method of a class, by which ``version_of`` notices that a method was replaced.
+    """Return the identity of each method of a class, by which ``version_of`` detects that a method was replaced.
 
     Other attributes are left out, since they may change all the time, as counters do.
     """
@@ -161,13 +164,13 @@ def _method_identities(code: Any) -> tuple[int, ...]:
 
 
 def _compute_versions(root: Any) -> None:
-    """Compute the versions of a class and of all classes that it uses. A class keeps a version that it already has."""
+    """Compute and cache the versions of a class and of all classes that it uses, keeping any cached versions."""
     graph = _Graph(root, follows_annotations=True)
     classes = {index: vertex for index, vertex in enumerate(graph.vertices) if type(vertex) is not FunctionType}
     ids = {index: _versions[cls].version.id for index, cls in classes.items() if cls in _versions}
     ids |= {index: graph.id_of(index) for index in classes if index not in ids}
     full_names = {index: full_name_of(cls) for index, cls in classes.items()}
-    # Classes that reach one another share one tuple, which a pickle then has only once.
+    # Mutually reachable classes share one tuple, so that a pickle contains it only once.
     uses_by_reach: dict[int, tuple[tuple[str, bytes], ...]] = {}
     for index, cls in classes.items():
         if cls in _versions:
@@ -183,8 +186,9 @@ def _compute_versions(root: Any) -> None:
 def fields_of(cls: Any) -> tuple[str, ...]:
     """Return the names of the attributes that make up a value of a class.
 
-    These are the fields of a named tuple or a model, the names in ``__slots__``, or the attributes that the class's own
-    ``__eq__`` is likely to compare. A class without ``__slots__`` that compares by identity has no fields.
+    These are the fields of a named tuple or a model, the names in ``__slots__``, or the attributes that a user-defined
+    ``__eq__`` is likely to compare. A class without ``__slots__`` that compares by identity has no fields. Two versions
+    of a class with the same fields are interchangeable; otherwise instances need converting.
     """
     if not issubclass(type(cls), type) or issubclass(cls, enum.Enum):
         return ()
@@ -199,7 +203,7 @@ def fields_of(cls: Any) -> tuple[str, ...]:
     compares_by_value = type(members["__eq__"]) is FunctionType
     if "__dataclass_fields__" in members and (slots or compares_by_value):
         return tuple(field.name for field in dataclasses.fields(cls))
-    if compares_by_value and members.get("__match_args__"):  # attrs declares its fields so.
+    if compares_by_value and members.get("__match_args__"):  # attrs declares its fields this way.
         return tuple(members["__match_args__"])
     if compares_by_value and not slots:
         return _attributes_assigned_by(members["__init__"])
@@ -207,9 +211,9 @@ def fields_of(cls: Any) -> tuple[str, ...]:
 
 
 def complete_model(cls: Any) -> None:
-    """Have pydantic finish a model or dataclass that names a class which is defined later, or that has ``defer_build``.
+    """Make pydantic finish building a model or dataclass that has a forward reference or ``defer_build``.
 
-    pydantic would do that at the first use, and look for the names in the class's module, which replicas do not have.
+    pydantic would otherwise do so on first use, and look the names up in the class's module, which replicas lack.
     """
     if not has_schema(cls) or sent_version(cls) is not None:
         return
@@ -231,23 +235,23 @@ def _attributes_assigned_by(function: Any) -> tuple[str, ...]:
 
 
 class _Graph:
-    """The classes and functions that one class uses, directly or indirectly, and that are sent by value.
+    """The dependency graph of the by-value classes and functions that one class uses, directly or indirectly.
 
-    Each of them is a *vertex*, and has a *token*: the hash of its own content, in which other vertices appear only by
-    name. A version is computed from the set of all tokens that a class reaches. So it does not depend on the order in
-    which the vertices were found, nor on how many copies of a function Ray has made.
+    A version is computed from the set of reachable tokens. So it does not depend on the order in which the vertices
+    were found, or on how many copies of a function Ray has made.
     """
 
     def __init__(self, root: Any, *, is_task: bool = False, follows_annotations: bool = False) -> None:
-        """A Ray task counts for the version, but is no vertex: replicas do not run it. It has a graph of its own.
+        """Discover the vertices breadth-first from ``root``, hash each, and compute the transitive closure.
 
-        Only a version ``follows_annotations``. The replicas may never run the code of a class that is merely named
-        there, so the checks of code must not refuse it.
+        A Ray task affects the version but is not a vertex, since replicas do not run it: it gets a separate graph, with
+        ``is_task``. ``follows_annotations`` is set only when computing a version. Replicas may never run a class that
+        is merely named in an annotation, so the checks of user code must not reject such a class.
         """
         self._is_task = is_task
         self.vertices = [root]
         self.tokens: list[bytes] = []
-        #: For each vertex, the vertices that it reaches, as the bits of an int.
+        #: For each vertex, a bitset of the vertices that it reaches.
         self.reach: list[int] = []
         #: The modules that the vertices refer to by name, because they are not sent by value.
         self.installed: set[str] = set()
@@ -284,7 +288,8 @@ class _Graph:
     def _instead(self, met: dict[int, Any], value: Any) -> list[Any] | None:
         """Return the values to hash in place of ``value``, or None to hash the value itself.
 
-        A class or function that is sent by value is represented by its name, and is added to ``met``.
+        A class or function that is sent by value is represented by its name, and is added to ``seen`` as a successor of
+        the current vertex. Handles, Ray tasks and library internals are replaced with process-independent values.
         """
         kind = type(value)
         if kind is FunctionType and (task := task_behind(value)) is not None:
@@ -306,7 +311,7 @@ class _Graph:
             if self._is_task or not is_code:
                 return [function, options]
             return [sorted(_Graph(function, is_task=True).reached_by(0)), options]
-        if type_name(kind) == "loguru._logger.Core":  # A logger's settings are no code, and differ in each process.
+        if type_name(kind) == "loguru._logger.Core":  # A logger's settings are not code, and differ in each process.
             return []
         if self._has_checked_hints and (parts := _parts_of_hint(value)):
             return parts
@@ -326,7 +331,7 @@ class _Graph:
         return {key: code for key, code in met.items() if issubclass(type(code), type)}
 
     def _extend_reach(self, successors: list[list[int]]) -> bool:
-        """Add to each vertex's ``reach`` that of its successors. Return whether anything changed."""
+        """Merge the successors' ``reach`` into each vertex's ``reach``. Return whether anything changed."""
         before = self.reach.copy()
         for index in reversed(range(len(successors))):
             for successor in successors[index]:
@@ -334,7 +339,7 @@ class _Graph:
         return self.reach != before
 
     def id_of(self, index: int) -> bytes:
-        """Return the ``Version.id`` of a vertex. Its own token comes first, since others may reach the same set."""
+        """Return the ``Version.id`` of a vertex. Its token comes first, as other vertices may reach the same set."""
         tokens = [self.tokens[index], *sorted(self.reached_by(index))]
         return hashlib.blake2b(b"".join(tokens), digest_size=ID_BYTES).digest()
 
@@ -351,10 +356,10 @@ def function_version(function: FunctionType) -> bytes:
 
 
 def behaviour_of(root: Any) -> frozenset[bytes]:
-    """Return what is equal for two values on a replica if they are equal, and so are all functions that they reach.
+    """Return a set of hashes for a value and all functions that it reaches, to detect whether an upgrade changes them.
 
-    Unlike a version, this covers the present values of variables. Classes and Ray's tasks count by their names alone,
-    since an upgrade replaces them for old code too.
+    Unlike a version, this covers the current values of variables. Classes and Ray tasks are hashed by name only, since
+    an upgrade replaces them for old code too.
     """
     todo = [[root]]
     seen = set()
@@ -372,7 +377,7 @@ def behaviour_of(root: Any) -> frozenset[bytes]:
             return [value.__qualname__]
         return _parts_of_code(value)
 
-    # ``instead`` appends to the list.
+    # ``substitute`` appends to the list.
     return frozenset(
         b"".join(digest(part, budget=_BUDGET, seed=0, instead=instead) for part in parts) for parts in todo
     )
@@ -429,7 +434,7 @@ def code_used_by(code: Any) -> list[Any]:
 
 
 def _content_of(vertex: Any) -> list[Any]:
-    """Return the values that make up a function, a TypeVar or a class."""
+    """Return the values to hash for a vertex, which is a function, a TypeVar or a class."""
     if type(vertex) is FunctionType:
         return [vertex.__qualname__, *_function_content(vertex)]
     if issubclass(type(vertex), TypeVar):
@@ -446,12 +451,12 @@ def _content_of(vertex: Any) -> list[Any]:
 
 
 def _counted_members(cls: Any) -> dict[str, Any]:
-    """Return the attributes of a class that count for its version. Its copies in other processes have the same."""
+    """Return the attributes of a class that count for its version, which are the same in every copy of the class."""
     written = without_additions(vars(cls))
     members = {name: member for name, member in written.items() if _is_content(cls, name, member)}
     if HAS_LAZY_ANNOTATIONS:
         members = {name: member for name, member in members.items() if name not in OF_ANNOTATIONS}
-        # Ray's copy of a class lacks annotations that nobody has read. A metaclass, such as pydantic's, has read them.
+        # Ray's copy of a class lacks unevaluated annotations. They count only with a metaclass that evaluates them.
         if type(cls) not in (type, abc.ABCMeta, enum.EnumMeta):
             members["__annotations__"] = annotations_of(cls)
     if issubclass(cls, enum.Enum):
@@ -482,7 +487,7 @@ def _is_sunder(name: str) -> bool:
 
 
 def _function_content(function: FunctionType) -> list[Any]:
-    """Return a function's bytecode, defaults, closure, attributes and globals."""
+    """Return the values to hash for a function: its bytecode, defaults, closure, attributes and globals."""
     if is_dispatcher(function):
         return [dict(function.registry)]  # type: ignore[attr-defined]
     code = function.__code__
@@ -539,7 +544,7 @@ def used_part(module: ModuleType) -> dict[str, Any]:
 
 
 def _bytecode_parts(code: CodeType) -> list[Any]:
-    """Return all of a code object but its file, its line numbers and its docstring."""
+    """Return the values to hash for a code object: everything except its file, line numbers and docstring."""
     steps = code.co_code
     consts = own_constants(code)
     if PYTHON >= (3, 14):  # A docstring shifts the numbers of the other constants, so these count in the order of use.

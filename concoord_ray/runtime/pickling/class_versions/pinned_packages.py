@@ -1,6 +1,6 @@
-"""The packages for which it does not matter whether they are installed: they are always sent by value, or never.
+"""The packages that are always or never sent by value, regardless of whether they are installed.
 
-``sent_by_value`` decides for all others. Every handle pins the package of its class, also if it never pickles anything.
+``sent_by_value`` decides for all others. Every handle pins the package of its class, even if it never pickles anything.
 """
 
 from __future__ import annotations

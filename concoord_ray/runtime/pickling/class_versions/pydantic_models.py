@@ -1,8 +1,8 @@
 """Read the models and dataclasses of pydantic 2, without importing pydantic.
 
-pydantic takes fields, private attributes and decorators out of a class's attributes, and compiles them into a *schema*.
-The version of a class needs them as the user has written them. What pydantic and ``typing`` have made of them differs
-between processes, and between releases of pydantic.
+pydantic removes fields, private attributes and decorators from a class's attributes, and compiles them into a *schema*.
+A class's version (the hash of its code) must cover them as the user wrote them, because what pydantic and ``typing``
+derive from them differs between processes, and between releases of pydantic.
 """
 
 from __future__ import annotations
@@ -73,7 +73,10 @@ def is_adapter(kind: type) -> bool:
 
 
 def declarations_of(cls: Any) -> list[Any]:
-    """Return what a model or dataclass declares, apart from its attributes. The class must have been completed."""
+    """Return the values to hash for a model or dataclass: its fields, decorators, config and the classes it uses.
+
+    These are not among the class's ordinary attributes. pydantic must have finished building the class.
+    """
     members = vars(cls)
     fields = cls.model_fields if is_model(cls) else members.get("__pydantic_fields__", {})
     private = sorted(members.get("__private_attributes__", {}).items())
@@ -100,9 +103,9 @@ def default_factories(cls: type) -> dict[str, Any]:
 def as_written(value: Any) -> list[Any] | None:
     """Return the values to hash in place of a part of a model or of an adapter, or None to hash the value itself."""
     kind = type(value)
-    if is_adapter(kind):  # Its schema has the addresses of classes.
+    if is_adapter(kind):  # Its schema contains the addresses of classes.
         return [getattr(value, "_type", None), getattr(value, "_config", None)]
-    if kind is typing.ForwardRef:  # It remembers its latest value, and all modules that use its text share it.
+    if kind is typing.ForwardRef:  # It caches its latest value, and is shared by all modules that use the same text.
         return [value.__forward_arg__]
     if kind.__module__ in ("typing", "typing_extensions", "types"):
         return _type_parts(value)
@@ -118,7 +121,7 @@ def _type_parts(annotation: Any) -> list[Any] | None:
     """Return the parts of a union, a ``Literal`` or a ``type`` statement. Return None for other annotations."""
     # ``typing`` reuses an equal annotation of another module, so the order of the choices depends on the imports.
     if typing.get_origin(annotation) in (typing.Union, types.UnionType, typing.Literal):
-        with contextlib.suppress(TypeError):  # It reuses none with a choice that cannot be hashed.
+        with contextlib.suppress(TypeError):  # An annotation with an unhashable choice is never reused.
             return [set(annotation.__args__)]
     if type(annotation).__name__ == "TypeAliasType":
         return [annotation.__name__, annotation.__value__]
@@ -131,19 +134,19 @@ def _field_parts(field: Any) -> list[Any]:
 
 
 def _is_drawn(default: Any) -> bool:
-    """Return whether a default looks like ``datetime.now()`` or ``uuid4()``, of which each process has another."""
+    """Return whether a default looks like ``datetime.now()`` or ``uuid4()``, which differ in each process."""
     if type(default) is found_at("datetime", "datetime"):
         return bool(default.microsecond)
     return type(default) is found_at("uuid", "UUID") and default.version is not None
 
 
 def _options_of(holder: Any, names: Iterable[str]) -> list[Any]:
-    """Return the options that are set. Another release of pydantic may have more or fewer that are not."""
+    """Return the options that are set. The unset options are omitted, since they vary between releases of pydantic."""
     return [(name, option) for name in names if (option := getattr(holder, name, None)) is not None]
 
 
 def _classes_in_schema(cls: type) -> list[type]:
-    """Return the classes that a model contains. A plain dataclass or a ``TypedDict`` may name them only in quotes."""
+    """Return the classes in a model's schema. Annotations would miss those that a nested class names only in quotes."""
     classes: list[type] = []
     parts: list[Any] = [vars(cls).get("__pydantic_core_schema__")]
     seen: set[int] = set()
@@ -163,8 +166,8 @@ def _classes_in_schema(cls: type) -> list[type]:
 def with_schema_last(members: dict[str, Any]) -> dict[str, Any]:
     """Return the attributes of a class in the order in which to pickle them.
 
-    The schema of a model shares parts with those of the models in its fields. If such a model were first met inside
-    of a shared part, its validator would be built from that part while it is still empty.
+    A model's schema shares parts with the schemas of its fields' models. If pickle first reached such a model inside a
+    shared part, unpickling would build its validator from that part while the part is still empty.
     """
     return dict(sorted(members.items(), key=lambda member: member[0] in _COMPILED))
 
@@ -172,8 +175,8 @@ def with_schema_last(members: dict[str, Any]) -> dict[str, Any]:
 def mark_incomplete(empty: Any) -> None:
     """Tell pydantic that a class which is being unpickled has no fields yet.
 
-    It has given the empty class a validator, and would use that in place of the pickled one: models would have no
-    fields. The mark comes back with the pickled attributes, unless the class inherits it.
+    pydantic has given the empty class a validator, and would use it instead of the pickled validator, so models would
+    have no fields. The pickled attributes restore ``__pydantic_complete__``, unless the class inherits it.
     """
     if "__pydantic_complete__" in getattr(empty, "__dict__", ()):
         del empty.__pydantic_complete__

@@ -56,7 +56,7 @@ def as_instance_of(cls: Any, value: Any) -> Any:
 
     if issubclass(cls, tuple):
         return tuple.__new__(cls, (attributes[name] for name in new_fields))
-    if has_fixed_layout(cls):  # It has no room for the dropped fields.
+    if has_fixed_layout(cls):  # It cannot store the dropped fields.
         attributes = {name: attribute for name, attribute in attributes.items() if name not in dropped}
     return _recast(value, cls, attributes)
 
@@ -95,14 +95,14 @@ def defaults_of(cls: Any, names: Iterable[str] | None = None) -> dict[str, Any]:
         default, factory = _declared_default(cls, name)
         if factory in _CONTAINERS:
             defaults[name] = factory()
-        # The class attribute for a slot is its descriptor, and no default.
+        # The class attribute for a slot is its descriptor, not a default.
         elif type(default) is not type(dataclasses.MISSING) and not hasattr(type(default), "__set__"):
             defaults[name] = default
     return defaults
 
 
 def _declared_default(cls: Any, name: str) -> tuple[Any, Any]:
-    """Return the default of a field, or ``MISSING``; and its factory, if it has one."""
+    """Return (default or ``MISSING``, factory) for a field of a pydantic model, dataclass, attrs or plain class."""
     if is_model(cls) and name in cls.model_fields:
         field = cls.model_fields[name]
         has_constant = not field.is_required() and field.default_factory is None

@@ -22,7 +22,7 @@ from concoord_ray.runtime.pickling.cloudpickle_private import pickles_by_value
 _INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
 #: Folders of installed packages, in every Python installation and every home directory.
 _SITES = frozenset({"site-packages", "dist-packages"})
-#: The answers of ``ship_by_value`` so far, by top-level package.
+#: The cached results of ``register_if_by_value``, by top-level package.
 _by_value: dict[str, bool] = {"__main__": True, **dict.fromkeys(NEVER_SENT, False)}
 
 

@@ -1,11 +1,12 @@
-"""Take apart the arrays, tables and tensors of NumPy, pandas, pyarrow, polars and PyTorch, in order to hash them.
+"""Decompose the arrays, tables and tensors of NumPy, pandas, pyarrow, polars and PyTorch into parts for hashing.
 
-The pickles of these values show how they lie in memory: strides, blocks, chunks, padding, whatever is under a missing
-item, and caches. All that differs between equal values, and may change in a snapshot or by a mere read. Their texts and
-``tolist`` leave things out. So each reader here returns a value's type of item, its shape or labels, and its items.
+Their pickles expose their memory layout: strides, blocks, chunks, padding, the bytes under a missing item, and caches.
+All of that can differ between equal values, and can be changed by a snapshot or even a read. ``repr`` and ``tolist``
+lose information. So each *reader* here returns a list of parts: a value's item type, its shape or labels, and its
+items.
 
-A reader's cost does not depend on the size of its value, since the items stay where they are until ``Items.cut`` asks
-for some. This module imports none of those packages: a process that has such a value has imported its package.
+A reader's cost does not depend on the value's size, since the items are read lazily, when ``Items.cut`` requests a
+slice. This module imports none of those packages: a process that has such a value has imported its package.
 """
 
 from __future__ import annotations
@@ -30,27 +31,27 @@ _PICKLING_METHODS = frozenset({"__reduce__", "__reduce_ex__", "__getstate__"})
 
 
 class Items(NamedTuple):
-    """A sequence that may be too long to read whole."""
+    """A lazy sequence that may be too long to read in full."""
 
     size: int
-    #: Returns a value that stands for the items between two indexes. Numbers stand there as the hash of their memory.
+    #: Returns a value that represents the items between two indexes. Numbers are represented by a hash of their memory.
     cut: Callable[[int, int, Hash], Any]
     #: How many items cost one unit of a digest's budget.
     per_unit: float = 1.0
 
 
 def counts_as(cls: type) -> type:
-    """Return the class that stands for a value's class. That is another only if ``cls`` is a mere way to store it."""
+    """Return the class that represents ``cls`` in hashes. It differs only if ``cls`` is just a storage variant."""
     name = type_name(cls)
     if name.startswith("pandas.") and name.endswith(".RangeIndex"):
         return cls.__mro__[1]
     if name.startswith("numpy.") and issubclass(cls, number := sys.modules["numpy"].number):
-        return cast(type, number)  # Its dtype says which. A pickle turns a ``longlong`` into an ``int64``.
-    return LruCache if cls is CommandCache else cls  # A pickle turns the one into the other.
+        return cast(type, number)  # The dtype identifies the type. Pickling turns a ``longlong`` into an ``int64``.
+    return LruCache if cls is CommandCache else cls  # Pickling turns an ``lru_cache`` into a ``CommandCache``.
 
 
 def reader_of(cls: type, readers: dict[str, Reader]) -> Reader | None:
-    """Return the reader for a class or its nearest base. None if it has none, or a user's subclass pickles itself."""
+    """Return the reader for a class or its nearest base. None if there is none, or a subclass overrides pickling."""
     pickling_packages: set[str] = set()
     for base in counts_as(cls).__mro__:
         package, _, in_package = type_name(base).partition(".")
@@ -63,7 +64,7 @@ def reader_of(cls: type, readers: dict[str, Reader]) -> Reader | None:
 
 
 def _buffer(value: Any) -> list[Any]:
-    """Read a ``bytearray`` or an ``array.array``, whose pickle would be a copy of it all."""
+    """Read a ``bytearray`` or an ``array.array`` lazily. Pickling would copy all of it."""
 
     def cut(start: int, stop: int, hash_of: Hash) -> bytes:
         with memoryview(value) as memory:
@@ -84,9 +85,9 @@ def _array(value: Any) -> list[Any]:
 
 
 def read_small_array(value: Any, budget: int) -> tuple[bytes, int] | None:
-    """Return one token for an ordinary array of numbers, and its cost. None for other values, or beyond the budget.
+    """Return (bytes to hash, cost) for a plain numeric ``ndarray``. None for other values, or if over ``budget``.
 
-    A model has hundreds of small arrays, and taking one apart costs several times as much as hashing its numbers.
+    This is a fast path: a model has hundreds of small arrays, and decomposing each costs more than hashing its numbers.
     """
     if type(value) is not getattr(sys.modules.get("numpy"), "ndarray", None):
         return None
@@ -128,7 +129,7 @@ def _numpy_type(dtype: Any) -> Any:
 
 
 def _numpy_items(items: Any, hash_of: Hash) -> Any:
-    """Return a value that stands for a flat array, whatever its byte order and padding."""
+    """Return a value to hash for a flat array, independent of byte order, padding and the bit patterns of NaNs."""
     numpy = sys.modules["numpy"]
     dtype = items.dtype
     if dtype.names is not None:
@@ -140,7 +141,7 @@ def _numpy_items(items: Any, hash_of: Hash) -> Any:
     items = numpy.ascontiguousarray(items, dtype.newbyteorder("="))
     if dtype.kind == "f" and (is_nan := numpy.isnan(items)).any():
         items = items.copy()
-        items[is_nan] = numpy.nan  # The NaN that a division gives has another sign.
+        items[is_nan] = numpy.nan  # A NaN produced by division has a different sign bit.
     return hash_of(items.view("u1") if dtype.itemsize else b"")
 
 
@@ -148,7 +149,7 @@ def _numpy_items(items: Any, hash_of: Hash) -> Any:
 
 
 def _tensor(value: Any) -> list[Any]:
-    """Read a tensor. Its ``grad`` is left out, as it is in an argument's pickle."""
+    """Return a PyTorch tensor's metadata and items, ignoring strides. ``grad`` is omitted, as pickle omits it too."""
     about = [str(value.dtype), str(value.layout), str(value.device), value.requires_grad, vars(value) or None]
     torch = sys.modules["torch"]
     tensor = value.detach()
@@ -166,7 +167,7 @@ def _tensor(value: Any) -> list[Any]:
     def cut(start: int, stop: int, hash_of: Hash) -> bytes:
         if tensor.is_contiguous() or stop - start == tensor.numel():
             part = tensor.reshape(-1)[start:stop]
-        else:  # Flattening would copy it all.
+        else:  # Flattening would copy the entire tensor.
             part = tensor[_unravelled(torch.arange(start, stop), tensor.shape)]
         copy = torch.empty(stop - start, dtype=tensor.dtype, device="cpu").copy_(part)
         return hash_of((ctypes.c_ubyte * copy.nbytes).from_address(copy.data_ptr()))
@@ -206,14 +207,14 @@ def _about_table(value: Any) -> list[Any]:
 
 def _index(value: Any) -> list[Any]:
     def labels(start: int, stop: int, _: Hash) -> list[Any]:
-        part = value[start:stop]  # First, since a range or a MultiIndex does not store its labels one by one.
+        part = value[start:stop]  # Slice first: a range or a MultiIndex would otherwise materialize all its labels.
         return [part.get_level_values(level).array for level in range(part.nlevels)]
 
     return [list(value.names), getattr(value, "freq", None), Items(len(value), labels, _NUMBERS)]
 
 
 def _column(value: Any) -> list[Any]:
-    """Read any ``ExtensionArray``, which is what a column of a table is."""
+    """Read a pandas ``ExtensionArray`` (a table's column), ignoring the bytes under missing items."""
     pandas = sys.modules["pandas"]
     numpy = sys.modules["numpy"]
     dtype = value.dtype
@@ -258,7 +259,7 @@ def _arrow_array(value: Any) -> list[Any]:
 
 
 def _arrow_items(part: Any, hash_of: Hash) -> list[Any]:
-    """Return the values that stand for a slice of a column, however it is divided into chunks."""
+    """Return the values to hash for a slice of a pyarrow column, independent of how it is divided into chunks."""
     arrow = sys.modules["pyarrow"]
     kind = part.type
     types = arrow.types
@@ -273,7 +274,7 @@ def _arrow_items(part: Any, hash_of: Hash) -> list[Any]:
     if types.is_map(kind):
         return [scalar.values for scalar in part]
     if not (types.is_nested(kind) or types.is_primitive(kind)) or types.is_null(kind):
-        return list(part.to_pylist())  # Texts, bytes and decimals, which Python has exact types for.
+        return list(part.to_pylist())  # Strings, bytes and decimals, for which Python has exact types.
     # The memory under a missing item may hold anything, so only the items that are present count.
     is_valid = part.is_valid().to_numpy(zero_copy_only=False)
     present = part.drop_null() if part.null_count else part
@@ -281,7 +282,7 @@ def _arrow_items(part: Any, hash_of: Hash) -> list[Any]:
 
 
 def _arrow_present_items(present: Any, kind: Any, hash_of: Hash) -> list[Any]:
-    """Return the values that stand for a column of structs, lists or numbers in which no item is missing."""
+    """Return the values to hash for a pyarrow column of structs, lists or numbers that contains no nulls."""
     types = sys.modules["pyarrow"].types
     if types.is_struct(kind):
         return list(present.flatten())
@@ -333,5 +334,5 @@ READERS: dict[str, Reader] = {
     "pyarrow.ChunkedArray": _arrow_array,
     "pyarrow.Scalar": lambda value: [sys.modules["pyarrow"].array([value], value.type)],
 }
-#: The readers for states and results. Fingerprints are stored, so they go on reading polars by its pickles.
+#: The readers for states and results. Fingerprints are stored, so they must continue to hash polars via its pickles.
 REPLICA_READERS = {**READERS, "polars.DataFrame": _polars_frame, "polars.Series": _polars_series}

@@ -1,10 +1,10 @@
-"""A constructor's arguments as texts, by which a later process can tell whether it asks for the same object.
+"""Describe constructor arguments as *texts*, to warn a process that asks for an existing object with other arguments.
 
-A short plain value, or a handle, is its repr. The repr of anything else may hide a difference, or differ between equal
-values, so it is only shown, and followed by a hash that is compared.
+The text of a short plain value, or of a handle, is its repr. Any other repr may hide a difference, or differ between
+equal values, so it is only displayed, and is followed by a hash that is compared.
 
-The text of a large configuration is cut, and may not show where it differs. So its first *fields* have texts too, under
-names such as ``config.retries`` or ``options['rate']``. Only the warning uses them, once a hash has shown a difference.
+The text of a large configuration is truncated, and may not show where it differs. So its first *fields* get texts too,
+under names such as ``config.retries`` or ``options['rate']``. Only the warning uses these, once a hash has differed.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ from concoord_ray.runtime.safe_repr import ADDRESS, read_signature
 _LONGEST_TEXT = 80
 #: Every handle of the object carries the texts, so only this many fields of an argument are looked at.
 _MOST_FIELDS = 64
-#: The name of an empty text which says that an argument has more fields. One that is missing may then be among those.
+#: The name of an empty text that marks an argument's fields as truncated. An absent field may then still exist.
 _INCOMPLETE = "{}..."
 #: The packages whose values count as one field.
 _OF_SIMPLE_VALUES = ("datetime", "decimal", "pathlib", "uuid")
-#: A comparison leaves out all before a hash, and the end of a whole float.
+#: Matches what a comparison ignores: everything before a hash, and the ".0" of an integral float.
 _NOT_COMPARED = re.compile(r"^.* (?=\(hash \w+\)$)|\.0$", re.DOTALL)
 
 #: Returns the description of a handle's object, or of a replicated object; None for any other value.
@@ -48,7 +48,7 @@ InfoOf = Callable[[Any], "ObjectInfo | None"]
 
 
 def argument_texts(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], info_of: InfoOf) -> dict[str, str]:
-    """Return the texts of the arguments that are given, by parameter name. One that cannot be read is left out."""
+    """Return the texts of the given arguments, by parameter name. An argument that cannot be hashed is omitted."""
     if not args and not kwargs:
         return {}
     try:
@@ -77,17 +77,17 @@ def default_texts(cls: type) -> dict[str, str]:
 
 
 def texts_differ(stored: str, text: str) -> bool:
-    """Return whether two texts are of different values."""
+    """Return whether two texts describe different values."""
     return _NOT_COMPARED.sub("", stored) != _NOT_COMPARED.sub("", text)
 
 
 def is_field(name: str) -> bool:
-    """Return whether the text with this name is of a part of an argument, and not of a whole one."""
+    """Return whether this is the name of a field of an argument, rather than of an entire argument."""
     return name != _parameter_of(name)
 
 
 def differing_fields(parameter: str, stored: dict[str, str], texts: dict[str, str]) -> list[str]:
-    """Return the names of the fields in which an argument differs, as far as the texts tell. One side may lack them."""
+    """Return the fields of an argument whose texts differ, or failing that, the fields that only one side has."""
     theirs, ours = (
         [name for name in side if is_field(name) and _parameter_of(name) == parameter] for side in (stored, texts)
     )
@@ -102,7 +102,7 @@ def _parameter_of(name: str) -> str:
 
 
 def _texts_with_fields(values: dict[str, Any], info_of: InfoOf) -> dict[str, str]:
-    """Return the texts of arguments, and those of the fields of each argument that is not shown whole."""
+    """Return the texts of arguments, plus the texts of the fields of each argument that is not shown in full."""
     texts = _texts(values, info_of)
     for name, text in list(texts.items()):
         is_shown_whole = "..." not in text and "<" not in text and len(text) < _LONGEST_TEXT
@@ -112,7 +112,7 @@ def _texts_with_fields(values: dict[str, Any], info_of: InfoOf) -> dict[str, str
 
 
 def _field_texts(parameter: str, fields: dict[str, Any], info_of: InfoOf) -> dict[str, str]:
-    """Return the texts of an argument's fields, and of theirs in turn. The outer ones come first."""
+    """Return the texts of an argument's simple fields, visiting at most ``_MAX_FIELDS`` nested fields breadth-first."""
     leaves = {}
     todo = deque(fields.items())
     for _ in range(_MOST_FIELDS):
@@ -127,7 +127,7 @@ def _field_texts(parameter: str, fields: dict[str, Any], info_of: InfoOf) -> dic
 
 
 def _fields_of(name: str, value: Any, info_of: InfoOf) -> dict[str, Any]:
-    """Return the first items of a dict or list, or the public attributes of a record, by their names under ``name``."""
+    """Return the first items of a dict or list, or the public attributes of a record, keyed like ``name[0]``."""
     if _normalized(info_of, value) is not value:  # A handle, or a value of Ray.
         return {}
     most = _MOST_FIELDS + 1
@@ -158,6 +158,7 @@ def _is_short_key(key: Any) -> bool:
 
 
 def _texts(values: dict[str, Any], info_of: InfoOf) -> dict[str, str]:
+    """Return the text of each value, by name, omitting values that cannot be hashed."""
     texts = {}
     for name, value in values.items():
         if (info := info_of(value)) is not None:
@@ -176,7 +177,7 @@ def _handle_text(info: ObjectInfo) -> str:
 
 
 class _ArgumentRepr(BriefRepr):
-    """On a replica, shows an object by its class: its repr may be another on the other replicas."""
+    """On a replica, shows an object by its class name only, because its repr may differ between replicas."""
 
     @override
     def repr_instance(self, x: Any, level: int) -> str:
@@ -190,12 +191,12 @@ def _hash_of(value: Any, info_of: InfoOf) -> str:
 
 
 def _bare_name(cls: type) -> str:
-    """Return a class's name without its module, which is ``__main__`` in a script and another in its tasks."""
+    """Return a class's name without its module, which is ``__main__`` in a script but differs in its tasks."""
     return qualified_name(cls).rpartition(".")[2]
 
 
 def _normalized(info_of: InfoOf, value: Any) -> Any:
-    """Return the value to hash for a part of an argument: a text for a handle, and 5 for 5.0."""
+    """Return a process-independent value to hash for part of an argument: a text for a handle, 5 for 5.0, etc."""
     info = info_of(value)
     if info is not None:
         return _handle_text(info)

@@ -1,7 +1,8 @@
-"""Hash all of a call's arguments, to tell whether a later call has equal ones.
+"""Fingerprints: exact hashes of a call's arguments, used to check whether a later call has equal arguments.
 
 Idempotency keys store these hashes, and so do objects for their constructors (``constructor_arguments``). Callers of
-different releases compare them, so they must never change.
+different releases compare them, so they must never change. An object is hashed as a list of *tokens* (byte strings) for
+its class, its *parts* (what its pickle would contain) and its items.
 """
 
 from __future__ import annotations
@@ -43,23 +44,22 @@ from concoord_ray.runtime.pickling.value_parts import (
 from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory, or_nothing
 
-#: The hash of an object in a cycle depends on the path within the cycle, so it is read once for each such path. The
-#: paths through a clique are countless, so the hasher gives up after this many repeated visits.
+#: The hash of an object in a cycle depends on the path within the cycle, so it is read once per path. A clique has
+#: exponentially many paths, so the hasher raises NoFingerprint after this many repeated visits.
 _MAX_REPEATS = 200_000
-#: It also gives up once those visits have read this many items.
+#: The hasher also raises once the repeated visits have read this many items.
 _MAX_REPEATED_ITEMS = 5_000_000
-#: Where pydantic 2 and 1 note which fields were given.
+#: The attributes in which pydantic 2 and 1 record which fields were set explicitly.
 _FIELDS_SET = frozenset({"__pydantic_fields_set__", "__fields_set__"})
 _UNROUNDED = Context(MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX, traps=[])
-#: The classes that JSON carries as texts, each with its reader. The text of a time has its offset, and not the class
-#: of its zone.
+#: The readers for classes that JSON serializes as strings. A time's string has its offset, but not its zone's class.
 _JSON_READERS: dict[str, Callable[[Any], list[Any]]] = {
     "datetime.datetime": lambda moment: [str(moment)],
     "datetime.time": lambda moment: [str(moment)],
     "uuid.UUID": lambda uuid: [str(uuid)],
     "decimal.Decimal": lambda number: [tuple(Decimal.normalize(number, _UNROUNDED).as_tuple())],
 }
-#: By identity: a container in the fields of a model, and what ``_as_in_json`` has made of it.
+#: By identity: a container in a model's fields, and the result of ``_as_in_json`` for it.
 _JsonForms = dict[int, tuple[Any, Any]]
 
 
@@ -70,7 +70,7 @@ class NoFingerprint(ValueError):
 def fingerprint(value: Any, instead: Instead) -> bytes:
     """Return the hash of a call's arguments for an idempotency key. Raises NoFingerprint.
 
-    ``instead`` may return the values to hash in place of an object; for a class that is one value, its name.
+    ``substitute`` may return the values to hash in place of an object. For a class it returns one value: the name.
     """
 
     def name_class(cls: type) -> str:
@@ -88,7 +88,7 @@ def qualified_name(cls: type) -> str:
 
 
 class ExactHasher:
-    """Hashes all of a value, however large. The order of a dict's items does not count, as for ``==``."""
+    """Hashes an entire value, however large. As with ``==``, the order of a dict's items is ignored."""
 
     def __init__(
         self,
@@ -98,26 +98,27 @@ class ExactHasher:
         normalize: Callable[[Any], Any] | None = None,
         ignores_json_trip: bool = False,
     ) -> None:
-        """``name_class`` returns the name that stands for a class.
+        """``name_class`` returns the name that represents a class.
 
-        ``normalize`` may replace each value, at any depth. ``instead`` may replace the parts of an object, whose class
-        still counts. With ``ignores_json_trip`` a request equals the one that a retry has read back from its JSON.
+        ``normalize`` may replace each value, at any depth. ``substitute`` may replace the parts of an object, whose
+        class still counts. With ``ignores_json_trip``, a request hashes the same after a round trip through JSON, as in
+        a retry.
         """
         self._name_class = name_class
         self._instead = instead
         self._normalize = normalize
         self._ignores_json_trip = ignores_json_trip
         self._types = TypeInfos(self._describe)
-        #: The nesting level of each object that is being read, by identity.
+        #: The nesting level of each object on the current path, by identity.
         self._open: dict[int, int] = {}
         #: (object, hash) for each object that was read, by its identity. The hash is None if the object leads to a
         #: cycle, since it then depends on the path. The object is stored so that its identity cannot be reused.
         self._visited: dict[int, tuple[Any, bytes | None]] = {}
-        #: The hashes of those among the latter that were read without leading back to an object that was open. Such a
-        #: hash holds again while no object is being read a second time, since no part of its cycles is open then.
+        #: The hashes of cyclic objects whose cycles do not pass through an ancestor. Such a hash can be reused while no
+        #: object is being revisited, since no part of its cycles is then on the current path.
         self._closed: dict[int, bytes] = {}
         self._n_open_repeats = 0
-        #: The lowest nesting level to which the object that is being read has led back.
+        #: The outermost nesting level that a back reference from the current object has reached.
         self._lowest_level = MAX_DEPTH
         self._json_forms: _JsonForms = {}
         self._n_cycles = 0
@@ -126,7 +127,12 @@ class ExactHasher:
         self._texts = LongTexts(strong_hash_of)
 
     def hashed(self, value: Any) -> bytes:
-        """Return the hash of a value, or its encoding if it is short and plain. Raises NoFingerprint."""
+        """Return the hash of a value, or its encoding if it is short and plain. Raises NoFingerprint.
+
+        This is a depth-first walk with memoization. A reference to an ancestor is hashed as its distance up the path.
+        The hash of an object that reaches a cycle therefore depends on the path, and is reused only if its cycles are
+        self-contained (``_closed``). Other such objects are reread on each visit, up to a limit.
+        """
         if self._normalize is not None:
             value = self._normalize(value)
         if identity(type(value)) in PLAIN:
@@ -214,6 +220,7 @@ class ExactHasher:
             raise NoFingerprint(f"reading a {type_name(cls)} has raised {summary_of(error)}") from error
 
     def _describe(self, cls: type) -> TypeInfo:
+        """Return how to decompose instances of a class, covering all data that would be sent with an argument."""
         read = reader_of(cls, READERS)
         if self._ignores_json_trip:
             read = _JSON_READERS.get(type_name(cls), read)
@@ -228,9 +235,10 @@ class ExactHasher:
         return info._replace(reduce=reduce)
 
     def _select_attributes(self, value: Any, info: TypeInfo, attributes: dict[str, Any]) -> dict[str, Any]:
+        """Return the attributes to hash: all but cached values and, optionally, what a JSON round trip would change."""
         is_model = not _FIELDS_SET.isdisjoint(attributes) and type(attributes.get("__dict__")) is dict
         if is_model and self._ignores_json_trip:
-            # A model that was read from JSON has been given all its fields, also those that were at their defaults.
+            # A model parsed from JSON has all its fields marked as set, including those that were at their defaults.
             attributes = {name: attribute for name, attribute in attributes.items() if name not in _FIELDS_SET}
             attributes["__dict__"] = _as_in_json(attributes["__dict__"], self._json_forms)
         return {
@@ -240,7 +248,7 @@ class ExactHasher:
         }
 
     def _is_mere_cache(self, value: Any, name: str, stored: Any) -> bool:
-        """Return whether a cached property gives its stored value again. If not, that was assigned, or changed."""
+        """Return whether recomputing a cached property yields its stored value, so it was not assigned or mutated."""
         compute = getattr(getattr(type(value), name, None), "func", None)
         if compute is None:  # The hash that attrs stores.
             return True
@@ -252,10 +260,13 @@ def _joined(tokens: list[bytes]) -> bytes:
 
 
 def _as_in_json(value: Any, known: _JsonForms) -> Any:
-    """Return a model's fields with 1 for 1.0 and "a" for ``Kind.A``: pydantic validates JSON, but not defaults."""
+    """Normalize a model's fields (1.0 to 1, ``Kind.A`` to "a"), so that a JSON round trip does not change their hash.
+
+    pydantic coerces values parsed from JSON, but not defaults. ``known`` memoizes the converted containers.
+    """
     if type(value) in (dict, list, tuple):
         if identity(value) not in known:
-            known[identity(value)] = value, value  # This ends a cycle.
+            known[identity(value)] = value, value  # Stops the recursion in a cycle.
             if type(value) is dict:
                 known[identity(value)] = value, {key: _as_in_json(item, known) for key, item in value.items()}
             else:

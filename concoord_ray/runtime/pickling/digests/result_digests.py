@@ -1,16 +1,18 @@
-"""Hash the result of a call, so that a replica can find out whether it has answered as the leader did.
+"""Hash the result of a call, so that a replica can check that it computed the same result as the leader.
 
-The hash goes into the log, and a replay may compare it years later, with other versions of libraries. An object is
-suspect if equal results get different hashes. So neither the order of a dict counts, nor the module of a class, nor the
-private attributes of a library's object, which are often caches.
+The hash goes into the log, and a replay may compare it years later, with other versions of libraries. If equal results
+hashed differently, the object would be suspected of divergence. So the hash ignores the order of a dict, the module of
+a class, and the private attributes of a library's object, which are often caches. *Plain* values are numbers, strings,
+bytes and None.
 
 Large results are mostly **tables**: many rows of one shape. These are read by **columns**, so that Python code runs for
 each column, and only C code for each row. ``[{"id": 7, "tags": ["a"]}, {"id": 8, "tags": ["b", "c"]}]`` becomes the
 keys, the column ``[7, 8]``, the lengths ``[1, 2]``, and the column ``["a", "b", "c"]``.
 
-A shared part is in a column once for each path that leads to it, and there may be countless paths. So the columns of a
-table have a bounded size. What does not fit is hashed value by value, which reads a shared part only once. That choice
-depends on the values alone, and not on which of them are shared.
+To *split* a column is to turn it into such narrower columns. A shared part appears in a column once per path that leads
+to it, and there may be exponentially many paths. So a table's columns have a bounded ``capacity``, in values. What does
+not fit is hashed value by value, which reads a shared part only once. That choice depends on the values alone, and not
+on which of them are shared.
 """
 
 from __future__ import annotations
@@ -43,23 +45,23 @@ from concoord_ray.runtime.pickling.value_parts import (
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import or_nothing
 
-#: The parts of a result count down to this depth.
+#: The maximum depth to which a result is hashed.
 _RESULT_DEPTH = 24
-#: Of more objects than this that have to be read one by one, only so many count, since each costs microseconds.
+#: Objects that must be read one by one are sampled down to this many, since each costs microseconds.
 _RESULT_ITEMS = 10_000
-#: A larger set or dict counts by its length, unless its keys are strings or integers: it has no order to sample by.
+#: A larger set or dict contributes only its length, unless its keys are strings or integers: it cannot be sampled.
 _RESULT_ENTRIES = 100_000
-#: A result that takes more work than this, some seconds, is not compared. A value that is read in bulk costs one unit.
+#: A result that needs more work than this (a few seconds) is not compared. A value read in bulk costs one unit.
 _MOST_WORK = 20_000_000
 _WORK_PER_CALL = 20
 _BYTES_PER_WORK = 128
-#: So many plain values are encoded at once.
+#: The number of plain values that are encoded at once.
 _PIECE_VALUES = 4096
 _PRIVATE_NAME = re.compile(r"_[^_]")
-#: Fewer values than this are no table, and neither are values of more classes than this.
+#: A table has at least this many rows, of at most this many classes.
 _FEWEST_ROWS = 4
 _MOST_CLASSES = 8
-#: Fewer values than this, of which some are plain, are most likely the fields of a single row.
+#: Fewer values than this, some of them plain, are probably the fields of a single row rather than a table.
 _FEWEST_MIXED_ROWS = 16
 #: All columns of a table together have at most this many values for each of its rows.
 _VALUES_PER_ROW = 128
@@ -67,14 +69,14 @@ _MODEL_PARTS = attrgetter("__pydantic_extra__"), attrgetter("__pydantic_private_
 
 
 class _Split(NamedTuple):
-    """A column that was taken apart."""
+    """The result of splitting a column."""
 
-    #: Plain values that tell how the new columns make up the old one.
+    #: Plain values that describe how the new columns make up the original column.
     shape: Any
     columns: list[Sequence[Any]]
 
 
-#: Takes apart a column of one kind of value. Returns None if it cannot, or if they have more than so many parts.
+#: Splits a column of one kind of value. Returns None if it cannot, or if the parts exceed the given capacity.
 _Splitter = Callable[[Sequence[Any], int], "_Split | None"]
 
 
@@ -87,22 +89,22 @@ class ResultHasher:
 
     def __init__(self, seed: int, replicated: Iterable[Any]) -> None:
         """``replicated`` are the objects that reach the caller as handles, so that their state does not count."""
-        #: The versions of the packages whose pickles were read. With other versions, equal values may look different.
+        #: The versions of the packages whose pickles were read. With other versions, equal values may hash differently.
         self.versions: dict[str, str] = {}
         self._seed = seed
         self._replicated_identities = set(map(identity, replicated))
         self._types = TypeInfos(lambda cls: describe_on_replica(cls, counts_as(cls).__name__))
-        #: The answers of ``_package_versions``, by the identity of the class.
+        #: A cache of ``_package_versions``, by the identity of the class.
         self._versions_by_class: dict[int, dict[str, str]] = {}
-        #: By identity and depth: a part, which is kept so that its identity is not used again, and its hash.
+        #: (part, hash) by identity and depth. Holding the part prevents reuse of its identity.
         self._hashes: dict[tuple[int, int], tuple[Any, bytes]] = {}
-        #: By identity: an object, kept for the same reason, and its parts.
+        #: (object, its parts) by identity. The object is held for the same reason.
         self._parts: dict[int, tuple[Any, list[Any]]] = {}
         self._texts = LongTexts(checksum_of)
         self._work = 0
 
     def hashed(self, value: Any, depth: int = 0) -> bytes:
-        """Return the hash of a value that is at this depth in the result."""
+        """Return the memoized hash of a value at this depth in the result, or b"" once the work limit is exceeded."""
         self._work += _WORK_PER_CALL
         if self._work > _MOST_WORK:
             return b""
@@ -117,7 +119,7 @@ class ResultHasher:
             contents = or_nothing(self._contents, value, info, depth + 1) if depth < _RESULT_DEPTH else []
             self._hashes[key] = value, b"%b%d" % (info.token, crc32(encode_plain_tree(contents)))
         _, value_hash = self._hashes[key]
-        return value_hash if self._work <= _MOST_WORK else b""  # Where the work ends depends on the order of sets.
+        return value_hash if self._work <= _MOST_WORK else b""  # A partial hash would depend on the order of sets.
 
     def _contents(self, value: Any, info: TypeInfo, depth: int) -> Any:
         """Return the parts of an object, and then its items, as plain values and hashes."""
@@ -154,7 +156,7 @@ class ResultHasher:
         return [self._in_order(keys, depth), self._in_order(values, depth)]
 
     def _in_order(self, items: Sequence[Any], depth: int) -> list[Any]:
-        """Return items as plain values and hashes: column by column, as far as they are a table."""
+        """Return a sequence as plain values and hashes, splitting it into columns as far as possible."""
         if len(items) < _FEWEST_ROWS:
             return [self.hashed(item, depth) for item in items]
         contents: list[Any] = []
@@ -177,7 +179,7 @@ class ResultHasher:
         return contents
 
     def _checksum_of_plain(self, column: Sequence[Any], types: set[type]) -> int:
-        """Hash plain values piece by piece. If they share texts, all their bytes together may not fit into memory."""
+        """Checksum plain values in chunks. If they share strings, encoding them all at once could exhaust memory."""
         checksum = 0
         for start in range(0, len(column), _PIECE_VALUES):
             piece = column[start : start + _PIECE_VALUES]
@@ -189,7 +191,7 @@ class ResultHasher:
         return checksum
 
     def _each_hashed(self, values: Sequence[Any], depth: int) -> bytes:
-        """Hash values one by one. A value that occurs again costs no Python call."""
+        """Hash values one by one. A repeated value is hashed only once."""
         identities = list(map(identity, values))
         distinct = dict(zip(identities, values, strict=True))
         hashes = {key: self.hashed(value, depth) for key, value in distinct.items()}
@@ -199,11 +201,11 @@ class ResultHasher:
         step = 1 + (len(column) - 1) // _RESULT_ITEMS
         return column[self._seed % step :: step]
 
-    # Taking a column apart.
+    # Splitting a column.
 
     def _split(self, column: Sequence[Any], types: set[type], room: int) -> _Split | None:
-        """Return the parts of the values in a column, or first a column for each class. None if they are no table."""
-        # Classes go by their names. One replica may have two copies of a class, where another has one.
+        """Split a column into the parts of its values, or by class if it is mixed. None if it cannot be split."""
+        # Classes are compared by name, because one replica may have two copies of a class where another has one.
         kinds = {cls: self._kind_of(cls) for cls in types}
         if len(set(kinds.values())) > 1:
             return _split_by_kind(column, kinds) if len(column) <= room else None
@@ -212,7 +214,7 @@ class ResultHasher:
         return split and _Split([token, split.shape], split.columns)
 
     def _kind_of(self, cls: type) -> tuple[bytes, _Splitter | None]:
-        """Return the name of a class, and the function that takes a column of its instances apart, if there is one."""
+        """Return the hash token of a class, and the function that splits a column of its instances (or None)."""
         if cls in PLAIN_TYPES:
             return b"", None
         info = self._types.of(cls)
@@ -231,7 +233,10 @@ class ResultHasher:
         return info.token, self._split_instances if info.has_only_dict else self._split_objects
 
     def _split_instances(self, column: Sequence[Any], room: int) -> _Split | None:
-        """Take apart objects by their ``__dict__``."""
+        """Split a column of ordinary objects into one column per attribute, ignoring caches.
+
+        Return None if it contains a replicated object, whose state must not be hashed, or if a limit is exceeded.
+        """
         if not self._replicated_identities.isdisjoint(map(identity, column)):
             return None
         rows: list[Any] = list(map(vars, column))
@@ -251,12 +256,12 @@ class ResultHasher:
         return split
 
     def _split_objects(self, column: Sequence[Any], room: int) -> _Split | None:
-        """Take apart objects that have a say in how they are pickled, such as dates. Python code runs for each."""
+        """Split a sample of objects that customize their pickling, such as dates. Python code runs for each object."""
         if not self._replicated_identities.isdisjoint(map(identity, column)):
             return None
         return _split_tuples(list(map(self._parts_of, self._sample(column))), room)
 
-    # Taking one object apart.
+    # Decomposing one object.
 
     def _parts_of(self, value: Any) -> list[Any]:
         """Return the parts of an object. They are read once, since its ``__getstate__`` may take long."""
@@ -268,7 +273,7 @@ class ResultHasher:
         return parts
 
     def _select_attributes(self, value: Any, info: TypeInfo, attributes: dict[str, Any]) -> dict[str, Any]:
-        """Leave out cached properties, and the private attributes of an object of a library that has a version."""
+        """Omit cached properties and, for an instance of a versioned library's class, its private attributes."""
         attributes = without_caches(value, info, attributes)
         versions = self._versions_of(type(value))
         if any(version for package, version in versions.items() if package != "python"):
@@ -279,7 +284,7 @@ class ResultHasher:
         versions = self._versions_of(cls)
         if info.read is None:
             self.versions.update(versions)
-        elif "pandas" in versions:  # A reader hides the pickle, but major versions keep texts and times in other types.
+        elif "pandas" in versions:  # The pickle is not read, but major versions store strings and times differently.
             self.versions["pandas major"] = versions["pandas"].partition(".")[0]
 
     def _versions_of(self, cls: type) -> dict[str, str]:
@@ -322,7 +327,7 @@ def _split_sets(rows: Sequence[Any], room: int) -> _Split | None:
 
 
 def _split_dicts(rows: Sequence[Any], room: int) -> _Split | None:
-    """Return a column for each key if all rows have the same, and else one with all keys and one with all values."""
+    """Split dicts into a column per key if all have the same keys, or else into a key column and a value column."""
     lengths = list(map(len, rows))
     if sum(lengths) > room:
         return None
@@ -337,7 +342,7 @@ def _split_dicts(rows: Sequence[Any], room: int) -> _Split | None:
 
 
 def _split_numpy_scalars(column: Sequence[Any], _room: int) -> _Split | None:
-    """Return one array in place of scalars of one type. Each would cost as much as a whole array."""
+    """Pack NumPy scalars of one type into an array, since hashing each scalar would cost as much as a whole array."""
     if len({dtype.str for dtype in set(map(attrgetter("dtype"), column))}) > 1:
         return None
     return _Split(len(column), [[sys.modules["numpy"].array(column)]])
@@ -362,7 +367,7 @@ def _are_sortable(keys: Iterable[Any]) -> bool:
 
 
 def _are_short(plain: Sequence[Any], types: set[Any]) -> bool:
-    """Return whether the texts among plain values are short on average."""
+    """Return whether the strings and bytes among plain values are short on average."""
     if types.isdisjoint((str, bytes)):
         return True
     return sum(map(len if len(types) == 1 else length_hint, plain)) <= SHORT_TEXT * len(plain)

@@ -1,12 +1,14 @@
-"""Digest the state of a replicated object, so that replicas can find out whether they differ.
+"""Digest the state of a replicated object, so that replicas can detect divergence.
 
-A ``Sampler`` reads a bounded sample, for the regular comparisons. ``digest_graph`` reads everything, to examine an
-object that has answered differently. Both take objects apart by ``value_parts``, and count as equal what
-``sampled_walk`` does. Only replicas of one release compare these digests, so a new release may change them.
+A ``Sampler`` reads a sample, limited by a *budget*, for the periodic comparisons. It collects *tokens* (byte strings to
+hash), and each ``_add`` method returns the budget that it used. ``digest_graph`` computes a full checksum, for an
+object whose result has diverged: it hashes *plain* values (numbers, strings, bytes, None) inline, and every other value
+as a graph node. Both decompose objects with ``value_parts``, and define equality as ``sampled_walk`` does. Only
+replicas of the same release compare these digests, so a new release may change them.
 
-**The costs in this module decide replicated state.** ``Sampler.work`` sets the time of the next comparison, which every
-replica stores (``tables.comparison_schedule``), and the budget decides what a logged digest covers. So a cost is
-counted, and never measured. It may change only together with ``RULES_VERSION``, and so not in a patch release.
+**The costs in this module determine replicated state.** ``Sampler.work`` sets the time of the next comparison, which
+every replica stores (``tables.comparison_schedule``), and the budget determines what a logged digest covers. So costs
+are counted, never timed. They may change only together with ``RULES_VERSION``, and thus not in a patch release.
 """
 
 from __future__ import annotations
@@ -55,27 +57,26 @@ from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory, or_no
 WHOLE = 1 << 60
 #: The fixed cost of reading items of an array, however few, in units of the budget.
 _CUT_COST = 16
-#: What the sampler's steps take, as a number of plain values that take as long: to enter a container or an object, to
-#: take an object apart, and to ask a library for the parts or the items of an array or a table.
-#: ``python -m tests.bench.comparisons`` shows whether they are right.
+#: The cost of the sampler's steps, in equivalent plain values: entering a container or object, decomposing an object,
+#: and asking a library for the parts or items of an array or table. ``python -m tests.bench.comparisons`` checks them.
 _ENTERING_WORK = 4
 _PARTS_WORK = 6
 _LIBRARY_WORK = 35
-#: Describing a class takes as long as taking this many of its instances apart.
+#: Describing a class takes as long as decomposing this many of its instances.
 _DESCRIBING_FACTOR = 6
-#: The look at the ends of a large state covers this many of the last items of each container.
+#: The second pass over a large state covers this many items at the tail of each container.
 _LAST_ITEMS = 32
-#: To name the attribute that differs, this many parts of an object get a checksum of this size each.
+#: To identify a divergent attribute, up to this many top-level parts of an object each get a short checksum.
 _MOST_CHECKSUMS = 40
 _CHECKSUM_BYTES = 2
 #: The size of a digest, which the checksums follow.
 _DIGEST_BYTES = 16
-#: ``digest_graph`` gives up after this much work, which takes some seconds. A plain value costs one unit.
+#: ``digest_graph`` aborts after this much work, which takes a few seconds. A plain value costs one unit.
 _MOST_WORK = 20_000_000
 _WORK_PER_NODE = 20
 #: The digest of a node that leads to a cycle covers what is at most this many references away.
 _MOST_ROUNDS = 8
-#: Matches the names of decorators by which libraries make their own cached properties, as PyTorch's ``lazy_property``.
+#: Matches the names of libraries' custom cached-property decorators, such as PyTorch's ``lazy_property``.
 _LAZY_PROPERTY = re.compile(r"(cached|lazy)_?property$", re.IGNORECASE)
 #: The types of most members of a class, by identity. Skipping them saves matching hundreds of names for a tensor.
 _USUAL_MEMBERS = PLAIN.union(map(identity, (FunctionType, MethodDescriptorType, GetSetDescriptorType, dict, tuple)))
@@ -98,7 +99,7 @@ def describe_on_replica(cls: type, name: str) -> TypeInfo:
 
 
 def _describe_afresh(cls: type, name: str) -> TypeInfo:
-    name = name.replace("LongLongDType", "Int64DType")  # A snapshot turns the one of NumPy's dtypes into the other.
+    name = name.replace("LongLongDType", "Int64DType")  # Restoring a snapshot turns the first dtype into the second.
     info = describe_type(cls, name, reader_of(cls, REPLICA_READERS))
     lazy_names = {
         attribute
@@ -126,19 +127,19 @@ class Sampler(SampledWalk):
     def __init__(self, seed: int) -> None:
         super().__init__(seed, _describe)
         self._looks_at_ends = False
-        #: The work of the last ``digest_of_state``, as a number of plain values that take as long.
+        #: The cost of the last ``digest_of_state``, in equivalent plain values.
         #: It sets the pause after a comparison, so it must not depend on what is shared, nor on the order of a set.
         self.work = 0
         #: The token of each class whose description has been counted as work.
         self._described: set[bytes] = set()
-        #: The identity and the checksum of each part that the last ``digest_of_state`` has read of its object itself.
+        #: (identity, checksum) of each top-level part of the object that ``digest_of_state`` read last.
         self._own_parts: list[tuple[int, int]] = []
         self._texts = LongTexts(checksum_of)
 
     def digest_of_state(self, instance: Any, budget: int) -> bytes:
-        """Return ``digest``, but spend the budget a second time on a large object: on the ends of all its containers.
+        """Return a sampled digest of an object. For a large object, add a second pass over its containers' tails.
 
-        That is where a call usually adds something, and a random sample of a large container would miss it.
+        Calls usually add items at the tail, and a random sample of a large container would miss them.
         """
         self.work = 0
         self._own_parts = []
@@ -156,7 +157,7 @@ class Sampler(SampledWalk):
     def attribute_checksums(self, instance: Any) -> tuple[bytes, tuple[str, ...]]:
         """Return the checksums of the parts of the object that ``digest_of_state`` has just read, and their names.
 
-        A name is empty for a part that is no attribute, such as one that ``__getstate__`` has made.
+        A name is empty for a part that is not an attribute, such as a value that ``__getstate__`` created.
         """
         names: dict[int, str] = {}
         for accessor, value in attributes_of(instance):
@@ -184,6 +185,7 @@ class Sampler(SampledWalk):
 
     @override
     def _add(self, value: Any, budget: int) -> int:
+        """Add a value and count the work. Also checksum each top-level part, to identify a divergent attribute."""
         if type(value) is Items:
             return self._add_window(value, budget)
         first_token = len(self.tokens)
@@ -210,8 +212,8 @@ class Sampler(SampledWalk):
         if self._looks_at_ends:
             start = last_start
         else:
-            # The window may be drawn over an end, and is then moved inside. So the first and last items are seen as
-            # often as the others.
+            # The random window may overhang either end, and is then clamped. This way the first and last items are
+            # sampled as often as the others.
             drawn = spread(self._seed, len(self.tokens), items.size + count) - count
             start = max(0, min(drawn, last_start))
         used = self._add(or_nothing(items.cut, start, start + count, checksum_of), budget) if budget > 1 else 1
@@ -219,11 +221,12 @@ class Sampler(SampledWalk):
 
     @override
     def _add_items(self, container: Any, value: Any, budget: int) -> int:
+        """Add a container's items: its newest items during the second pass, and otherwise a random sample."""
         last_items = _last_items(container, value) if self._looks_at_ends else None
         if last_items is None:
             return super()._add_items(container, value, budget)
         left = budget
-        # The objects share the budget equally. A plain value may take as much as one more object would.
+        # The objects share the budget equally. A plain value may use as much as one additional object would.
         n_objects_left = sum(identity(type(item)) not in PLAIN for item in last_items)
         for item in last_items:
             if not left:
@@ -238,11 +241,12 @@ class Sampler(SampledWalk):
 
 
 def find_other_attribute(own: bytes, leaders: bytes, names: Sequence[str]) -> str:
-    """Return the name of an attribute that differs, given two digests with their checksums. It is empty if unknown.
+    """Return the name of the first attribute whose checksum differs from the leader's, or "" if that is unknown.
 
-    Only the first one counts: it changes the budgets and the samples of all that follow.
+    ``local`` and ``leaders`` are each a digest followed by per-attribute checksums, in the order of ``names``. Only the
+    first mismatch is meaningful, because it shifts the budgets and samples of all later attributes.
     """
-    if len(own) != len(leaders):  # The objects have other attributes, so their checksums do not correspond.
+    if len(own) != len(leaders):  # The objects have different attributes, so their checksums do not correspond.
         return ""
     for index, name in enumerate(names):
         start = _DIGEST_BYTES + index * _CHECKSUM_BYTES
@@ -264,7 +268,7 @@ def _last_items(container: Any, value: Any) -> list[Any] | None:
 
 @without_collections()
 def digest_graph(value: Any) -> bytes | None:
-    """Return 16 bytes for all of a value, or None if it is too large. Raises MemoryError if no memory is left."""
+    """Return a 16-byte checksum of an entire value, or None if it is too large. MemoryError propagates."""
     try:
         return _WholeHasher().digest(value)
     except _TooMuchWork:
@@ -292,23 +296,24 @@ class _GraphNode(NamedTuple):
 class _WholeHasher:
     """Digests one value, and reads each object in it once, however many paths lead there.
 
-    A node's digest is that of its label and of its children's digests, as in a Merkle tree. Nodes that lead to a cycle
-    get theirs by colour refinement, as in the test of Weisfeiler and Leman. Neither depends on the order of the walk,
-    which follows that of sets, nor on whether equal values are shared.
+    A node's digest combines its label with its children's digests, as in a Merkle tree. Nodes that lead to a cycle are
+    digested by colour refinement, as in the Weisfeiler-Leman test. Neither method depends on the order of the walk,
+    which follows the order of sets, or on whether equal values are shared.
     """
 
     def __init__(self) -> None:
         self._types = TypeInfos(_describe)
         self._texts = LongTexts(checksum_of)
-        #: All values that were read. They are kept so that their identities are not used again.
+        #: All values that were read. Holding them prevents reuse of their identities.
         self._read_values: list[Any] = []
-        #: By identity: the digest of each node, which is at first its label.
+        #: The digest of each node, by identity. Initially it is the node's label.
         self._digests: dict[int, bytes] = {}
         #: By identity: the nodes that are being walked, and those that lead to a cycle.
         self._unsettled: dict[int, _GraphNode] = {}
         self._work = 0
 
     def digest(self, value: Any) -> bytes:
+        """Return the Merkle hash of a value, computed by an iterative depth-first walk, then refined for cycles."""
         root = [value]
         path = [self._enter(root)]
         while path:
@@ -342,7 +347,7 @@ class _WholeHasher:
                 self._digests[key] = self._combine(node)
 
     def _refine(self) -> set[bytes]:
-        """Digest the nodes that lead to a cycle until that tells no more of them apart. Return their digests."""
+        """Run colour refinement on the nodes that lead to a cycle, until it stabilizes. Return their digests."""
         distinct: set[bytes] = set()
         for _ in range(_MOST_ROUNDS):
             refined = {key: self._combine(node) for key, node in self._unsettled.items()}
@@ -367,6 +372,7 @@ class _WholeHasher:
     # Reading one node.
 
     def _read(self, value: Any) -> _GraphNode:
+        """Turn a value into a graph node: a label that hashes its class and plain contents, plus its other children."""
         self._spend(_WORK_PER_NODE)
         if type(value) is Items:
             self._spend(int(value.size / value.per_unit))
@@ -394,7 +400,7 @@ class _WholeHasher:
         return list(chain.from_iterable(sorted(attributes.items())))
 
     def _split(self, values: list[Any], children: list[Any]) -> list[Any]:
-        """Return the plain contents of these values, with ``()`` for each one that is added to ``children`` instead."""
+        """Return the plain values to hash inline. Move each other value to ``children``, leaving ``()`` behind."""
         self._spend(len(values))
         if are_short_and_plain(values):
             return values
@@ -415,7 +421,8 @@ class _WholeHasher:
     def _encode_rows(self, items: list[Any]) -> list[bytes] | None:
         """Encode tuples, lists, or ordinary objects of one class in bulk, if each has only a few plain values.
 
-        Return None for any other items. Large states mostly consist of such rows, and calls wait while they are read.
+        Return None for any other items. This fast path matters: large states are mostly such rows, and calls block
+        while a state is being read.
         """
         cls = type(items[0])
         if len(set(map(identity, map(type, items)))) > 1:

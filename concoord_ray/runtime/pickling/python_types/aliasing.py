@@ -11,10 +11,10 @@ that is not possible, pickling the array view raises TypeError.
 - **PyTorch tensors** keep sharing their storage, and keep their ``grad`` and hooks, which pickle would drop. An
   optimizer keeps its hooks too. A tensor that shares its storage with a NumPy array is refused.
 - **pandas tables** share memory only until they are written to, so they are written as copies.
-- **Nested functions** keep sharing their variables, and a ``MappingProxyType`` keeps following its mapping.
-  So does a ``weakref.proxy`` its object.
+- **Nested functions** keep sharing their variables. A ``MappingProxyType`` still reflects its mapping, and a
+  ``weakref.proxy`` its object.
 - A **memoryview**, a **view of a dict**, and an **iterator of a dict or set** are refused. Iterators of sequences are
-  kept, with ``corrections``.
+  preserved: see ``corrections``.
 
 This module imports none of those packages. A process that has such an object has already imported its package.
 
@@ -85,7 +85,7 @@ def reducers() -> dict[Any, Reducer]:
 
 
 def _reduce_mapping_proxy(proxy: Any) -> Any:
-    """Reduce a proxy to its mapping. That of ``vars(cls)`` would become a copy, so it is reduced to the class."""
+    """Reduce a proxy to its mapping. For ``vars(cls)`` that would produce a copy, so reduce it to the class instead."""
     (mapping,) = gc.get_referents(proxy)
     if type(mapping) is dict and "__doc__" in mapping:  # Every class has this, and the search takes milliseconds.
         for cls in all_classes():
@@ -95,11 +95,11 @@ def _reduce_mapping_proxy(proxy: Any) -> Any:
 
 
 def _reduce_weak_proxy(proxy: Any) -> Any:
-    return weakref.proxy, (proxy.__reduce_ex__.__self__,)  # Only a bound method gives the object away.
+    return weakref.proxy, (proxy.__reduce_ex__.__self__,)  # Only a bound method exposes the referent.
 
 
 def _reduce_method(method: Any) -> Any:
-    """Reduce a bound method. ``ExitStack`` binds the ``__exit__`` of a lock by hand, whose class pickle cannot name."""
+    """Reduce a bound method. ``ExitStack`` manually binds the ``__exit__`` of a lock, a class pickle cannot name."""
     function = method.__func__
     if type(function) is MethodDescriptorType and function.__objclass__ is type(method.__self__):
         return getattr, (method.__self__, function.__name__)
@@ -107,7 +107,7 @@ def _reduce_method(method: Any) -> Any:
 
 
 def _reduce_builtin_method(method: Any) -> Any:
-    """Reduce a method such as ``super().append``. Pickle would look its name up, and find that of the subclass."""
+    """Reduce a method such as ``super().append``. Pickle would look it up by name, and find the subclass's override."""
     owner = method.__self__
     definitions = [vars(base)[method.__name__] for base in type(owner).__mro__ if method.__name__ in vars(base)]
     for hidden in definitions[1:]:
@@ -149,7 +149,7 @@ def _fill_cell(cell: CellType, state: tuple[Any]) -> None:
 
 
 class Memories:
-    """Reduces NumPy arrays, PyTorch tensors and pandas tables, and remembers which memory one pickle contains."""
+    """Reduces NumPy arrays, PyTorch tensors and pandas tables, and tracks which memory one pickle contains."""
 
     def __init__(self) -> None:
         self._numpy: Any = sys.modules.get("numpy")
@@ -162,12 +162,15 @@ class Memories:
         self._written: list[tuple[int, int, int]] = []
 
     def clear(self) -> None:
-        """Forget all memory, to begin another pickle."""
+        """Reset the tracked memory before starting another pickle."""
         self._copies.clear()
         self._written.clear()
 
     def reducer_of(self, kind: type) -> Reducer | None:
-        """Return the reducer for a type; None if the type shares no memory, or has a user's own ``__reduce__``."""
+        """Return the reducer that preserves a type's shared memory or attributes, or None for default pickling.
+
+        An array subclass with a user-defined ``__reduce__`` also gets None.
+        """
         base_names = {type_name(base) for base in kind.__mro__}
         if "torch.Tensor" in base_names:
             return _reduce_tensor
@@ -185,7 +188,7 @@ class Memories:
         for base_name, reducer in by_base.items():
             if base_name in base_names:
                 return reducer
-        # ``numpy.ma.masked`` is compared by identity, and must stay itself.
+        # ``numpy.ma.masked`` is a singleton that is compared by identity, so it must not be rebuilt.
         is_array = "numpy.ndarray" in base_names and "numpy.ma.core.MaskedConstant" not in base_names
         return self._reduce_array if is_array and not self._has_users_reduce(kind) else None
 
@@ -196,7 +199,10 @@ class Memories:
         return overrides and not _is_of_numpy(array_type)
 
     def _reduce_array(self, value: Any) -> Any:
-        """Reduce a base array to its contents, and an array view to its base and its offset into the base."""
+        """Reduce a base array to its contents, and a view to its base and offset, so that sharing survives a restore.
+
+        An array on foreign or non-contiguous memory is pickled as a copy.
+        """
         numpy = self._numpy
         plain = numpy.ndarray.view(value, numpy.ndarray)
         owner = memory_owner(value)
@@ -332,7 +338,7 @@ def _octets(storage: Any) -> memoryview:
 
 @stored("storage")
 def _storage(kind: Any, contents: bytearray, next_hook: int = 0) -> Any:
-    """PyTorch numbers hooks in each process. A new hook must not get the number of a restored one, and replace it."""
+    """Unpickle a tensor storage. Also advance PyTorch's hook counter, so that no new hook replaces a restored hook."""
     _hook_handles().next_id = max(_hook_handles().next_id, next_hook)
     storage = kind(len(contents))
     _octets(storage)[:] = contents

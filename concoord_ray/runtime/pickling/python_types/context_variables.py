@@ -1,7 +1,8 @@
 """Pickle a ``ContextVar``, which Python refuses to do.
 
-That of a library goes by its place there (``library_sentinels``). Any other goes by value, and is one variable for as
-long as it is in one pickle, or is a part of a class's code. ``coroutines.contexts`` has the values of the variables.
+A library's variable is pickled as its *path*: the module, global and attributes that lead to it
+(``library_sentinels``). Any other variable is pickled by value, and keeps its identity only within one pickle, or as
+part of a class's code. The variables' values are handled by ``coroutines.contexts``.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from concoord_ray.runtime.pickling.python_types.library_sentinels import Path, s
 
 logger = logging.getLogger(__name__)
 
-#: OpenTelemetry has its variable in an attribute of a global, and structlog its own in a dict.
+#: OpenTelemetry stores its variable in an attribute of a global, and structlog stores its variables in a dict.
 _SEARCHED_LEVELS = 2
 #: The variables that were found in libraries.
 _paths: dict[ContextVar[Any], Path] = {}
@@ -25,29 +26,29 @@ _paths: dict[ContextVar[Any], Path] = {}
 
 @stored("LoadedName")
 class _LoadedName(str):
-    """The name of a variable that was loaded by value. It only saves the search of the libraries."""
+    """Marks the name of a variable that was loaded by value, only so that the search of the libraries is skipped."""
 
     __slots__ = ()
 
 
 class VariableReducer:
-    """Reduces the variables that one pickler meets. It searches the libraries at most once."""
+    """Reduces the context variables of one pickler. It searches the libraries at most once."""
 
     def __init__(self, *, is_state: bool) -> None:
-        """Without ``is_state``, the variables are on their way to another process."""
+        """``is_state`` is true for replicated state, and false for a value that is sent to another process."""
         self._is_state = is_state
         self._has_searched = False
 
     def __call__(self, variable: ContextVar[Any]) -> Any:
-        """Return the reduction of a variable."""
+        """Reduce a variable to its path if a library holds it, and otherwise to a new variable with the same name."""
         if variable is _decimal_variable():
             return _decimal_variable, ()
         if not (self._has_searched or type(variable.name) is _LoadedName or belongs_to_code(variable)):
             self._has_searched = True
             search_libraries(_SEARCHED_LEVELS if self._is_state else 0)
         path = _paths.get(variable, ())
-        # A caller's libraries may lead to its own variables, as IPython does to those of a notebook. So it names
-        # only a global.
+        # In a caller, a path through a library may reach the user's variables, as IPython does for a notebook. So a
+        # caller uses a path only if it is just (module, global).
         if path and (self._is_state or len(path) == 2):
             return _library_variable, (path, variable.name, *default_of(variable))
         is_sent = not self._is_state or type(variable.name) is SentName
@@ -56,15 +57,15 @@ class VariableReducer:
 
 
 def belongs_to_code(variable: ContextVar[Any]) -> bool:
-    """Return whether the code that uses a variable is sure to have the same one after a snapshot.
+    """Return whether the code that uses a variable is guaranteed to see the same variable after a restore.
 
-    If not, the answer may change by ``search_libraries``.
+    A false result may become true after ``search_libraries``.
     """
     return type(variable.name) is SentName or variable in _paths or variable is _decimal_variable()
 
 
 def search_libraries(levels: int = _SEARCHED_LEVELS) -> None:
-    """Find the variables that libraries have made since the last search. That takes many milliseconds."""
+    """Find the variables that libraries have created since the last search. This takes many milliseconds."""
     for value, path in search(lambda kind: kind is ContextVar, levels=levels):
         if type(value.name) is not SentName:
             _paths.setdefault(value, path)
@@ -72,7 +73,7 @@ def search_libraries(levels: int = _SEARCHED_LEVELS) -> None:
 
 @stored("library_variable")
 def _library_variable(path: Path, name: str, *default: Any) -> ContextVar[Any]:
-    """Return a library's variable. Give the library one if it makes them on demand, and has not yet done so."""
+    """Unpickle a library's variable. If the library creates it lazily and has not yet done so, create it there."""
     variable = value_at(path)
     if type(variable) is not ContextVar:
         variable = new_variable(name, *default)
@@ -89,7 +90,7 @@ def _library_variable(path: Path, name: str, *default: Any) -> ContextVar[Any]:
 
 @stored("decimal_variable")
 def _decimal_variable() -> ContextVar[Any] | None:
-    """Return the variable that has the context of ``decimal``, which no module shows."""
+    """Return the variable that holds the context of ``decimal``, which no module exposes."""
     context = Context()
     context.run(decimal.getcontext)
     return next(iter(context), None)

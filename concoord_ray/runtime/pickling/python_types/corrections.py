@@ -1,16 +1,16 @@
-"""Correct what pickle gets wrong about iterators and a ``__dict__``, once all of a state is loaded.
+"""Fix-ups for iterators and shared ``__dict__``s that pickle restores wrongly, applied once a snapshot is loaded.
 
 - **An iterator may be rebuilt from a half-loaded sequence.** In ``for queue in self.queues: await queue.put(item)``, an
   item of the list leads through the waiting task to the list's iterator. So pickle makes that iterator while the list
-  is still empty, and Python cuts its index down to 0. It does the same if the list has really shrunk, and may grow.
-- **A ``__dict__`` is two dicts after loading** if anything else refers to it, as ``vars(self).update(x=await f())``
-  does while it waits: pickle copies the attributes into a new one.
+  is still empty, and Python clamps its index to 0. It also clamps if the list has really shrunk, and may grow again.
+- **A ``__dict__`` becomes two dicts after loading** if anything else refers to it, as
+  ``vars(self).update(x=await f())`` does while suspended: pickle copies the attributes into a new dict.
 
 So the pickle of a state is followed by **corrections**: calls that the reader makes when every value is complete.
 
-Python cannot move an iterator to every place at which it can be. This module then writes its fields, as
-``listobject.c``, ``enumobject.c`` and ``_collectionsmodule.c`` declare them. No reference count changes by that.
-``_check_effects`` first tries each such write on values of its own.
+Python has no API to move an iterator to every position that it can reach. This module then writes the iterator's C
+fields, as ``listobject.c``, ``enumobject.c`` and ``_collectionsmodule.c`` declare them, without changing any reference
+count. ``_self_test`` first tries each kind of write on throwaway values.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ from concoord_ray.runtime.safe_repr import identity
 #: A function, and then its arguments.
 Correction = tuple[Any, ...]
 
-#: The iterators whose first field is an index, which they check at each step. Each has the method that makes it: plain
-#: ``iter`` would run the ``__iter__`` of a subclass again.
+#: The iterators whose first field is an index, which they bounds-check at each step. Each maps to the method that
+#: creates it, because plain ``iter`` would rerun the ``__iter__`` of a subclass.
 _INDEXED: dict[type, Any] = {
     type(iter([])): list.__iter__,
     type(reversed([])): list.__reversed__,
@@ -42,7 +42,7 @@ _INDEXED: dict[type, Any] = {
     type(iter(array.array("b"))): array.array.__iter__,
 }
 _OF_DEQUES: dict[type, Any] = {type(iter(deque())): deque.__iter__, type(reversed(deque())): deque.__reversed__}
-#: The references to a ``__dict__`` that only its object has: that one, and the argument of ``sys.getrefcount``.
+#: The reference count of an unshared ``__dict__``: one for its object, one for the argument of ``sys.getrefcount``.
 _UNSHARED = 2
 
 _set_dict = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.py_object, ctypes.py_object, ctypes.c_void_p)(
@@ -51,7 +51,7 @@ _set_dict = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.py_object, ctypes.py_object, 
 
 
 class Corrections:
-    """Collects the corrections for the values that a pickler meets."""
+    """Collects the corrections for the values that a pickler visits."""
 
     def __init__(self) -> None:
         self._of_iterators: list[Correction] = []
@@ -68,17 +68,17 @@ class Corrections:
         }
 
     def note(self, obj: Any, kind: type) -> None:
-        """Look at an object that is about to be pickled. Afterwards the pickler itself refers to its ``__dict__``."""
+        """Record whether an object's ``__dict__`` is shared. Call this before pickling, which adds a reference."""
         if kind not in self._dict_getters:
             self._dict_getters[kind] = dict_getter(kind)
         if (attributes := shared_dict(obj, self._dict_getters[kind])) is not None:
             self._with_held_dicts.append((obj, attributes))
 
     def of(self, met: Iterable[Any], elsewhere: Container[int]) -> list[Correction]:
-        """Return the corrections of a finished pickle. They refer only to values that it has.
+        """Return the corrections for a finished pickle. They refer only to values that the pickle contains.
 
-        ``met`` has each of its values, once for each reference. ``elsewhere`` has the identities of those that it
-        refers to by name.
+        ``seen`` lists the pickle's values, once per reference. ``elsewhere`` contains the identities of values that it
+        refers to by name. An object's ``__dict__`` is re-linked only if the pickle also refers to that dict directly.
         """
         corrections = self._of_iterators.copy()
         if self._with_held_dicts:
@@ -92,7 +92,7 @@ class Corrections:
         return corrections
 
     def clear(self) -> None:
-        """Forget all that was noted, to begin another pickle."""
+        """Reset the recorded corrections before starting another pickle."""
         self._of_iterators.clear()
         self._with_held_dicts.clear()
 
@@ -141,28 +141,28 @@ def dict_getter(kind: type) -> Callable[[Any], Any] | None:
 
 
 def shared_dict(obj: Any, dict_of: Callable[[Any], Any] | None) -> Any:
-    """Return an object's ``__dict__`` if anything else refers to that, and else None. See ``dict_getter``."""
+    """Return an object's ``__dict__`` if anything else refers to that dict, else None. See ``dict_getter``."""
     return dict_of(obj) if dict_of is not None and sys.getrefcount(dict_of(obj)) > _UNSHARED else None
 
 
 @stored("join_attributes")
 def _join_attributes(obj: Any, shared: dict[str, Any]) -> None:
-    """Make a dict the object's ``__dict__``. The object lacks attributes if it has copied the dict half-loaded."""
+    """Make ``shared`` the object's ``__dict__``, merging the two. The object may have copied it while half-loaded."""
     dict_of: Any = dict_getter(type(obj))
-    if dict_of is None:  # It may be pickled as something else, or an upgrade has given it slots.
+    if dict_of is None:  # The object was pickled as another type, or an upgrade has given its class slots.
         return
     dict.update(shared, dict_of(obj))
     try:
         dict_of.__self__.__set__(obj, shared)  # An assignment, without the class's ``__setattr__``.
     except AttributeError:  # ``SimpleNamespace`` refuses it.
-        # This is not for other objects. From Python 3.13 on they have their attributes inside, which would stay in use.
+        # Unsafe for ordinary objects: from Python 3.13 on, they store attributes inline, and would keep using those.
         _check_effects()
         _set_dict(ctypes.py_object(obj), ctypes.py_object(shared), None)
 
 
 @stored("move_attributes")
 def _move_attributes(obj: Any, shared: dict[str, Any]) -> None:
-    """Do the same for an object that is complete. What its ``__setstate__`` has left out must not come back."""
+    """Make ``shared`` the ``__dict__`` of a complete object, without reviving what its ``__setstate__`` dropped."""
     dict_of = dict_getter(type(obj))
     if dict_of is not None and dict_of(obj) is not shared:
         dict.clear(shared)
@@ -173,7 +173,7 @@ def _move_attributes(obj: Any, shared: dict[str, Any]) -> None:
 
 
 class _DequeIterator(ctypes.Structure):
-    """A ``dequeiterobject`` after its header. It raises if its ``n_changes`` is no longer that of the deque."""
+    """A ``dequeiterobject`` after its header. The iterator raises if its ``n_changes`` differs from the deque's."""
 
     _fields_ = (
         ("block", ctypes.c_void_p),
@@ -185,7 +185,7 @@ class _DequeIterator(ctypes.Structure):
 
     @classmethod
     def of(cls, iterator: Any) -> _DequeIterator:
-        """Return the fields of an iterator, for as long as that exists."""
+        """Return a view of an iterator's fields, valid only while the iterator exists."""
         return cls.from_buffer(_fields_of(iterator))
 
 
@@ -195,10 +195,10 @@ def _fields_of(iterator: Any) -> Any:
 
 
 def _exchange(first: Any, second: Any) -> None:
-    """Exchange all fields of two iterators of one type."""
+    """Swap all C fields of two iterators of the same type."""
     ours = _fields_of(first)
     theirs = _fields_of(second)
-    ours.raw, theirs.raw = theirs.raw, ours.raw  # This calls no function, so the collector never sees half of it.
+    ours.raw, theirs.raw = theirs.raw, ours.raw  # No function is called, so the GC never sees a partial swap.
 
 
 def _index_of(iterator: Any) -> ctypes.c_ssize_t:
@@ -208,7 +208,7 @@ def _index_of(iterator: Any) -> ctypes.c_ssize_t:
 @stored("set_index")
 def _set_index(iterator: Any, index: int) -> None:
     iterator.__setstate__(index)
-    if iterator.__reduce__()[2:] != (index,):  # Its sequence has shrunk, and Python has cut the index down.
+    if iterator.__reduce__()[2:] != (index,):  # The sequence has shrunk, and Python has clamped the index.
         _check_effects()
         _index_of(iterator).value = index
 
@@ -230,7 +230,7 @@ def _aim_reversed(iterator: Any, sequence: Any, index: int) -> None:
 
 @stored("aim_at_deque")
 def _aim_at_deque(iterator: Any, items: deque[Any], n_left: int, n_missed: int) -> None:
-    """Move an iterator to its place. If it has missed changes of its deque, its next step raises, as it would have."""
+    """Restore an iterator's position. If its deque had been mutated, the next step raises, as in the original."""
     _check_effects()
     _exchange(iterator, type(iterator)(items, deque.__len__(items) - n_left))
     if n_missed:
@@ -241,7 +241,7 @@ def _aim_at_deque(iterator: Any, items: deque[Any], n_left: int, n_missed: int) 
 
 @cache
 def _check_effects() -> None:
-    """Raise TypeError unless this module's writes do in this Python what they are meant to."""
+    """Raise TypeError unless this module's raw memory writes have the intended effect in this Python."""
     if not (_can_move_indexes() and _can_move_in_deques() and _can_replace_dicts()):
         raise TypeError("a snapshot cannot hold this iterator or shared __dict__ in this Python. Iterate over a tuple")
 
@@ -251,7 +251,7 @@ def _can_move_indexes() -> bool:
     forward: list[Any] = [iter(items), iter(bytearray(items)), iter(array.array("b", items))]
     for iterator in *forward, reversed(items), reversed(tuple(items)):
         next(iterator)
-        if (_index_of(iterator).value,) != iterator.__reduce__()[2:]:  # Nothing is written to an unknown field.
+        if (_index_of(iterator).value,) != iterator.__reduce__()[2:]:  # Never write to an unidentified field.
             return False
         _index_of(iterator).value = 0
         if next(iterator) != 0:
@@ -260,6 +260,7 @@ def _can_move_indexes() -> bool:
 
 
 def _can_move_in_deques() -> bool:
+    """Return whether this Python's deque iterator has the expected C layout, by patching a throwaway iterator."""
     items = deque("ab")
     iterator: Any = iter(deque())
     if len(_fields_of(iterator)) != ctypes.sizeof(_DequeIterator):
@@ -278,12 +279,12 @@ def _can_replace_dicts() -> bool:
     probe = SimpleNamespace(n=0)
     shared = {"n": 0}
     _set_dict(ctypes.py_object(probe), ctypes.py_object(shared), None)
-    for _ in range(100):  # So often that the interpreter specializes the line.
+    for _ in range(100):  # Enough iterations for the interpreter to specialize the line.
         probe.n += 1
     return bool(probe.n == shared["n"] == 100)
 
 
-# Keys. One that is hashed while it is half-loaded cannot be corrected, so its state must be written in another order.
+# Keys. A key that is hashed while half-loaded cannot be corrected, so the state must be written in another order.
 
 
 def count_keys(values: Collection[Any]) -> int:
@@ -296,9 +297,10 @@ def count_keys(values: Collection[Any]) -> int:
 
 
 def check_keys(loaded: Collection[Any], n_written: int) -> None:
-    """Raise KeyError if a dict or set cannot find one of its keys, or has taken two for one.
+    """Raise KeyError if a loaded dict or set cannot find one of its keys, or has merged two distinct keys.
 
-    The hash of a half-loaded key mostly raises by itself. But it does not if the class has defaults.
+    Both happen if a key was hashed while half-loaded. Such a hash usually raises, but not if the class has defaults.
+    ``n_written`` is the result of ``count_keys`` at pickling time.
     """
     are_found = all(
         all(map(base.__contains__.__get__(table), base.__iter__(table)))

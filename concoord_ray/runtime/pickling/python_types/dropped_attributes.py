@@ -1,6 +1,6 @@
-"""Keep what an object's own pickle would lose: attributes that it leaves out, the exact class, or the items.
+"""Preserve in snapshots what an object's default pickle would lose: some attributes, the exact class, or the items.
 
-A replica that was restored from a snapshot would otherwise differ from one that has executed the whole log.
+A replica that was restored from a snapshot would otherwise diverge from a replica that executed the whole log.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from concoord_ray.runtime.pickling.cloudpickle_private import slot_names
 from concoord_ray.runtime.safe_repr import type_name
 
 Reducer = Callable[[Any], Any]
-#: The descriptors of what containers have besides their items.
+#: The descriptor of each container's only setting besides its items.
 _SETTINGS: dict[type, Any] = {deque: vars(deque)["maxlen"], defaultdict: vars(defaultdict)["default_factory"]}
 _PICKLING = {"__reduce__", "__reduce_ex__", "__getstate__"}
 #: The members of builtin exceptions that are set in another way.
 _LEFT_OUT = {"__suppress_context__", "message", "exceptions", "obj"}
-#: Classes whose pickles leave out attributes, such as those of a subclass, each with a pattern of the names to skip all
-#: the same: pandas's caches, the wrapper by which a scheduler checks the order of calls, and a metric's native part.
+#: Classes whose pickles omit attributes, such as those of a subclass. Each maps to a pattern of names that should stay
+#: omitted: pandas's caches, the wrapper by which a scheduler checks the order of calls, and a metric's native part.
 _FORGETFUL = {
     "collections.Counter": "__",
     "collections.defaultdict": "__",
@@ -46,7 +46,7 @@ def _reduce_whole(skipped: str, value: Any) -> Any:
 
 
 def _reduce_retrying(retrying: Any) -> Any:
-    """Keep how far tenacity has got with a call that waits. It has that in a ``threading.local``, and leaves it out."""
+    """Preserve the retry state of a suspended tenacity call, which is in a ``threading.local`` that is not pickled."""
     progress = SimpleNamespace(**vars(vars(retrying)["_local"]))
     return with_attributes(retrying.__reduce_ex__(pickle.HIGHEST_PROTOCOL), {"_local": progress})
 
@@ -56,14 +56,14 @@ def dropped_from_exception(error: BaseException, *, with_context: bool) -> dict[
     dropped: dict[str, Any] = {} if error.__cause__ is None else {"__cause__": error.__cause__}
     if with_context:
         dropped |= context_of(error)
-    # To set a cause suppresses the context, so this comes later.
+    # Setting ``__cause__`` also sets ``__suppress_context__``, so the latter must be restored afterwards.
     if dropped or error.__suppress_context__:
         dropped["__suppress_context__"] = error.__suppress_context__
     return dropped | _slots_of(error)
 
 
 def context_of(error: BaseException) -> dict[str, Any]:
-    """Return what Python attaches to an exception unasked: the one being handled, and the object that lacks a name."""
+    """Return what Python implicitly attaches to an exception: ``__context__``, and the ``obj`` of an AttributeError."""
     attached = {"__context__": error.__context__}
     if issubclass(type(error), AttributeError):
         attached["obj"] = vars(AttributeError)["obj"].__get__(error)
@@ -71,7 +71,7 @@ def context_of(error: BaseException) -> dict[str, Any]:
 
 
 def _slots_of(error: BaseException) -> dict[str, Any]:
-    """Return the attributes that are in no ``__dict__``: ``__slots__``, the ``errno`` of an OSError, and so on."""
+    """Return the attributes stored outside ``__dict__``: ``__slots__``, the ``errno`` of an OSError, and so on."""
     values: dict[str, Any] = {}
     kind: Any = type(error)
     for name, member in _member_descriptors(kind).items():
@@ -109,7 +109,7 @@ def _fill_whole(made: Any, both: tuple[Any, dict[str, Any]]) -> None:
 
 
 def faithful_reducer(kind: type) -> Reducer | None:
-    """Return the reducer for a type whose own pickle loses attributes or changes the class. None for other types."""
+    """Return a reducer for a type whose default pickle loses data or changes the class, or None for other types."""
     if _is_filled_in_own_way(kind):
         return reduce_container
     pickled_by = type_name(_pickled_by(kind))
@@ -127,7 +127,7 @@ def _container_base(kind: type) -> Any:
 
 
 def _is_filled_in_own_way(kind: type) -> bool:
-    """Return whether pickle would fill a container by its own methods, though it does not say how it is pickled."""
+    """Return whether pickle would fill a container through overridden methods, and the class has no pickling hooks."""
     if _container_base(kind) is None or _has_python_method(kind, *_PICKLING, "__setstate__"):
         return False
     names = ["__setitem__"] if issubclass(kind, dict) else ["append", "extend"]
@@ -137,17 +137,17 @@ def _is_filled_in_own_way(kind: type) -> bool:
 
 
 def _has_python_method(kind: type, *names: str) -> bool:
-    """Return whether a subclass of a container has one of these methods. Those of ``Counter`` itself do not count."""
+    """Return whether a container subclass overrides one of these methods. ``Counter``'s definitions do not count."""
     definitions = (find_definition(kind.__mro__, name) for name in names)
     return any(type(method) is FunctionType and owner is not Counter for owner, method in definitions)
 
 
 def reduce_container(container: Any) -> Any:
-    """Reduce such a container so that its base adds the items.
+    """Reduce a container subclass so that unpickling adds the items through the builtin base class.
 
-    Pickle would use its own methods, before it has its attributes. A bounded ``OrderedDict`` would then evict by its
-    default size, a ``__setitem__`` that converts values would do so twice, and a read-only dict would raise. A
-    constructor with other parameters than its base's would raise too, or take the items for something else.
+    Pickle would call the overridden methods before restoring the attributes. A bounded ``OrderedDict`` would then evict
+    at its default size, a ``__setitem__`` that converts values would do so twice, and a read-only dict would raise. A
+    constructor with a different signature than the base's would raise too, or misinterpret the items.
     """
     base = _container_base(type(container))
     items = base.items(container) if issubclass(base, dict) else base.__iter__(container)
@@ -160,6 +160,10 @@ def reduce_container(container: Any) -> Any:
 
 @stored("fill_container")
 def _fill_container(container: Any, saved: tuple[Any, Any, list[Any]]) -> None:
+    """Restore a container's attributes, then add its items through the builtin base class, bypassing overrides.
+
+    ``saved`` is (attributes, ``maxlen`` or ``default_factory``, items), as written by ``reduce_container``.
+    """
     state, setting, items = saved
     fill(container, state)
     base = _container_base(type(container))
@@ -181,7 +185,7 @@ def _fill_container(container: Any, saved: tuple[Any, Any, list[Any]]) -> None:
 def _has_own_new(kind: Any) -> bool:
     """Return whether unpickling calls a ``__new__`` in Python without arguments, which may choose another class.
 
-    That of SciPy does: ``Normal(mu=1)`` would come back as a ``StandardNormal``.
+    SciPy's does: ``Normal(mu=1)`` would unpickle as a ``StandardNormal``.
     """
     is_ordinary = (kind.__reduce__, kind.__reduce_ex__) == (object.__reduce__, object.__reduce_ex__)
     has_arguments = hasattr(kind, "__getnewargs__") or hasattr(kind, "__getnewargs_ex__")
@@ -195,7 +199,7 @@ def _reduce_exactly(value: Any) -> Any:
 @stored("new_exactly")
 def _new_exactly(cls: Any) -> Any:
     with contextlib.suppress(TypeError):  # It needs arguments.
-        made = cls.__new__(cls)  # It may return a singleton, which has to stay one.
+        made = cls.__new__(cls)  # It may return a singleton, which must be preserved.
         if type(made) is cls:
             return made
     return next(base.__new__ for base in cls.__mro__ if type(base.__new__) is not FunctionType)(cls)
@@ -220,7 +224,7 @@ def fill(obj: Any, state: Any) -> None:
     """Set an object's state as pickle does."""
     attributes, slots = halves(state)
     if attributes:
-        for name in vars(obj).keys() & attributes.keys():  # Those that were set earlier would stay in front.
+        for name in vars(obj).keys() & attributes.keys():  # Existing keys would keep their position in the dict.
             del vars(obj)[name]
         vars(obj).update(attributes)
     for name, value in (slots or {}).items():

@@ -53,7 +53,11 @@ def _data_of(member: enum.Enum) -> tuple[Any, ...]:
 def make_enum(
     bases: tuple[Any, ...], name: str, qualname: str, values: dict[str, Any], module: str, _: None, data: dict[str, Any]
 ) -> type[enum.Enum]:
-    """Create an enum with its members, but without methods or other attributes yet."""
+    """Create an enum with its members, but without methods or other attributes yet.
+
+    ``values`` maps member names to values, and ``data`` to the constructor arguments of the mixed-in type. Temporary
+    ``__new__`` and ``__init__`` methods build the members from these, so that no user-defined constructor is needed.
+    """
     waiting = deque(values)
 
     def new(cls: Any, *_: Any) -> Any:
@@ -86,10 +90,13 @@ def fill_enum(cls: Any, state: dict[str, Any]) -> dict[str, Any]:
 
 
 def reduce_member(member: Any, names: tuple[str, ...]) -> tuple[Any, ...]:
-    """Return the ``__reduce__`` tuple for an enum member. ``names`` are the names of all members of its enum."""
+    """Reduce an enum member by name and value, so that a reader with another version of the enum can match it.
+
+    ``names`` lists all members of the enum. A combination of flags is split into its single flags.
+    """
     cls = type(member)
     value = member._value_
-    if "_sent_" in vars(member):  # This version of the enum lacks the member, which is passed on as it has arrived.
+    if "_sent_" in vars(member):  # This version of the enum lacks the member, so forward it as it was received.
         return member_of, (cls, *member._sent_)
     parts = {member._name_: value} if member._name_ in names else {}
     if enum.Flag in cls.__mro__:

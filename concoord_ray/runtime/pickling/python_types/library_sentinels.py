@@ -1,11 +1,13 @@
-"""Pickle what a library keeps in a global or a class by its place, so that ``value is MISSING`` holds after a snapshot.
+"""Pickle a library's singletons by *path*, so that ``value is MISSING`` still holds after a snapshot is restored.
 
-- **An ``object()``** has nothing but its place.
-- **An instance of one of the library's classes** is written with its attributes too. It comes back as the library's
-  own if that is equal, and else as a copy. So a method that has changed it loses nothing that it can reach by ``self``.
-- **A ``ContextVar``** is also looked for inside the library's instances and dicts (``context_variables``).
+A path is a module name, followed by the names of a global and of any attributes or dict keys that lead to the value.
 
-The sentinels of code that is sent by value get their names in ``values``.
+- **An ``object()``** is pickled as its path alone.
+- **An instance of one of the library's classes** is pickled with its attributes too. It is restored as the library's
+  instance if the two are equal, and otherwise as a copy. So a method's changes to it stay reachable through ``self``.
+- **A ``ContextVar``** is also searched for inside the library's instances and dicts (``context_variables``).
+
+Sentinels in code that is sent by value are handled by ``values``.
 """
 
 from __future__ import annotations
@@ -28,11 +30,11 @@ from concoord_ray.runtime.pickling.python_types.dropped_attributes import fill
 from concoord_ray.runtime.pickling.value_parts import PLAIN
 from concoord_ray.runtime.safe_repr import identity
 
-#: The name of a module, and then those of a global and of the attributes or keys that lead on from there.
+#: A module name, then a global's name, then any attribute names or dict keys.
 Path = tuple[str, ...]
 #: The values that a search has found, each with its path, by identity.
 _Found = dict[int, tuple[Any, Path]]
-#: A search does not look into a larger dict, which is a table of data.
+#: The search skips larger dicts, which are presumably data.
 _MOST_KEYS = 1000
 _CODE = FunctionType, BuiltinFunctionType, MethodDescriptorType, ModuleType, classmethod, staticmethod, property
 _SKIPPED = PLAIN | set(map(identity, (*_CODE, tuple)))
@@ -44,7 +46,7 @@ def reduce_object(sentinel: object) -> Any:
 
 
 def reducer_of(kind: Any) -> Callable[[Any], Any] | None:
-    """Return the reducer for a class of which its library has an instance. None for other classes.
+    """Return a reducer for a class if its library holds an instance in a global or class attribute, else None.
 
     The reducer returns NotImplemented for the other instances.
     """
@@ -73,7 +75,7 @@ def _digest(value: Any) -> bytes | None:
 
 @stored("library_value")
 def _library_value(path: Path, digest: bytes, make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
-    """Return the library's value; or an empty copy if that is another by now, or this version of it has none."""
+    """Return the library's value, or an empty copy if that value has changed or is missing from this version."""
     value = value_at(path)
     return value if value is not None and _digest(value) == digest else make(*args)
 
@@ -85,7 +87,7 @@ def _fill_copy(value: Any, saved: tuple[Path, Any]) -> None:
         getattr(type(value), "__setstate__", fill)(value, state)
 
 
-# Searching. An import makes a result stale.
+# Searching. The caches are keyed by the number of loaded modules, because an import makes them stale.
 
 
 @functools.lru_cache(maxsize=1)
@@ -98,7 +100,7 @@ def _sentinels(_n_modules: int) -> _Found:
 
 @functools.lru_cache(maxsize=64)
 def _instances(package: str, _n_modules: int) -> dict[int, _Found]:
-    """Return the instances of a package's classes that it keeps, by the identity of their class."""
+    """Return the instances that a package holds of its own classes, by the identity of their class."""
     by_class: dict[int, _Found] = {}
     for value, path in search(lambda kind: str(kind.__module__).partition(".")[0] == package, package=package):
         by_class.setdefault(identity(type(value)), {}).setdefault(identity(value), (value, path))
@@ -106,14 +108,14 @@ def _instances(package: str, _n_modules: int) -> dict[int, _Found]:
 
 
 def search(is_wanted: Callable[[type], bool], *, package: str = "", levels: int = 0) -> Iterator[tuple[Any, Path]]:
-    """Yield the globals and class attributes of a wanted type with their paths: those of one library, or else of all.
+    """Yield (value, path) for each global and class attribute of a wanted type, in ``package`` or in all libraries.
 
-    Then yield those that are in attributes and dicts, down to so many levels.
+    Then yield the wanted values nested in their attributes and dicts, down to a depth of ``levels``.
     """
     modules: list[tuple[Any, Path]] = [
         (module, (name,))
-        for name, module in list(sys.modules.items())  # A module comes before those that import from it.
-        if package in ("", name.partition(".")[0]) and type(module) is ModuleType  # A lazy one would begin to import.
+        for name, module in list(sys.modules.items())  # A module comes before the modules that import from it.
+        if package in ("", name.partition(".")[0]) and type(module) is ModuleType  # A lazy module would import.
     ]
     level = _inside(modules)
     level += _inside([(cls, path) for cls, path in level if issubclass(type(cls), type) and cls.__module__ == path[0]])
@@ -125,7 +127,7 @@ def search(is_wanted: Callable[[type], bool], *, package: str = "", levels: int 
 
 
 def _inside(holders: list[tuple[Any, Path]], most_keys: int = sys.maxsize) -> list[tuple[Any, Path]]:
-    """Return what these have in them, without code and plain values."""
+    """Return (value, path) for the members of each holder, except functions, modules, tuples and plain values."""
     inside: list[tuple[Any, Path]] = []
     seen = set()
     for holder, path in holders:
@@ -144,10 +146,10 @@ def _is_library(module: ModuleType | None) -> bool:
 
 
 def _members_of(holder: Any) -> Any:
-    """Return the attributes of a module, a class or an instance, or the items of a dict. No code of theirs runs."""
+    """Return the attributes of a module, class or instance, or the items of a dict, without running their code."""
     kind: Any = type(holder)
     if holder is functools and type(make_key := vars(holder).get("_make_key")) is FunctionType:
-        # This is the mark that it puts into the keys of caches.
+        # Also expose the sentinel that functools puts before the keyword arguments in cache keys.
         return vars(holder) | dict(("<keywords>", *mark) for mark in make_key.__defaults__ or () if type(mark) is tuple)
     if kind is dict or kind is ModuleType or issubclass(kind, type):
         return holder if kind is dict else vars(holder)

@@ -1,16 +1,16 @@
 """Pickle the layouts of sets, so that a restored set iterates and pops as the original does, now and later.
 
-The order of a set follows from its hash table: its size, which slot has which member, which slots have had one, and
-where ``pop`` has stopped. Pickle keeps only the members. So a replica that was restored from a snapshot would pop other
-members than one that has executed the whole log, even with the same hash seed.
+A set's order depends on its hash table: the size, the slot of each member, the deleted slots (tombstones), and the
+*finger* (the slot where ``pop`` resumes). Pickle saves only the members. So a replica restored from a snapshot would
+pop different members than a replica that executed the whole log, even with the same hash seed.
 
-A pickle of replicated state is therefore followed by a second one, with the **layout** of each set and frozenset in it.
-Python has no interface for that, so this module reads and writes the table as ``setobject.h`` declares it.
+A pickle of replicated state is therefore followed by a second pickle, with the **layout** of each set and frozenset in
+it. Python has no API for that, so this module reads and writes the table as ``setobject.h`` declares it.
 
-**A layout only moves a set's own members.** No reference count changes, and the set gets its old table back unless
-every member is found in the new one. That happens under another hash seed or Python, and to members that hash by their
-address. The set then stays as pickle has built it, which is the same on all replicas that load these bytes. So do all
-sets if this Python fails the self-test.
+**Applying a layout only moves a set's existing members.** No reference count changes, and the old table is restored
+unless every member is found in the new table. Lookups fail under another hash seed or Python, and for members that hash
+by address. The set then stays as pickle built it, which is the same on all replicas that load these bytes. All sets
+stay that way if this Python fails the self-test.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from typing import Any, NamedTuple
 
 logger = logging.getLogger(__name__)
 
-#: The state of a slot. A deleted slot has had a member: searches go on past it, and it counts towards the next resize.
+#: The state of a slot. A deleted slot is a tombstone: lookups probe past it, and it counts towards the next resize.
 _EMPTY, _MEMBER, _DELETED = range(3)
-#: A table of this many slots is inside the set itself.
+#: A table of this many slots is stored inline in the set object.
 _SMALL_SLOTS = 8
-#: A larger table seldom comes out of a plain pickle as it was, so that is not tried.
+#: Plain pickle seldom reproduces a larger table, so its layout is saved without checking whether that is needed.
 _TRIED_SLOTS = 512
 #: A slot is two words: the address of its member, and that member's hash.
 _WORD = "l"
@@ -46,7 +46,7 @@ _Layout = tuple[list[Any], bytes, int]  # A plain tuple, since snapshots store i
 
 
 class SetRecorder:
-    """Notes the sets that a pickler meets, and then pickles their layouts."""
+    """Records the sets that a pickler visits, and then pickles their layouts."""
 
     def __init__(self) -> None:
         self._met: list[Any] = []
@@ -56,7 +56,7 @@ class SetRecorder:
 
     @property
     def met(self) -> Sequence[Any]:
-        """The values, of any type, that the pickler has met, once for each reference."""
+        """The values, of any type, that the pickler has visited, once per reference."""
         return self._met
 
     @property
@@ -65,21 +65,21 @@ class SetRecorder:
         return any(map(issubclass, set(map(type, self._met)), repeat((set, frozenset))))
 
     def dump_layouts(self, pickler: Any) -> None:
-        """Write the pickle for ``load_layouts``. The pickler's memo must still have all that was noted."""
+        """Write the pickle for ``load_layouts``. The pickler's memo must still contain all the recorded values."""
         sets = _sets_among(self._met) if _can_read_tables() else []
         if any(map(_pickles_itself, sets)):
-            # It may leave members out, perhaps because they cannot be pickled. Its layout would have them.
+            # A custom ``__reduce__`` may omit members, perhaps unpicklable ones, which the layout would include.
             pickled = set(map(id, self._met))
             sets = [a_set for a_set in sets if not _pickles_itself(a_set) or pickled.issuperset(_ids_in(a_set))]
         pickler.dump([(a_set, _layout_of(a_set)) for a_set in sets if _needs_layout(a_set)])
 
     def clear(self) -> None:
-        """Forget all that was noted."""
+        """Discard the recorded values."""
         self._met.clear()
 
 
 def load_layouts(unpickler: Any) -> None:
-    """Read what ``dump_layouts`` has written, and give the sets that ``unpickler`` has made their layouts."""
+    """Read what ``dump_layouts`` wrote, and apply the layouts to the sets that ``unpickler`` has created."""
     if not _can_read_tables():
         return
     for a_set, layout in unpickler.load():
@@ -88,7 +88,7 @@ def load_layouts(unpickler: Any) -> None:
 
 
 def order_constants(code: CodeType) -> None:
-    """Give the set literals of new bytecode, as in ``for name in {"a", "b"}``, a layout that depends on nothing else.
+    """Give the set literals in new bytecode, as in ``for name in {"a", "b"}``, a deterministic layout.
 
     Python rebuilds such a constant or not, depending on which strings the process happens to have interned.
     """
@@ -126,7 +126,7 @@ def _ids_in(a_set: Any) -> Iterator[int]:
 
 
 def _needs_layout(a_set: Any) -> bool:
-    """Return whether pickle alone may give a set another layout. It does not with most small sets that only grew."""
+    """Return whether plain pickle might change a set's layout. It preserves most small sets that have only grown."""
     fields = _fields_of(a_set)
     has_only_grown = fields.fill == fields.used and not fields.finger
     # A subclass may pickle its members in another order.
@@ -150,7 +150,10 @@ def _rebuild(a_set: Any) -> None:
 
 
 def _arrange(a_set: Any, layout: _Layout) -> None:
-    """Give a set a layout, unless that has other members, or a member could not be found in it."""
+    """Rewrite a set's hash table to match a saved layout.
+
+    The set is left unchanged if the layout has different members, or if a lookup fails in the rewritten table.
+    """
     listed, slots, finger = layout
     members = _own_members(a_set, listed)
     if members is None or not _is_table(slots, len(members)):
@@ -180,9 +183,9 @@ def _slots_with(state: int, slots: bytes) -> Iterator[int]:
 
 
 def _own_members(a_set: Any, listed: list[Any]) -> list[Any] | None:
-    """Return all of a set's members in the order of the equal ones in ``listed``; None if ``listed`` has others.
+    """Return the set's member objects in the order of their equals in ``listed``, or None if the members differ.
 
-    Pickle makes a new object each time that it reads a number, so ``listed`` does not have the very same objects.
+    Pickle creates a new object each time it reads a number, so ``listed`` may hold equal but not identical objects.
     """
     base = _base_of(a_set)
     if len(listed) != base.__len__(a_set):
@@ -195,7 +198,7 @@ def _own_members(a_set: Any, listed: list[Any]) -> list[Any] | None:
 
 
 def _is_table(slots: bytes, n_members: int) -> bool:
-    """Return whether Python can work with these slots. Without an empty one, a search would never end."""
+    """Return whether these slots form a valid hash table. Without an empty slot, a lookup would never end."""
     has_valid_size = len(slots) >= _SMALL_SLOTS and len(slots).bit_count() == 1
     return has_valid_size and _EMPTY in slots and slots.count(_MEMBER) == n_members
 
@@ -246,7 +249,7 @@ def _read_table(a_set: Any) -> _Table:
 
 
 def _write_table(a_set: Any, table: _Table) -> None:
-    """Replace a set's table by one that has the very same members."""
+    """Overwrite a set's C hash table with ``table``, which must contain the identical member objects."""
     fields = _fields_of(a_set)
     n_slots = len(table.words) // 2
     small_table = _small_table_of(fields)
@@ -275,7 +278,7 @@ def _deleted_marker() -> int:
 
 @cache
 def _can_read_tables() -> bool:
-    """Test that this Python's sets are as this module expects. The test writes only after all reading has succeeded."""
+    """Return whether this Python's sets pass the self-test. It writes to a set only after all reads have succeeded."""
     if _has_known_fields() and _repeats_a_history():
         return True
     logger.warning("snapshots cannot keep the order of sets in this Python, so sort a set where its order matters")
@@ -283,6 +286,7 @@ def _can_read_tables() -> bool:
 
 
 def _has_known_fields() -> bool:
+    """Return whether this Python's ``PySetObject`` matches ``_Fields``, by reading a probe set with known contents."""
     is_usual_build = sys.implementation.name == "cpython" and "t" not in sys.abiflags  # Not free-threaded.
     has_known_size = set.__basicsize__ == object.__basicsize__ + ctypes.sizeof(_Fields)
     if not (is_usual_build and has_known_size and 2 * array(_WORD).itemsize == _SLOT_BYTES):
@@ -296,6 +300,7 @@ def _has_known_fields() -> bool:
 
 
 def _repeats_a_history() -> bool:
+    """Return whether a copy of a set, given the original's layout, behaves identically under further pops and adds."""
     original = set(range(0, 4000, 40))
     for _ in range(50):
         original.add(original.pop() + 7)

@@ -1,7 +1,7 @@
-"""Pickle the ``Lock`` and ``RLock`` of ``threading``, by which a class that was written for threads guards attributes.
+"""Pickle ``threading.Lock`` and ``RLock``, which a class written for threads uses to guard its attributes.
 
-Calls run one at a time, so such a lock is plain data: how often it is held. ``sandbox.thread_locks`` makes it an error
-to wait for one. The same goes for a ``Condition``, and so for the events, queues and futures that have one inside.
+Calls run one at a time, so such a lock is plain data: its hold count. ``sandbox.thread_locks`` makes blocking on a lock
+an error. The same applies to a ``Condition``, and thus to the events, queues and futures that contain a ``Condition``.
 Only a thread cannot be stored.
 """
 
@@ -28,12 +28,12 @@ def _reduce_lock(lock: Any) -> Any:
 
 
 def _reduce_reentrant(lock: Any) -> Any:
-    held = re.match(r"<locked .* count=(\d+)", repr(lock))  # No public method tells the count.
+    held = re.match(r"<locked .* count=(\d+)", repr(lock))  # No public method returns the count.
     return _thread_lock, (True, int(held[1]) if held else 0)
 
 
 def _reduce_condition(condition: Any) -> Any:
-    return threading.Condition, (condition.acquire.__self__,)  # Only a bound method gives its lock away.
+    return threading.Condition, (condition.acquire.__self__,)  # Only a bound method exposes its lock.
 
 
 def _refuse_thread(thread: Any) -> NoReturn:
@@ -42,7 +42,7 @@ def _refuse_thread(thread: Any) -> NoReturn:
 
 
 def reducer_of(kind: type) -> Callable[[Any], Any] | None:
-    """Return a reducer that refuses for a class of threads, and None for any other."""
+    """Return a reducer that raises TypeError if ``kind`` is a thread class, else None."""
     return _refuse_thread if issubclass(kind, threading.Thread) else None
 
 

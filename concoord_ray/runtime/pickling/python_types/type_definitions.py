@@ -1,4 +1,4 @@
-"""Pickle the user's type aliases and the like by value. Python would write only their names, which no replica finds."""
+"""Pickle user-defined type aliases and the like by value. Pickle would write names that replicas cannot import."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from concoord_ray.protocol.tags import stored
 
 
 def is_type_definition(kind: type) -> bool:
-    """Return whether the instances of a class are for ``reduce_definition``. cloudpickle takes care of a TypeVar."""
+    """Return whether ``reduce_definition`` handles the instances of a class. cloudpickle handles a TypeVar."""
     names = "NewType", "ParamSpec", "TypeAliasType", "TypeVarTuple"
     return kind.__name__ in names and kind.__module__ in ("typing", "typing_extensions")
 
@@ -23,7 +23,7 @@ def reduce_definition(definition: Any) -> Any:
         return kind, (name, definition.__supertype__), vars(definition)
     if kind.__name__ != "TypeAliasType":
         return kind, (name,)
-    if kind.__module__ == "typing_extensions":  # It can refer to itself only in quotes.
+    if kind.__module__ == "typing_extensions":  # This backport can refer to itself only in quotes, so has no cycle.
         return partial(kind, type_params=definition.__type_params__), (name, definition.__value__)
     try:
         value = definition.__value__
@@ -37,11 +37,14 @@ def reduce_definition(definition: Any) -> Any:
 
 @stored("type_alias")
 def _type_alias(module: str, name: str, parameters: tuple[Any, ...], values: dict[Any, Any]) -> Any:
-    """Make an alias that will find its value in ``values``. Only a ``type`` statement can put that off."""
+    """Unpickle an alias that reads its value from ``values`` on first use, so that the alias may be recursive.
+
+    Only a ``type`` statement evaluates lazily, hence the ``exec``.
+    """
 
     def evaluate() -> Any:
         (value,) = values[alias]
-        # The statement has made type parameters of its own.
+        # The statement created new type parameters, so substitute them for the pickled parameters.
         own = dict(zip(parameters, alias.__type_params__, strict=True))
         used = getattr(value, "__parameters__", ())
         if used and all(type(parameter) is TypeVar and parameter in own for parameter in used):

@@ -1,8 +1,8 @@
-"""Pickle the weak references in replicated state. Each comes back with the same object and the same callback.
+"""Pickle the weak references in replicated state. Each is restored with the same referent and the same callback.
 
-The weak dictionaries and ``WeakSet`` are then ordinary objects. Their callbacks are nested functions of Python's, which
-``coroutines.pickles`` stores by name. A value for another process has no weak references, since nothing there would
-keep their objects alive.
+The weak dictionaries and ``WeakSet`` can then be pickled as ordinary objects. Their callbacks are nested functions in
+the standard library, which ``coroutines.pickles`` stores by name. Weak references cannot be sent to another process,
+since nothing there would keep their referents alive.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ def reducer_of(kind: Any) -> Callable[[Any], Any] | None:
     """Return the reducer for a class of weak references, or for a ``WeakSet``. None for other classes."""
     if issubclass(kind, weakref.ref) and kind.__reduce__ is object.__reduce__:
         return _reduce_reference
-    # Its own pickle has only the members, and would lose their order.
+    # A ``WeakSet``'s default pickle contains only the members, and would lose their order.
     return _reduce_set if kind.__reduce__ is weakref.WeakSet.__reduce__ else None
 
 
 def object_of(reference: Any) -> Any:
-    """Return the object of a weak reference, or None if it is gone. No method of a subclass runs."""
+    """Return the referent of a weak reference, or None if it is dead. No method of a subclass runs."""
     return weakref.ref.__call__(reference)
 
 
@@ -44,7 +44,7 @@ def _reference(kind: Any, obj: Any, callback: Any) -> Any:
         return weakref.ref.__new__(kind, obj, callback)
     doomed = _Doomed()
     dead = weakref.ref.__new__(kind, doomed)
-    weakref.ref.__hash__(dead)  # A dead reference can be a key only if it was hashed in time.
+    weakref.ref.__hash__(dead)  # A dead reference can be a key only if it was hashed while alive.
     return dead
 
 

@@ -1,11 +1,11 @@
 """Handles of Ray actors as values.
 
-The executor is not connected to Ray. So a handle travels and is stored as an ``ActorHandle`` of this module, which has
-Ray's bytes and never looks into them. A caller turns it into a handle of Ray again when it reads a result. If that is
-impossible, as for an actor of another cluster, the caller keeps the ``ActorHandle``, and only its calls fail.
+The executor is not connected to Ray. So a handle is sent and stored as this module's ``ActorHandle``, which treats
+Ray's serialized handle as opaque bytes. A caller converts it back to a Ray handle when reading a result. If that is
+impossible, as for an actor in another cluster, the caller gets the ``ActorHandle``, and only calls on it fail.
 
-A stored handle does not keep its actor alive, and neither does the handle that a caller reads back. The
-exception is the stored handle of an actor that a method has created: an ``OwnedHandle``.
+A stored handle does not keep its actor alive, and neither does the handle that a caller reads back. The exception is
+the stored handle of an actor that a method created: an ``OwnedHandle``.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import AlwaysPicklable, current, executing
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import WithOptions
 
-#: The beginnings of the names that libraries look up to learn what a value is, and of Ray's own attributes.
+#: Prefixes of the attribute names that libraries probe to identify a value, and of Ray's internal attributes.
 _NOT_METHODS = ("__", "_ray_", "_ipython_", "_repr_", "_asyncio_")
-#: Python looks up these methods only in a class, so code that asks a handle for one wants to call the actor.
+#: Python looks these methods up on the class, so looking one up on a handle must be meant as a call to the actor.
 _SPECIAL_METHODS = frozenset(
     f"__{name}__"
     for name in (
@@ -39,13 +39,13 @@ class RayFunctions(NamedTuple):
     failed_call: Callable[[str], Any]
 
 
-#: ``caller.handle`` sets this.
+#: Injected by ``caller.handle``. None in a process that is not connected to Ray.
 of_ray: RayFunctions | None = None
 
 
 @stored("ActorHandle")
 class ActorHandle(AlwaysPicklable):
-    """Stands for the handle of a Ray actor. Like that, it is compared and hashed by the actor's id."""
+    """A stand-in for a Ray actor handle. Like Ray's handle, it is compared and hashed by actor id."""
 
     __slots__ = ("_actor_id", "_fields")  # Any public name may be a method of the actor.
 
@@ -58,7 +58,7 @@ class ActorHandle(AlwaysPicklable):
 
     @property  # type: ignore[misc]
     def __class__(self) -> Any:
-        """Let ``isinstance(handle, ray.actor.ActorHandle)`` be true in a method. A caller's Ray must not be fooled."""
+        """Make ``isinstance(handle, ray.actor.ActorHandle)`` true in a method, but not where Ray would use it."""
         module = None if executing() is None else sys.modules.get("ray.actor")
         return getattr(module, "ActorHandle", type(self))
 
@@ -78,12 +78,12 @@ class ActorHandle(AlwaysPicklable):
         return ActorMethod(self, name)
 
     def concoord_kill(self, *, no_restart: bool) -> None:
-        """Do ``ray.kill`` in a replicated method."""
+        """Implement ``ray.kill`` in a replicated method."""
         current().effects.call_ray(ActorMethod(self, KILL), (), {"no_restart": no_restart}, {})
 
 
 class OwnedHandle(ActorHandle):
-    """The base of ``outgoing.actors.CreatedActor``, by which the picklers and the outbox know it."""
+    """The base of ``outgoing.actors.CreatedActor``, by which the picklers and the outbox recognize that class."""
 
     __slots__ = ()
 
@@ -92,18 +92,18 @@ class OwnedHandle(ActorHandle):
         raise NotImplementedError
 
     def concoord_to_send(self) -> SentRef:
-        """Return the ref of Ray's handle, as a dispatcher needs it."""
+        """Return the ref that resolves to Ray's handle, in the form that a dispatcher needs."""
         raise NotImplementedError
 
     def concoord_is_killed(self) -> bool:
-        """Return whether a method has given the actor to ``ray.kill``."""
+        """Return whether a method has called ``ray.kill`` on the actor."""
         raise NotImplementedError
 
 
 class AwaitedActor:
-    """A caller's handle for an actor that a method has only just created. Its first use waits for Ray's handle.
+    """A caller's lazy handle for an actor that a method has just created. Its first use blocks for Ray's handle.
 
-    The unpickling cannot wait, since it may run on the thread of Ray's that would have to bring the answer.
+    Unpickling must not block, since it may run on the Ray thread that would have to deliver the handle.
     """
 
     __slots__ = ("_awaited",)  # Any public name may be a method of the actor.
@@ -142,17 +142,17 @@ class AwaitedActor:
 
 @stored("awaited_actor")
 def awaited_actor(class_name: str, ref: Any) -> AwaitedActor:
-    """Return a caller's handle for the ref of Ray's handle."""
+    """Return a caller's lazy handle, given the ref that resolves to Ray's handle."""
     return AwaitedActor(class_name, ref)
 
 
 def dead_actor(class_name: str) -> ActorHandle:
-    """Return a handle for an actor that was not created. It is of no cluster, so its calls fail."""
+    """Return a handle for an actor that was never created. It belongs to no cluster, so its calls fail."""
     return ActorHandle(b"", class_name, "", b"")
 
 
 def is_method_name(name: str) -> bool:
-    """Return whether code that asks a handle for this attribute wants to call the actor."""
+    """Return whether looking up this attribute on a handle should yield a method of the actor."""
     return not name.startswith(_NOT_METHODS) or name in _SPECIAL_METHODS
 
 
@@ -183,14 +183,14 @@ class ActorMethod(NamedTuple):
 
 
 def is_actor_handle(kind: type) -> bool:
-    """Return whether a class is that of Ray's handles, or ours. The ``repr`` of either identifies the actor."""
+    """Return whether a class is Ray's actor handle or one of our stand-ins. Their ``repr`` identifies the actor."""
     return issubclass(kind, (ActorHandle, AwaitedActor)) or (
         kind.__name__ == "ActorHandle" and kind.__module__ == "ray.actor"
     )
 
 
 def reduce_of_ray(obj: Any) -> Any:
-    """Return how to pickle an ``ActorHandle`` or an ``ActorMethod`` of Ray."""
+    """Return the reduction of Ray's ``ActorHandle`` or ``ActorMethod``."""
     if not is_actor_handle(type(obj)):
         state = obj.__getstate__()
         return getattr, (state["actor"], state["method_name"])
@@ -198,6 +198,6 @@ def reduce_of_ray(obj: Any) -> Any:
 
 
 def for_caller(actor_id: bytes, class_name: str, cluster: str, data: bytes) -> Any:
-    """Return Ray's handle for the fields of an ``ActorHandle``, or that itself if this process cannot call it."""
+    """Return Ray's handle for these fields, or an ``ActorHandle`` if this process cannot call the actor."""
     rays_handle = None if of_ray is None else of_ray.handle_of(cluster, data)
     return ActorHandle(actor_id, class_name, cluster, data) if rays_handle is None else rays_handle

@@ -1,8 +1,8 @@
-"""``ObjectRef``s inside of values.
+"""``ObjectRef``s nested in values.
 
-The executor is not connected to Ray. So a ref travels as a ``SentRef``, which says where its value is. On a replica
-that becomes an ``outgoing.refs.Ref``, and in a caller an ``ObjectRef`` again. ``caller.stored_refs`` keeps the
-value alive on the way.
+The executor is not connected to Ray. So a ref is sent as a ``SentRef``, which describes where its value is. A
+``SentRef`` becomes an ``outgoing.refs.Ref`` on a replica, and an ``ObjectRef`` again in a caller.
+``caller.stored_refs`` keeps the value alive in transit.
 """
 
 from __future__ import annotations
@@ -39,20 +39,20 @@ class RefFunctions(NamedTuple):
     #: Turns an ``ObjectRef`` into a ``SentRef``, and back.
     describe: Callable[[Any], SentRef]
     rebuild: Callable[[SentRef], Any]
-    #: Has the ensemble with this name keep the values of these refs alive, given by their keys.
+    #: Makes the named ensemble keep the values of the given refs alive. The dict maps keys to refs.
     deposit: Callable[[str, dict[str, Any]], None]
 
 
-#: ``caller.handle`` sets this.
+#: Injected by ``caller.handle``. None in a process that is not connected to Ray.
 of_ray: RefFunctions | None = None
-#: The ``SentRef.result_id`` of the refs that this process has got last, by Ray's id. With that id a ref that comes back
-#: to the ensemble is equal to the one that has left.
+#: The ``SentRef.result_id`` of the refs that this process received most recently, by Ray's id. This id makes a ref that
+#: returns to the ensemble compare equal to the ref that the ensemble sent.
 _result_ids: OrderedDict[bytes, str] = OrderedDict()
 _MOST_RESULT_IDS = 100_000
 
 
 class ReplicatedRef(AlwaysPicklable):
-    """The base of ``outgoing.refs.Ref``, by which the picklers know it."""
+    """The base of ``outgoing.refs.Ref``, by which the picklers recognize that class."""
 
     __slots__ = ()
 
@@ -61,12 +61,12 @@ class ReplicatedRef(AlwaysPicklable):
         raise NotImplementedError
 
     def to_send(self) -> SentRef:
-        """Return the ref as another process needs it."""
+        """Return the ref in the form that is sent to another process."""
         raise NotImplementedError
 
 
 class PassedRef(Reference):
-    """An ``ObjectRef`` that a pickler has met in a caller. It is listed with the handles that the value refers to."""
+    """An ``ObjectRef`` that a pickler found in a caller. It is listed with the handles that the value refers to."""
 
     def __init__(self, key: str, ref: Any) -> None:
         self.key = key
@@ -78,7 +78,7 @@ class PassedRef(Reference):
 
 
 def is_ref_of_ray(kind: type) -> bool:
-    """Return whether a class is that of an ``ObjectRef``. It goes by the name, since an executor may lack Ray."""
+    """Return whether a class is an ``ObjectRef`` type. The check is by name, since an executor may lack Ray."""
     return kind.__name__ in _OBJECT_REFS and kind.__module__.partition(".")[0] in ("ray", "concoord_ray")
 
 
@@ -95,12 +95,12 @@ def reduce_ref(ref: Any, referred: list[Reference] | None) -> Any:
 
 
 def refs_among(referred: list[Reference]) -> dict[str, Any]:
-    """Return the ``ObjectRef``s that a pickler has met, by their keys."""
+    """Return the ``ObjectRef``s that a pickler found, by key."""
     return {passed.key: passed.ref for passed in referred if type(passed) is PassedRef}
 
 
 def deposit_refs(referred: list[Reference], ensemble_name: str) -> None:
-    """Have an ensemble keep the values of the refs that a call is about to bring to it."""
+    """Make an ensemble keep alive the values of the refs that a call is about to send to it."""
     if of_ray is not None and (refs := refs_among(referred)):
         of_ray.deposit(ensemble_name, refs)
 

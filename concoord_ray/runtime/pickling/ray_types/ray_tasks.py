@@ -1,9 +1,9 @@
-"""Ray's remote functions, and the classes of its actors, as values.
+"""Ray remote functions and actor classes as values. This module calls both of them *tasks*.
 
-A task is not the code of the class that calls it. So it travels and is stored as a ``RemoteTask``, which has the bytes
-that Ray's own pickler has made of the function. Only a dispatcher unpickles them, so replicas import none of the task's
-libraries. Like Ray, those bytes name the modules that a task uses, and its job's environment has to supply them.
-The same goes for the class of an actor, which counts as a kind of task here.
+A task is not part of the code of the class that calls it. So it is sent and stored as a ``RemoteTask``, which holds the
+function as serialized by Ray's pickler. Only a dispatcher (the Ray process that submits calls on behalf of replicated
+methods) unpickles those bytes, so replicas import none of the task's libraries. As usual in Ray, the bytes refer to
+modules by name, and the Ray job's environment must supply them.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ from concoord_ray.runtime.context import AlwaysPicklable, current, executing
 class TaskFunctions(NamedTuple):
     """The functions of ``ray_private.remote_functions``, which this module must not import."""
 
-    #: Returns the plain function of a task of Ray's, and its options.
+    #: Returns the undecorated function of a Ray task, and its options.
     parts_of: Callable[[Any], tuple[Any, dict[str, Any]]]
-    #: These two turn such a task into bytes, and back.
+    #: These two serialize and deserialize a Ray task.
     dumps: Callable[[Any], bytes]
     loads: Callable[[bytes], Any]
 
 
-#: ``caller.handle`` sets this.
+#: Injected by ``caller.handle``. None in a process that is not connected to Ray.
 of_ray: TaskFunctions | None = None
 
 
 @stored("RemoteTask")
 class RemoteTask(AlwaysPicklable):
-    """Stands for a function with ``@ray.remote``."""
+    """A stand-in for a function with ``@ray.remote``."""
 
     __slots__ = ("code", "digest", "name", "num_returns")
 
@@ -54,7 +54,7 @@ class RemoteTask(AlwaysPicklable):
         raise TypeError(f"{self.name} is a Ray task, and cannot be called directly. Write {self.name}.remote().")
 
     def options(self, **options: Any) -> WithOptions:
-        """Return the task with Ray's options. Ray checks them when it gets a call."""
+        """Return the task with Ray's options. Ray validates them when the call is submitted."""
         return WithOptions(self, options)
 
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -64,13 +64,13 @@ class RemoteTask(AlwaysPicklable):
 
 @stored("RemoteClass")
 class RemoteClass(RemoteTask):
-    """Stands for a class with ``@ray.remote``. Its ``remote`` creates an actor, and returns the handle."""
+    """A stand-in for a class with ``@ray.remote``. Its ``remote`` creates an actor, and returns the handle."""
 
     __slots__ = ("sharing",)
 
     def __init__(self, name: str, code: bytes, sharing: dict[str, Any]) -> None:
         super().__init__(name, code, 1)
-        #: Those of its own options by which an actor would belong to others too.
+        #: The class's options that would share an actor beyond its creator: ``lifetime`` and ``get_if_exists``.
         self.sharing = sharing
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -116,19 +116,19 @@ def is_actor_class(kind: type) -> bool:
 
 
 def task_behind(function: Any) -> Any:
-    """Return the task of Ray's whose ``.remote`` this function is, or None. Ray makes that a closure."""
+    """Return the Ray task whose ``.remote`` is this function, or None. Ray implements ``.remote`` as a closure."""
     cells = function.__closure__ if function.__globals__.get("__name__") == "ray.remote_function" else None
     return next((cell.cell_contents for cell in cells or () if is_task_of_ray(type(cell.cell_contents))), None)
 
 
 def task_parts(task: Any) -> tuple[Any, dict[str, Any]]:
-    """Return the plain function of a task of Ray's, and its options."""
+    """Return the undecorated function of a Ray task, and its options."""
     assert of_ray is not None
     return of_ray.parts_of(task)
 
 
 def reduce_task(task: Any) -> Any:
-    """Return how to pickle a task of Ray's."""
+    """Reduce a Ray actor class to a ``RemoteClass``, or a remote function to a ``RemoteTask``."""
     assert of_ray is not None
     function, options = of_ray.parts_of(task)
     if isinstance(function, type):
@@ -142,24 +142,24 @@ def reduce_task(task: Any) -> Any:
 
 
 def task_for_caller(name: str, code: bytes, num_returns: int | str) -> Any:
-    """Return Ray's task for the fields of a ``RemoteTask``, or that itself in a process without Ray."""
+    """Return Ray's remote function for these fields, or a ``RemoteTask`` in a process without Ray."""
     return RemoteTask(name, code, num_returns) if of_ray is None else of_ray.loads(code)
 
 
 def class_for_caller(name: str, code: bytes, sharing: dict[str, Any]) -> Any:
-    """Return Ray's class for the fields of a ``RemoteClass``, or that itself in a process without Ray."""
+    """Return Ray's actor class for these fields, or a ``RemoteClass`` in a process without Ray."""
     return RemoteClass(name, code, sharing) if of_ray is None else of_ray.loads(code)
 
 
 def stand_in_for(function: Any) -> Any:
-    """Return our function for ``ray.cancel`` or ``ray.kill``, or else None. Pickle would copy those two."""
+    """Return our replacement for ``ray.cancel`` or ``ray.kill``, which pickle would copy by value. Otherwise None."""
     stand_in = _STAND_INS.get(function.__name__)
     return stand_in if stand_in is not None and str(function.__module__).startswith("ray._") else None
 
 
 @stored("cancel_call")
 def cancel_call(ray_waitable: Any, **keywords: bool) -> None:
-    """Stand for ``ray.cancel`` in a method, and for the ``cancel`` of ``from ray import cancel`` anywhere."""
+    """Replace ``ray.cancel`` in a method, and the ``cancel`` of ``from ray import cancel`` anywhere."""
     if executing() is None:
         __import__("ray").cancel(ray_waitable, **keywords)
     elif hasattr(type(ray_waitable), "cancel_call"):
@@ -170,7 +170,7 @@ def cancel_call(ray_waitable: Any, **keywords: bool) -> None:
 
 @stored("kill_actor")
 def kill_actor(actor: Any, *, no_restart: bool = True) -> None:
-    """Stand for ``ray.kill`` in a method, and for the ``kill`` of ``from ray import kill`` anywhere."""
+    """Replace ``ray.kill`` in a method, and the ``kill`` of ``from ray import kill`` anywhere."""
     if executing() is None:
         __import__("ray").kill(actor, no_restart=no_restart)
     elif hasattr(type(actor), "concoord_kill"):

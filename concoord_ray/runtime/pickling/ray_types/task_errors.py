@@ -1,7 +1,7 @@
-"""The exception of a Ray task, as the method that awaits the task gets it.
+"""The exception that a replicated method gets when a Ray task that it awaits has failed.
 
-As in an actor, it is an instance of both ``RayTaskError`` and the class that the task has raised. Ray's own function
-for that makes a new class for each error, and asks for this process's address. These errors are alike on all replicas.
+As in an actor, it is an instance of both ``RayTaskError`` and the class that the task raised. Ray's implementation
+creates a new class for each error and reads this process's address. These errors are identical on all replicas.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _combined: WeakValueDictionary[type, type] = WeakValueDictionary()
 class ErrorOfTask:
     """The first base of these errors."""
 
-    #: These have the names and the meanings that they have in a ``RayTaskError``.
+    #: These attributes have the same names and meanings as in a ``RayTaskError``.
     cause: BaseException
     function_name: str
     traceback_str: str
@@ -43,23 +43,24 @@ def errors_of_ray() -> Any:
 
 @stored("task_error")
 def task_error(function_name: str, traceback: str, cause: Any) -> BaseException:
-    """Return the error for a task that has raised ``cause``."""
+    """Return an error that is both a ``RayTaskError`` and, where possible, an instance of the class of ``cause``."""
     is_group = any(base.__name__ == "BaseExceptionGroup" for base in type(cause).__mro__)
     try:
         error = _new_error(type(cause), *((cause.message, cause.exceptions) if is_group else ()))
     except TypeError:  # The class allows no subclass, or only its own constructor can make an instance.
         error = _new_error(Exception)
     vars(BaseException)["args"].__set__(error, (cause,))
-    # ``__getattr__`` is not asked for an attribute that has a default in the class.
+    # Copy the attributes that have a class-level default, because ``__getattr__`` is never called for them.
     vars(error).update((name, value) for name, value in vars(cause).items() if hasattr(type(error), name))
     vars(error).update(cause=cause, function_name=function_name, traceback_str=traceback)
     return error
 
 
 def _new_error(raised: type, *args: Any) -> BaseException:
+    """Create an instance of the cached class that derives from both ``RayTaskError`` and ``raised``."""
     cls: Any = _combined.get(raised)
     if cls is None:
-        # A future cannot have a StopIteration.
+        # A StopIteration cannot be set on a future.
         bases = [ErrorOfTask, errors_of_ray().RayTaskError, Exception if issubclass(raised, StopIteration) else raised]
         if raised is NoSuchObject:  # As for the call of a dead actor.
             bases.append(errors_of_ray().ActorDiedError)

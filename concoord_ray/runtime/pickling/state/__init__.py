@@ -1,1 +1,1 @@
-"""Replicated state as bytes: ``state`` writes it, and ``trial_pickling`` finds what cannot be kept."""
+"""Replicated state as bytes: ``state`` pickles it, and ``probe_pickling`` finds the values that cannot be pickled."""

@@ -1,7 +1,9 @@
-"""Pickle replicated state, for snapshots and copies. ``trial_pickling`` finds the attribute at fault if that fails.
+"""Pickle replicated state, for snapshots and copies. If that fails, ``probe_pickling`` finds the attribute at fault.
 
-As with every pickle, a snapshot loses the traceback of an exception. A user's ``__getstate__`` must change
-nothing, since not every replica takes snapshots.
+A restored replica must behave exactly like the original, so this pickler preserves more than plain pickle does, such as
+shared memory and *hash numbers* (deterministic substitutes for address-based hashes). As with every pickle, a snapshot
+loses the traceback of an exception. A user's ``__getstate__`` must have no side effects, since not every replica takes
+snapshots.
 """
 
 from __future__ import annotations
@@ -61,14 +63,14 @@ class StatePickler(CodePickler):
         self.dispatch_table = {**copyreg.dispatch_table, **REDUCERS, **reducers(), **thread_locks.STATE_REDUCERS}
         del self.dispatch_table[weakref.WeakSet]  # ``weak_references`` has a better reducer.
         self._memories = Memories()
-        #: The types for which a reducer was looked for.
+        #: The types whose reducer has already been looked up.
         self._looked_up: set[type] = set()
         super().__init__(file)
 
     def dump(self, obj: Any) -> None:
-        """Pickle a value, with the numbers by which its objects hash."""
+        """Pickle a value, including the hash numbers of its objects."""
         if are_numbers_in_use():
-            # Pickle prefers an attribute to the method. So the number is added to whatever a subclass returns.
+            # An instance attribute shadows the method, so the number is added to whatever a subclass returns.
             self.__dict__["reducer_override"] = self._reduce_with_number
         try:
             super().dump(obj)
@@ -76,6 +78,7 @@ class StatePickler(CodePickler):
             self.__dict__.pop("reducer_override", None)
 
     def _reduce_with_number(self, obj: Any) -> Any:
+        """Wrap an object's reduction so that unpickling restores its hash number, if it has one."""
         reduced = type(self).reducer_override(self, obj)
         number = number_of(obj)
         if number is None:
@@ -93,13 +96,14 @@ class StatePickler(CodePickler):
 
     @override
     def reducer_override(self, obj: Any) -> Any:
+        """Reduce an object. For a new type, register any reducer for weak references, threads, arrays or coroutines."""
         kind = type(obj)
         if kind in self._ordinary:
             return NotImplemented
         if kind is FunctionType and (by_name := coroutines.reducer_of(obj)) is not None:
             return by_name(obj)
         reduced = super().reducer_override(obj)
-        # If ``reduced`` is NotImplemented, pickle asks the table next, also for all later instances of this type.
+        # If ``reduced`` is NotImplemented, pickle next consults ``dispatch_table``, as it does for later instances.
         if kind not in self._looked_up and kind not in self.dispatch_table:
             self._looked_up.add(kind)
             reducer = (
@@ -129,7 +133,7 @@ class StatePickler(CodePickler):
         reduced = super()._reduce_code(obj)
         if copies_function(reduced) and OLDER in obj.__globals__:
             add_global(reduced, OLDER, obj.__globals__[OLDER])
-        # This process has imported the function, but stores it by value. So the one that restores it has no file.
+        # This process imported the function but stores it by value, so the restoring process has no source file.
         if copies_function(reduced) and is_imported(obj.__globals__) and needs_source(obj.__code__):
             return with_bytecode(reduced, with_source(obj.__code__))
         return reduced
@@ -138,7 +142,8 @@ class StatePickler(CodePickler):
     def _class_id(self, obj: Any, drawn: Any) -> Any:
         """Return the ``Version`` that a class arrived with, as a tuple.
 
-        A class that a method has created did not arrive with one. It is unique, so its id is the random id ``drawn``.
+        A class that a method created has no such version. It is unique, so cloudpickle's ``random_id`` serves as its
+        id.
         """
         return tuple(sent_version(obj) or Version(id=drawn, full_name="", fields=fields_of(obj)))
 
@@ -156,6 +161,7 @@ class DroppingPickler(StatePickler):
 
     @override
     def reducer_override(self, obj: Any) -> Any:
+        """Reduce an object, or replace it with None if its type is inherently unpicklable, like a generator or file."""
         kind = type(obj)
         try:
             reduced = super().reducer_override(obj)
@@ -163,7 +169,7 @@ class DroppingPickler(StatePickler):
                 return reduced
             return self._reduce_as_pickle_does(obj)
         except TypeError as error:
-            # If the error names another type, only a part of the value is at fault, and the rest is data to keep.
+            # If the error names another type, only a part of the value is at fault, and the remainder must be kept.
             text = summary_of(error)
             is_refused = "cannot pickle" in text and f"{kind.__name__}' " in text
             if (is_refused or kind.__module__ in ("builtins", "_io")) and self._may_drop(obj):
@@ -171,7 +177,7 @@ class DroppingPickler(StatePickler):
             raise
 
     def _drop(self, obj: Any) -> Any:
-        """Return the reduction that puts None in a value's place."""
+        """Record a dropped value, and return a reduction that replaces it with None."""
         self._dropped.append(type(obj))
         return type(None), ()
 

@@ -1,7 +1,10 @@
-"""Pickle one object on trial: to find the attribute that a snapshot cannot hold, or to learn the object's size.
+"""Probe an object by pickling it as a dry run: to find the attribute that a snapshot cannot hold, or to measure it.
 
 Creating an object fails if a snapshot could not hold it (``check_picklable``). If a method later adds something
 unpicklable, the snapshot fails with an error that names the object and the attribute (``snapshot_failure``).
+
+A probe skips the other replicated objects (``others``, by identity), and unless ``includes_ours`` is set, instances of
+this package's classes. A *group* is the set of objects that a snapshot pickles together.
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
 from concoord_ray.runtime.stack_and_memory_limits import or_nothing
 
 _OURS = __name__.partition(".")[0] + "."
-#: The search for a part that cannot be unpickled goes so deep, and tries so many parts at each level.
+#: The maximum depth of the search for a part that cannot be unpickled, and the maximum number of parts per level.
 _SEARCHED_LEVELS = 5
 _SEARCHED_PARTS = 200
 
@@ -52,8 +55,8 @@ def snapshot_failure(
 ) -> SnapshotFailed:
     """Return the error for a group that cannot be pickled. It names the object at fault, or else the first object.
 
-    ``timers`` has the pending timers of each object. Instances of this package's classes, and then the timers, are
-    searched only if the rest of the objects' state can be pickled.
+    ``timers`` contains the pending timers of each object. Instances of this package's classes, and then the timers, are
+    searched only if the remainder of the objects' state can be pickled.
     """
     where = raised_in(error)
     others = by_identity(instance for _, instance in objects)
@@ -82,7 +85,7 @@ class Fault(NamedTuple):
     path: str = "self"
     #: The object is nested too deeply for Python's stack. That depends on how much stack the replica has in use.
     is_depth: bool = False
-    #: What to do about it, if a new or upgraded object is refused.
+    #: Advice for the user, shown if a new or upgraded object is rejected.
     advice: str = (
         "The attributes of a replicated object must be picklable, for its snapshots; a __getstate__ can leave some "
         "out, which are then lost whenever a replica loads a snapshot."
@@ -93,7 +96,7 @@ def check_picklable(instance: Any, *, even_if_shipped: bool = False, is_new: boo
     """Raise TypeError if a new or upgraded object cannot be pickled or unpickled, as snapshots require.
 
     An object that is merely nested too deeply is accepted (see ``Fault.is_depth``). An object that ``is_new`` must also
-    come back as its own type.
+    unpickle as the same type.
     """
     fault = fault_of(instance, by_identity([instance]) if even_if_shipped else {}, checks_type=is_new)
     if fault is not None and not fault.is_depth:
@@ -113,8 +116,8 @@ def fault_of(
 
     The object is pickled alone. The check skips the replicated objects in ``others``, and classes that were sent by
     value. Without ``includes_ours`` it also skips instances of this package's classes, which can be pickled unless a
-    user has put something unpicklable into them. If ``place`` is given, the ``Fault`` shows that text instead of the
-    path to the unpicklable value. With ``checks_type``, it is also a fault if the object comes back as another type.
+    user has put something unpicklable into them. If ``location`` is given, the ``Fault`` shows that text instead of the
+    path to the unpicklable value. With ``checks_type``, it is also a fault if the object unpickles as another type.
     """
     file = ChunkedBytes()
     pickler = SingleObjectPickler(file, instance, others, includes_ours=includes_ours)
@@ -137,7 +140,7 @@ def fault_of(
         if culprit is instance:
             text += "; look at __getattr__, __hash__, __init__, __reduce__ and __setstate__ of its attributes"
         return Fault(text, place or path)
-    # Names are compared, since the empty subclass of a library's class has the name of its base, and nothing to lose.
+    # Compare names: the empty subclass of a library's class is named like its base, and loses nothing by becoming it.
     if checks_type and loaded_as != type_name(type(instance)):
         return Fault(
             f"{type(instance).__name__} comes back from its pickle as {loaded_as}, so a restart would change its class",
@@ -147,7 +150,7 @@ def fault_of(
 
 
 class TrialSeries:
-    """Tries many values as one series of pickles, so that what they share is pickled and unpickled once."""
+    """Probes many values with one pickler and unpickler, so that shared parts are pickled and unpickled only once."""
 
     def __init__(self, others: dict[int, Any]) -> None:
         """``others`` is as for ``fault_of``."""
@@ -163,7 +166,7 @@ class TrialSeries:
         """Return why a value cannot be pickled or unpickled, or None if it can."""
         if or_nothing(self._round_trip, value):
             return None
-        self._begin()  # The memos have parts that were not finished.
+        self._begin()  # After a failure, the memos contain incomplete objects.
         return fault_of([value], self._others)
 
     def _round_trip(self, value: Any) -> bool:
@@ -178,7 +181,7 @@ class TrialSeries:
 def _unloadable_part(instance: Any, others: dict[int, Any], *, includes_ours: bool) -> tuple[str, Any]:
     """Return the path to the part of an object that cannot be unpickled, and that part. It may be the object itself.
 
-    The search stops at an object of a library, such as a progress bar, whose insides would mean nothing to its user.
+    The search stops at a library's object, such as a progress bar, whose internals would mean nothing to the user.
     """
     path = "self"
     culprit = instance
@@ -221,7 +224,7 @@ def _fails_to_load(value: Any, others: dict[int, Any], *, includes_ours: bool = 
 
 
 def unloadable_variable(cls: type) -> TypeError | None:
-    """Return an error that names a variable of a class that can be pickled, but not unpickled; None if it has none."""
+    """Return an error that names a global or attribute used by ``cls`` that pickles but fails to load, or None."""
     for variable in variables_used_by(cls):
         if not isinstance(variable.value, (type, *PYTHON_METHODS)) and _fails_to_load(variable.value, {}):
             return decorator_error(cls, variable.value) or TypeError(
@@ -263,7 +266,7 @@ def size_of(instance: Any, others: dict[int, Any], limit: int) -> int | None:
 
 
 def pickle_contains(value: Any, is_wanted: Callable[[Any], bool]) -> bool:
-    """Return whether the pickle of a value has an object for which ``is_wanted`` is true, or would before it fails."""
+    """Return whether pickling a value reaches an object for which ``is_wanted`` is true, even if it then fails."""
     pickler = SingleObjectPickler(ChunkedBytes(), value, {}, includes_ours=True)
     or_nothing(pickler.dump, value)
     return any(is_wanted(pickled) for _, pickled in pickler.memo.copy().values())
@@ -271,9 +274,9 @@ def pickle_contains(value: Any, is_wanted: Callable[[Any], bool]) -> bool:
 
 @without_collections()
 def instances_in(roots: Iterable[Any], classes: Container[type]) -> list[Any]:
-    """Return the instances of these classes in the pickle of each root, as far as that gets before it fails.
+    """Return the instances of ``classes`` that pickling the roots reaches, up to the first failure in each root.
 
-    The past values that an object keeps for its watchers are skipped, since no code of the user can reach them there.
+    The past values that an object retains for its watchers are skipped, since user code cannot reach them.
     """
     pickler = _Collector(classes)
     for root in roots:
@@ -297,13 +300,14 @@ class SingleObjectPickler(StatePickler):
         self._includes_ours = includes_ours
         #: The objects that were left out.
         self.left_out: list[Any] = []
-        #: The object that was pickled last. After an error it is the one at fault.
+        #: The most recently pickled object. After an error, this is the culprit.
         self.last: Any = None
         self._instance = instance
         self._others = others
 
     @override
     def reducer_override(self, obj: Any) -> Any:
+        """Replace each object that the probe skips with an index into ``left_out``, and pickle the others normally."""
         kind = type(obj)
         if identity(obj) in self._others:
             is_elsewhere = obj is not self._instance
@@ -347,5 +351,5 @@ class _Collector(SingleObjectPickler):
 
 
 def _left_out(index: int) -> Any:
-    """Stand for an object that was left out. ``SingleObjectPickler.load`` replaces this function."""
+    """A placeholder for a skipped object. ``SingleObjectPickler.load`` replaces this function."""
     raise pickle.UnpicklingError(f"part {index} is stored separately, and cannot be unpickled alone")

@@ -1,6 +1,6 @@
 """The arguments, results and exceptions of calls, as bytes.
 
-``values`` writes them, and ``unpickling`` reads them. ``exceptions`` and ``opaque_values`` build on these. The reader
-chooses which version of a class to use: a replica by ``class_resolution``, and a caller by ``caller_classes``.
-A call with plain arguments needs only ``arguments``, which loads no pickler.
+``values`` pickles them and ``unpickling`` unpickles them. ``exceptions`` and ``opaque_values`` build on both. The
+reader chooses which version of a class to use: see ``class_resolution`` for replicas, and ``caller_classes`` for
+callers. A call with plain arguments needs only ``arguments``, which imports no pickler.
 """

@@ -1,4 +1,4 @@
-"""Encode the arguments of a call: plain ones as MessagePack, and all others as a pickle (see ``values``)."""
+"""Encode a call's arguments: as MessagePack if all are plain (numbers, strings, bytes, None), otherwise as a pickle."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from concoord_ray.runtime.pickling.references import Reference
 #: The first byte of a pair in MessagePack. No pickle begins with it.
 _PAIR = 0x92
 _decode_plain_arguments = msgspec.msgpack.Decoder(tuple[tuple[Any, ...], dict[str, Any]]).decode
-#: Ray has no public way to read what was registered, and the replicas would lack it for their snapshots.
+#: Ray has no public API to read its registered serializers, and the replicas would not have them for snapshots.
 _NO_RAY_SERIALIZERS = (
     "The arguments of a replicated object are pickled without ray.util.register_serializer. If you rely on that, call "
     "copyreg.pickle instead; or, if the object stores or returns the value, give its class a __reduce__."
@@ -49,7 +49,7 @@ def encode_arguments(
 
 
 def with_advice(pickle_arguments: Callable[..., _T], *given: Any) -> _T:
-    """Call a function that pickles arguments. If a value refuses that, add to its error what a user of Ray can do."""
+    """Call a function that pickles arguments. If pickling fails, append advice for Ray users to the error message."""
     try:
         return pickle_arguments(*given)
     except Exception as error:  # A ``__reduce__`` may raise anything.
@@ -60,7 +60,7 @@ def with_advice(pickle_arguments: Callable[..., _T], *given: Any) -> _T:
 
 
 def _has_own_advice(error: Exception) -> bool:
-    """Return whether this package has raised the error, as ``ray_private`` does for the stale handle of an actor."""
+    """Return whether this package raised the error, as ``ray_private`` does for a stale actor handle."""
     frame, _ = list(traceback.walk_tb(error.__traceback__))[-1]
     return isinstance(error, ConcoordError) or frame.f_globals.get("__package__") == "concoord_ray.on_ray.ray_private"
 

@@ -1,6 +1,8 @@
-"""Unpickle a result in a caller, with the caller's own classes in place of the copies that the replica has sent.
+"""Unpickle a result in the caller, substituting the caller's local classes for the copies that the replica sent.
 
-That is why ``except MyError`` and ``isinstance(result, Order)`` work. ``class_resolution`` does the same for a replica.
+This is why ``except MyError`` and ``isinstance(result, Order)`` work. ``class_resolution`` does the same for a replica.
+A class arrives with a ``Version``: a hash of its code (``id``), its fields, and its ``full_name`` ("module:Class", or
+empty if a function defined the class). cloudpickle rebuilds a class in two steps: create it empty, then fill it.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ _GetCode = Callable[[], Container[Any]]
 
 
 class OwnTypes:
-    """Unpickles results, and replaces the classes in them by the caller's own classes.
+    """Unpickles results, replacing the classes in them with the caller's local classes.
 
     Say that a result holds a ``shop.Key``. If the caller's module ``shop`` has a class ``Key``, the value becomes an
     instance of that class, whatever its version is, provided that the value fits into its fields.
@@ -54,7 +56,7 @@ class OwnTypes:
 
     def __init__(self, more_makers: Callable[[], Makers] = dict) -> None:
         self._more_makers = more_makers
-        #: The classes that earlier pickles have led to, by ``Version.id``. Finding one again would be slow.
+        #: A cache of the classes found for earlier pickles, by ``Version.id``, since the search is slow.
         self._found: dict[Any, type] = {}
         #: Classes that were created here and do not have their attributes yet.
         self._empty: dict[type, Version] = {}
@@ -66,10 +68,11 @@ class OwnTypes:
         result = Unpickler(io.BytesIO(data), self._makers, resolve).load()
         if not self._edited:
             return result
-        # Only the slow unpickler can convert an instance before a set or a dict hashes it.
+        # Only the pure-Python unpickler can convert an instance before a set or a dict hashes it.
         return ConvertingUnpickler(io.BytesIO(data), Finder(self._makers, resolve), self._converted).load()
 
     def _makers(self) -> Makers:
+        """Return replacements for the functions that a pickle calls, which yield local classes and real Ray types."""
         return {
             KNOWN: self._known,
             pickled_name(actor_handles.ActorHandle): actor_handles.for_caller,
@@ -92,7 +95,7 @@ class OwnTypes:
         return self._if_alike(version, self._found_earlier(version) if own is None else own)
 
     def _found_earlier(self, version: Version) -> Any:
-        """Return the class that the last search for a version has found, unless a newer copy may have come since."""
+        """Return the cached search result for a version, or None if a newer copy of the class may exist by now."""
         own = _searched.get(version.id)
         return own if own is not None and _newest_at_search.get(version.id) is _newest_sibling(own) else None
 
@@ -105,9 +108,9 @@ class OwnTypes:
         return value if converted is None else converted
 
     def _if_alike(self, version: Version, own: Any) -> Any:
-        """Return the caller's class ``own`` if it has the same fields as the received class, or is an exception.
+        """Return ``local`` if it has the same fields as the received class, or is an exception class.
 
-        Otherwise record the class in ``_edited``, and return None.
+        Otherwise record it in ``_edited``, so that received instances are converted to it later, and return None.
         """
         if own is None or version.fields == known_fields(own) or issubclass(own, BaseException):
             return own
@@ -123,7 +126,7 @@ class OwnTypes:
         return own
 
     def _new_class(self, meta: Any, name: str, bases: Any, namespace: dict[str, Any], sent: Any, extra: Any) -> Any:
-        """Stand in for ``make_empty_class``: return the caller's class if it has one that fits, or else a new one."""
+        """Replace ``make_empty_class``: return a compatible local class, an earlier copy, or a new empty class."""
         version = version_from(sent)
         module = namespace.get("__module__")
         own = self._if_alike(version, self._find_own(version, module, namespace.get("__qualname__", name), bases))
@@ -153,7 +156,7 @@ class OwnTypes:
         return cls
 
     def _fill(self, cls: type, state: Any) -> type:
-        """Give a new class its attributes. One of the caller's own classes is left alone."""
+        """Set the attributes of a newly created class. An existing local class is left unchanged."""
         version = self._empty.pop(cls, None)
         if version is not None:
             members, slots = state
@@ -164,11 +167,11 @@ class OwnTypes:
 
 
 class CalleesTypes(OwnTypes):
-    """Unpickles values that Ray will take on to a task or an actor, which must get its own classes and no copies."""
+    """Unpickles values that Ray will forward to a task or actor, which must receive its own classes, not copies."""
 
     def __init__(self, callees_code: _GetCode = tuple) -> None:
         super().__init__()
-        #: Ray makes another copy of a script's class for each run of that script, so several may fit.
+        #: Returns the code that the callee uses. Ray copies a script's class once per run, so several copies may match.
         self._callees_code = callees_code
 
     @override
@@ -179,20 +182,24 @@ class CalleesTypes(OwnTypes):
     def _find_own(self, version: Version, module: object, qualname: str, bases: Any) -> Any:
         own = _own_class(version, module, qualname, bases, self._callees_code)
         if own is None and version.full_name:  # The callee may import the module only when it runs.
-            with contextlib.suppress(Exception):  # If this job cannot import it, a copy is all there is.
+            with contextlib.suppress(Exception):  # If this Ray job cannot import the module, fall back to a copy.
                 importlib.import_module(str(module))
             return _named_class(module, qualname)
         return own
 
 
 def _named_class(module: object, qualname: str) -> Any:
-    """Return the class that an imported module defines under a name, or None. One that it only imports is left out."""
+    """Return the class that a loaded module defines under a name, or None. A class that it imports does not count."""
     named = found_at(module, qualname)
     return named if isinstance(named, type) and named.__module__ == module else None
 
 
 def _own_class(version: Version, module: object, qualname: str, bases: Any, preferred: _GetCode = tuple) -> Any:
-    """Return the class of this process that corresponds to a received class, or None if there is none."""
+    """Return this process's class that corresponds to a received class, or None if there is none.
+
+    Look it up by name in its module. Failing that, search the same-named subclasses of its first base: first for a
+    matching version, then for a matching full name. Classes in ``preferred()`` are tried first.
+    """
     named = _named_class(module, qualname)
     if named is not None and version.full_name:
         return named
@@ -216,12 +223,12 @@ def _own_class(version: Version, module: object, qualname: str, bases: Any, pref
 
 
 def _newest_sibling(cls: type) -> type:
-    """Return the newest class with the same first base. Another copy of ``cls`` would take that place."""
+    """Return the newest class with the same first base. The result changes when another copy of ``cls`` is created."""
     siblings: list[type] = type.__subclasses__(cls.__bases__[0])
     return siblings[-1]
 
 
-#: By ``Version.id``: the last result of ``_own_class``, which takes longer than a call, and its newest sibling then.
+#: By ``Version.id``: the cached result of ``_local_class``, which is slower than a call, and its newest sibling then.
 _searched: WeakValueDictionary[Any, type] = WeakValueDictionary()
 _newest_at_search: WeakValueDictionary[Any, type] = WeakValueDictionary()
 #: The classes that were created while decoding results, because this process had no matching class; by ``Version.id``.

@@ -5,7 +5,8 @@ Say that release 1 of a program has stored a ``shop.Key`` in a map, and release 
 its module and qualified name. An arriving value becomes an instance of the object's class of that name. If the called
 object's code uses a class of that name, that class is chosen. Otherwise the first version that the object received is
 chosen. Only an upgrade changes this choice. Each object chooses for itself, so the ``__main__.Key`` classes of two
-teams are never mixed up. A class that was defined in a function has no full name, and is identified by its version.
+teams are never mixed up. A class defined in a function has no full name, and is identified by its **version** (code
+hash).
 
 A value **fits** into another version of its class if all fields that only one version has are at their defaults.
 Otherwise different values would compare equal after the conversion. A value that does not fit keeps its own version of
@@ -14,9 +15,9 @@ the class if the object only stores it. The value is refused if the object's cod
 Objects that have the same version of a class share one class object. Plain cloudpickle would share it with the whole
 process, and would reset its attributes whenever the class arrived again.
 
-A version covers only what the user has written, and not what a library has made of it, such as the schema of a model.
-After that library's update, an upgrade therefore loads another **build** of the same version, which does not share the
-old class object. Its id is that of the version, followed by a suffix.
+A version covers only what the user wrote, and not what a library derives from it, such as the schema of a model. After
+that library is updated, an upgrade therefore loads another **build** of the same version, which does not share the old
+class object. A build's id is the version's id followed by a suffix.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ from concoord_ray.runtime.pickling.values.unpickling import (
 #: Classes by ``Version.full_name``.
 Names = Mapping[str, Any]
 Resolve = Callable[[Any, Any], Any]
-#: The functions that a replica calls in place of cloudpickle's.
+#: The factories that a replica calls instead of cloudpickle's.
 _OWN_MAKERS: dict[Any, Callable[..., Any]] = {
     make_empty_enum: make_enum,
     make_empty_class: partial(make_numbered_class, make_empty_class),
@@ -69,7 +70,7 @@ _OWN_MAKERS: dict[Any, Callable[..., Any]] = {
 
 
 class _ViewReader(io.RawIOBase):
-    """A file on a memoryview, which ``io.BytesIO`` would copy. Pickle reads an array straight into its final memory."""
+    """A file over a memoryview, which ``io.BytesIO`` would copy. Pickle reads arrays directly into their buffers."""
 
     def __init__(self, data: bytes | memoryview) -> None:
         self._left = memoryview(data)
@@ -90,7 +91,7 @@ class ClassTable:
     It never modifies the mappings that it is given, so ``@readonly`` calls can use it too.
     """
 
-    #: Whether the value is the result of the object's own call, and not an argument for it.
+    #: Whether the value is the result of a call that the object made, rather than an argument of a call to it.
     is_for_result = False
 
     def __init__(
@@ -102,12 +103,12 @@ class ClassTable:
         replaces: bool = False,
         build: bytes = b"",
     ) -> None:
-        """``by_id`` has all loaded classes of the state machine, by the id of their version.
+        """``by_id`` maps version ids to all loaded classes of the state machine.
 
-        ``names`` has the object's classes, in order of preference; the first mapping is for the called object's own
+        ``names`` contains the object's classes, in order of preference; the first mapping is for the called object's
         code. ``installed`` lists the packages from which the object has imported classes. With ``replaces``, as in an
-        upgrade, the preferred class of a name is used whatever its fields are. ``build`` is the suffix for the ids of
-        classes that are loaded anew.
+        upgrade, the preferred class of a name is used regardless of its fields. ``build`` is the id suffix for classes
+        that are reloaded.
         """
         self._by_id = by_id
         self._names = names
@@ -116,14 +117,14 @@ class ClassTable:
         self._build = build
         #: The object's classes that were used in place of a class that the pickle would have imported by name.
         self.replacements: list[type] = []
-        #: The classes that arrived by value and were not replaced by one of the object's, by the id of their version.
+        #: The classes that arrived by value and were not replaced by a class of the object, by version id.
         self.received: dict[Any, Any] = {}
         #: The packages from which classes were imported.
         self.imported: dict[str, None] = {}
         #: Classes that were created here and do not have their attributes yet.
         self._empty: set[type] = set()
-        #: Maps a full name to the object's classes of that name, in order of preference. A name is here if a class has
-        #: arrived with other fields than the first of these classes.
+        #: The object's classes with each full name, in order of preference. A name is present only if a class arrived
+        #: whose fields differ from those of the preferred class.
         self._edited: dict[str, list[type]] = {}
 
     def makers(self) -> Makers:
@@ -150,15 +151,15 @@ class ClassTable:
         loaded = Unpickler(file, self.makers, resolve).load()
         if not self._edited:
             return loaded
-        # Only the slow unpickler can convert an instance before a set or a dict hashes it.
+        # Only the pure-Python unpickler can convert an instance before a set or a dict hashes it.
         return ConvertingUnpickler(io.BytesIO(data), Finder(self.makers, resolve), self._converted).load()
 
     def arguments(
         self, data: bytes, resolve: Resolve, values: tuple[bytes, ...] = ()
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Decode what ``encode_arguments`` returned.
+        """Decode the result of ``encode_arguments`` as (args, kwargs).
 
-        ``values`` has the pickled value for each ``Placeholder`` among the arguments.
+        ``values`` contains the pickled value for each ``Placeholder``: an argument that was passed as an ObjectRef.
         """
         if (plain := plain_arguments(data)) is not None:
             return plain
@@ -179,9 +180,12 @@ class ClassTable:
         return args, kwargs
 
     def _import(self, module: str, name: str) -> Any:
-        """Return the class or function that a pickle names, or the object's class of that name if it has one."""
+        """Import the class or function that a pickle names, unless the object has a class of that name to use instead.
+
+        Also record the substitution or the imported package, and flag that unpickling may now run user code.
+        """
         full_name = f"{module}:{name}"
-        if is_of_library(module) or package_of(module) == "cloudpickle":  # Which rebuilds a function sent by value.
+        if is_of_library(module) or package_of(module) == "cloudpickle":  # It rebuilds functions sent by value.
             unpickling_user_code()
         for names in self._names:
             if full_name in names:
@@ -200,7 +204,11 @@ class ClassTable:
         return named
 
     def _known(self, version: Version) -> Any:
-        """Return the existing class to use for a version, or None if the class has to be created."""
+        """Return the existing class to use for an arriving version, or None if the class has to be created.
+
+        Prefer the object's same-named class with the same fields, and then any loaded class of this version. If the
+        most preferred class has different fields, record that in ``_edited`` so that instances are converted later.
+        """
         unpickling_user_code()
         named = self._named(version.full_name)
         known = next((cls for cls in named if self._replaces or version.fields == known_fields(cls)), None)
@@ -226,9 +234,9 @@ class ClassTable:
         if not other_ids:
             return version
         builds = {id_[ID_BYTES:] for id_ in other_ids}
-        own_id = version.id[:ID_BYTES]  # It may come from another build, and must get the id that a caller's gets.
+        own_id = version.id[:ID_BYTES]  # Strip any build suffix, to get the same id as a caller's copy of the class.
         if len(builds) == 1 and _without_builds(uses) == _without_builds(version.uses):
-            id_ = own_id + builds.pop()  # The code is the same, so callers must still know the class by its id.
+            id_ = own_id + builds.pop()  # Only the build differs, so callers must still recognize the id.
         else:
             id_ = hashlib.blake2b(b"".join([own_id, *other_ids]), digest_size=ID_BYTES).digest()
         return version._replace(id=id_, uses=uses)
@@ -242,7 +250,7 @@ class ClassTable:
         return b"installed" if version is None else version.id
 
     def _make(self, make: Callable[..., Any], *args: Any) -> Any:
-        """Stand in for cloudpickle's function ``make``: return the class to use, which is created only if needed."""
+        """Replace cloudpickle's class factory ``make``: return the class to use, creating it only if none exists."""
         position = CLASS_ID_POSITION[make]
         version = version_from(args[position])
         known = self._known(version)
@@ -257,7 +265,7 @@ class ClassTable:
         return known
 
     def _fill(self, cls: type, state: Any) -> type:
-        """Give a new class its attributes. An existing class is left alone, since methods may have changed them."""
+        """Set the attributes of a new class. An existing class keeps its attributes, which methods may have changed."""
         if cls in self._empty:
             self._empty.discard(cls)
             members, slots = state

@@ -1,9 +1,9 @@
-"""Send a method's exception to its caller, with its type, its attributes and the text of its traceback.
+"""Serialize a method's exception for its caller, with its type, its attributes and the text of its traceback.
 
-An exception travels as its *parts*: its class, its ``args`` and its attributes. The caller puts them together without
-calling ``__init__``, whose parameters often differ from the ``args``. If the class says itself how it is pickled, as
-classes that are written in Rust or C must, that pickle is sent too, and the caller prefers it. Only the caller can tell
-whether it works.
+An exception is sent as its *parts*: its class, its ``args`` and its attributes. The caller reassembles them without
+calling ``__init__``, whose parameters often differ from the ``args``. If the class customizes its pickling, as classes
+written in Rust or C must, that pickle (``own_pickle``) is sent too, and the caller prefers it. Both are sent because
+only the caller can find out whether the custom pickle loads.
 """
 
 from __future__ import annotations
@@ -42,22 +42,22 @@ _MRO: Any = vars(type)["__mro__"]
 _NOT_SENT = frozenset({"obj", "__suppress_context__"})
 #: Python 3.10 has no exception groups.
 GROUP: Any = getattr(builtins, "BaseExceptionGroup", None)
-#: A class that defines one of these methods says itself how it is pickled.
+#: A class that defines one of these methods customizes its pickling.
 _PICKLING = frozenset({"__reduce__", "__reduce_ex__", "__setstate__"})
 #: The lines of one frame in the text of a traceback.
 _FRAME = re.compile(r"^  File .*\n(?:    .*\n)*", re.MULTILINE)
 
 
 class _SentException(msgspec.Struct, array_like=True):
-    """An exception in a reply. Snapshots keep replies, so this is a stored format."""
+    """An exception in a reply. Snapshots contain cached replies, so this is a stored format."""
 
     parts: bytes
     traceback: str
-    #: The exception as its class pickles it, with its notes. It is empty if the class does not say how, or fails.
+    #: The class's custom pickle of the exception, with its ``__notes__``. Empty if there is none, or pickling failed.
     own_pickle: bytes = b""
-    #: The members of an exception group. Each is encoded by itself, so that a bad one does not spoil the others.
+    #: The members of an exception group. Each is encoded separately, so that an unpicklable member affects no other.
     members: tuple[_SentException, ...] = ()
-    #: The error that has led to an OutcomeUnknown. Other causes travel only as text.
+    #: The error that caused an OutcomeUnknown. Other causes are sent only as text.
     cause: _SentException | None = None
 
 
@@ -75,10 +75,10 @@ class RemoteTraceback(Exception):
 def encode_exception(error: BaseException) -> bytes:
     """Encode an exception with the text of its traceback, leaving out what cannot be pickled.
 
-    User code in the exception's class must not stop the log from being applied. So its ``args`` and ``__dict__`` are
-    read directly, even if the class overrides them. There are three attempts at the parts: all as they are; a ``repr``
-    for each value that cannot be pickled; and those of a RuntimeError with the exception's text. Memory addresses are
-    removed from the texts, so that every replica gives the same answer.
+    User code in the exception's class must not stop the log from being applied. So ``args`` and ``__dict__`` are read
+    directly, even if the class overrides them. The parts are tried in three forms: unchanged; with a ``repr`` for each
+    unpicklable value; and as a RuntimeError with the exception's text. Memory addresses are removed from the text, so
+    that every replica produces the same reply.
     """
     return msgspec.msgpack.encode(_encoded(error))
 
@@ -92,7 +92,7 @@ def decode_exception(data: bytes, resolve: Callable[[str, Any], Any]) -> BaseExc
 
 
 def load_exception(data: bytes, load: Callable[[bytes], Any]) -> BaseException:
-    """Do ``decode_exception`` with the classes that the function ``load`` chooses when it unpickles."""
+    """Like ``decode_exception``, but unpickle with ``load``, which chooses the classes."""
     return _decoded(msgspec.msgpack.decode(data, type=_SentException), load)
 
 
@@ -107,14 +107,15 @@ def error_summary(data: bytes) -> str:
 
 
 def unwrapped(error: BaseException) -> BaseException:
-    """Return what a task or a callee has raised, if ``error`` is the RayTaskError for that; and else ``error``."""
+    """Return the exception that a task or callee raised if ``error`` is a RayTaskError around it, else ``error``."""
     raised: BaseException = _DICT.__get__(error)["cause"] if issubclass(type(error), ErrorOfTask) else error
     return raised
 
 
 def _encoded(error: BaseException) -> _SentException:
+    """Build the wire record for an exception, falling back to lossier forms if its parts cannot be pickled."""
     text = _traceback_of(error).encode("utf-8", "backslashreplace").decode()  # A message may hold a lone surrogate.
-    error = unwrapped(error)  # An actor, too, passes on what the task has raised.
+    error = unwrapped(error)  # As in a Ray actor, the task's original exception propagates.
     own_pickle = None
     if _pickles_itself(error):
         own_pickle = _attempt(lambda: encode((error, _DICT.__get__(error).get("__notes__"))))
@@ -144,6 +145,10 @@ def _attempt(step: Callable[[], Any]) -> Any:
 
 
 def _decoded(encoded: _SentException, load: Callable[[bytes], Any]) -> BaseException:
+    """Rebuild an exception from its custom pickle, else from its parts, else as a RuntimeError with its text.
+
+    The remote traceback is attached as the ``__cause__``, so that Python prints it in the caller.
+    """
     members = [_decoded(member, load) for member in encoded.members]
     error: BaseException | None = None
     if encoded.own_pickle:
@@ -159,7 +164,7 @@ def _decoded(encoded: _SentException, load: Callable[[bytes], Any]) -> BaseExcep
                 f"{why_unreadable(another)}\n{encoded.traceback.rstrip()}"
             )
     cause: BaseException = RemoteTraceback(encoded.traceback)
-    if encoded.cause is not None:  # The whole traceback includes that of the cause.
+    if encoded.cause is not None:  # The outer traceback already includes the cause's traceback.
         cause = _decoded(msgspec.structs.replace(encoded.cause, traceback=encoded.traceback), load)
     _CAUSE.__set__(error, cause)
     return error
@@ -168,7 +173,7 @@ def _decoded(encoded: _SentException, load: Callable[[bytes], Any]) -> BaseExcep
 def _as_rays_queue_raises(cls: Any) -> Any:
     """Return Ray's subclass of ``queue.Empty`` or ``queue.Full`` if this process has imported it; else ``cls``.
 
-    So ``except Empty`` goes on working in a program that was written for ``ray.util.queue.Queue``.
+    This keeps ``except Empty`` working in a program that was written for ``ray.util.queue.Queue``.
     """
     if cls is queue.Empty or cls is queue.Full:
         return getattr(sys.modules.get("ray.util.queue"), cls.__name__, cls)
@@ -176,7 +181,7 @@ def _as_rays_queue_raises(cls: Any) -> Any:
 
 
 def _pickles_itself(error: BaseException) -> bool:
-    """Return whether an exception's class says how it is pickled.
+    """Return whether an exception's class customizes its pickling.
 
     The standard library's classes do not count: they only adapt to their ``__init__``, and drop other attributes.
     """
@@ -186,7 +191,7 @@ def _pickles_itself(error: BaseException) -> bool:
 
 
 def _unpickled(error: Any, notes: Any) -> Exception:
-    """Return the exception from a class's own pickle, with its notes, which a ``__reduce__`` rarely thinks of."""
+    """Check the exception loaded from a custom pickle, and restore its notes, which ``__reduce__`` usually omits."""
     if not isinstance(error, Exception):
         raise TypeError(f"its pickle gives a {type(error).__name__}")
     if notes is not None:
@@ -200,7 +205,7 @@ def is_group(error: BaseException) -> bool:
 
 
 def _exact_parts(error: BaseException) -> tuple[Any, Any, Any]:
-    """Return an exception's class, ``args`` and attributes. The members of a group are sent apart."""
+    """Return an exception's class, ``args`` and attributes. The members of an exception group are sent separately."""
     args = (GROUP.message.__get__(error),) if is_group(error) else _ARGS.__get__(error)
     return type(error), args, {**_slot_values(error), **_DICT.__get__(error)}
 
@@ -251,7 +256,7 @@ def _or_repr(value: Any) -> Any:
 
 
 def _rebuilt(cls: Any, args: Any, state: dict[str, Any], *, members: list[BaseException]) -> BaseException:
-    """Put an exception together from its parts, and from the decoded members if it is a group."""
+    """Reassemble an exception from its parts, plus its decoded ``members`` if it is an exception group."""
     if members and issubclass(cls, GROUP):
         args = (*args, members)
     try:
@@ -274,14 +279,15 @@ def _rebuilt(cls: Any, args: Any, state: dict[str, Any], *, members: list[BaseEx
 
 
 def as_cause(error: BaseException, reduced: tuple[Any, ...]) -> BaseException:
-    """Return the cause for a RayTaskError with which ``ray.get`` raises an instance of the class of ``error``.
+    """Return the ``cause`` to put in a RayTaskError so that ``ray.get`` raises an instance of the class of ``error``.
 
-    That is ``error`` itself, unless Ray would fail at it, as it does at pydantic's ValidationError. ``reduced`` says
-    how to get the result of this function again, in the form that ``__reduce__`` returns.
+    Ray subclasses the cause's class, instantiates the subclass with the cause as its only argument, and pickles the
+    cause. If ``error`` supports that, return it. Otherwise, as for pydantic's ValidationError, return a stand-in.
+    ``reduced`` is the ``__reduce__`` tuple that recreates the stand-in.
     """
     cls = type(error)
     try:
-        if not is_group(error):  # Ray knows their constructor.
+        if not is_group(error):  # Ray special-cases the constructor of exception groups.
             cls.__new__(cls, error)
         if _pickles_itself(error):
             encode(error)
@@ -292,7 +298,7 @@ def as_cause(error: BaseException, reduced: tuple[Any, ...]) -> BaseException:
 
 
 class _DifficultCause(Exception):
-    """Stands for an exception inside a RayTaskError. When Ray derives a class from it, it hands out that exception."""
+    """A stand-in for an exception inside a RayTaskError. Instantiating Ray's subclass of it yields the real error."""
 
     def __new__(cls, first: Any, *_: Any) -> Any:
         if cls is _DifficultCause:
@@ -306,7 +312,11 @@ class _DifficultCause(Exception):
 
 
 def _combined(error: BaseException, of_ray: type) -> BaseException:
-    """Return a copy of ``error`` that is also a RayTaskError; or ``error`` itself, if its class does not allow that."""
+    """Return a copy of ``error`` that is also a RayTaskError, or ``error`` itself if its class does not allow that.
+
+    ``ray_class`` is the class that Ray derived from RayTaskError and our stand-in. The copy's class has the same bases,
+    with the real exception class replacing the stand-in, so that ``except`` catches it as either type.
+    """
     cls = type(error)
     bases = tuple(cls if base is _DifficultCause else base for base in of_ray.__bases__)
     members = {"__init__": lambda *_, **__: None, "__str__": of_ray.__str__, "__reduce__": lambda _: error.__reduce__()}

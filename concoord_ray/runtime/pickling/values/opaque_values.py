@@ -1,17 +1,17 @@
-"""Opaque values: a container keeps a value as the bytes that the caller sent, and hands those bytes back.
+"""Opaque values: a replicated container stores a value as the bytes that the caller sent, and returns those bytes.
 
-So replicas need neither the value's libraries nor the time to unpickle it. A value travels like this:
+Replicas then need neither the value's libraries nor the time to unpickle it. To **open** a value is to unpickle it.
 
-1. A shipped class declares by ``@stores`` which parameters it only stores. The caller pickles each such argument apart
-   from the others, as an ``OpaqueValue``. Small values of builtin types are cheaper as they are, and stay open.
+1. A built-in container, such as ``Map`` or ``Queue``, declares with ``@stores`` which parameters it only stores, and
+   the ``Shape`` of each (one value, a collection, a mapping, ...). The caller pickles each such value separately, as an
+   ``OpaqueValue``. Small values of Python's builtin types are cheaper to send directly, and stay open.
 2. The replica stores the ``OpaqueValue``. It opens the value for a comparison, for an upgrade of one of the value's
-   classes, and for user code (see ``for_reader``). A command opens it for good, because the code may change the value
-   in place. A read opens a copy, since it runs on one replica only.
-3. An ``OpaqueValue`` in a result is opened by the caller, with the caller's own classes.
+   classes, and for user code (see ``for_reader``). A command opens it permanently, because the code may mutate the
+   value. A read opens a copy, since it runs on one replica only.
+3. The caller opens an ``OpaqueValue`` in a result, using its local classes.
 
-Three things stay outside of the bytes, as **parts**. A handle has to be seen on the replica, so that it keeps
-its object alive, as a ref does its value. The code of a class is kept once for all values. The memory of an array is
-not copied into the bytes.
+Three things are stored outside the bytes, as **parts**. Handles and refs must be visible to the replica, which keeps
+their targets alive. The code of a class is stored once for all values. An array's memory is not copied into the bytes.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class OpaqueValue(Closed):
 
     @override
     def open(self, object_id: int = 0) -> Any:
-        """Return the value on a replica. It gets the classes of the called object, or else of ``object_id``."""
+        """Unpickle the value on a replica, using the classes of the called object, or else of ``object_id``."""
         if self.data is None:
             return self.parts[0]
         context = executing()
@@ -84,9 +84,9 @@ class OpaqueValue(Closed):
         return context.effects.open_opaque(context.object_id or object_id, self)
 
     def load(self, load: Callable[[bytes, Resolve], Any], *, for_good: bool = False, copies: bool = True) -> Any:
-        """Unpickle the value with the function ``load``. With ``for_good``, keep the value in place of its bytes.
+        """Unpickle the value using ``load``, resolving its parts. With ``for_good``, the value replaces its bytes.
 
-        Without ``copies``, arrays in the value use the memory of the parts.
+        Unless ``copies`` is set, arrays in the value share memory with the parts.
         """
 
         def resolve(index: int, _: None) -> Any:
@@ -104,7 +104,7 @@ class OpaqueValue(Closed):
 
     @property
     def is_self_contained(self) -> bool:
-        """Whether the value has no replicated object or ref in it, so that a copy of it keeps nothing alive."""
+        """Whether the value contains no replicated object or ref, so that a copy of it keeps nothing alive."""
         return all(type(part) in (bytes, bytearray, _OpaqueClass) for part in self.parts)
 
     def versions(self) -> list[Version]:
@@ -113,7 +113,7 @@ class OpaqueValue(Closed):
 
 
 class _OpaqueClass:
-    """A pickled class. All opaque values of a process that have this class share one instance."""
+    """A pickled class. Instances are interned, so all opaque values of a process that use the class share one."""
 
     __slots__ = ("__weakref__", "_encoded", "_python", "version")
 
@@ -150,7 +150,7 @@ def _bytecode(python: tuple[int, int], make: Callable[..., CodeType], args: tupl
 # Making values opaque.
 
 _PART_TYPES = Reference, ReplicatedRef, OwnedHandle, pickle.PickleBuffer, _OpaqueClass
-#: Classes with their reductions, by identity. The values of one argument share these, which halves the time for each.
+#: A cache of (class, reduction) by identity. The values of one argument share it, which halves their pickling time.
 _Reductions = dict[int, tuple[type, Any]]
 
 
@@ -165,7 +165,7 @@ class _OpaquePickler(ValuePickler):
 
     @override
     def persistent_id(self, obj: Any) -> Any:
-        """Move an object to ``parts`` if it has to stay outside of the bytes, and write its index in its place."""
+        """Move an object to ``parts`` if it must stay outside the bytes, and return its index as the persistent id."""
         kind = type(obj)
         if kind in PLAIN_TYPES:
             is_part = kind is bytes and len(obj) >= _PART_BYTES
@@ -181,7 +181,7 @@ class _OpaquePickler(ValuePickler):
     @override
     def reducer_override(self, obj: Any) -> Any:
         reduced = super().reducer_override(obj)
-        if type(obj) is CodeType:  # The value may outlive this version of Python, and another cannot run the bytecode.
+        if type(obj) is CodeType:  # Record the Python version: the value may outlive it, and bytecode is not portable.
             return _bytecode, (PYTHON, *(REDUCERS[CodeType](obj) if reduced is NotImplemented else reduced))
         return reduced
 
@@ -202,7 +202,8 @@ class _OpaquePickler(ValuePickler):
 def make_opaque(value: Any, classes: _Reductions | None = None, objects: Callable[[], Objects] = dict) -> Any:
     """Return a value as an ``OpaqueValue``, or unchanged if that is cheaper. Raises whatever pickling it raises.
 
-    ``objects`` is as for ``encode``. The result shares the memory of arrays with the value, so encode it at once.
+    ``objects`` returns the replicated objects that the value may contain, and ``classes`` caches reductions of classes.
+    The result shares the memory of arrays with the value, so encode it immediately.
     """
     if type(value) in PLAIN_TYPES or issubclass(type(value), (Placeholder, Reference)):
         return value
@@ -217,7 +218,7 @@ def make_opaque(value: Any, classes: _Reductions | None = None, objects: Callabl
 
 
 def _opaque_after_first(value: Any, opaque: Callable[[Any], Any]) -> Any:
-    """Make the fields of a tuple opaque, except the first: that is a key or a priority, which replicas compare."""
+    """Make all fields of a tuple opaque except the first, which is a key or priority that replicas must compare."""
     return (*value[:1], *(opaque(field) for field in value[1:])) if type(value) is tuple else value
 
 
@@ -226,16 +227,16 @@ def _opaque_pair(pair: Any, opaque: Callable[[Any], Any]) -> Any:
 
 
 def _opaque_as(shape: Shape, argument: Any, objects: Callable[[], Objects] = dict) -> Any:
-    """Make the values in an argument opaque. An argument of another shape is left for the method to refuse."""
+    """Make the values in an argument opaque. If it lacks the declared shape, return it for the method to reject."""
     opaque = partial(make_opaque, classes={}, objects=objects)
     if shape is Shape.WHOLE:
         return opaque(argument)
     if shape is Shape.AFTER_FIRST:
         return _opaque_after_first(argument, opaque)
-    # An iterator is not read here, since the fingerprint for an idempotency key is still to be taken of it.
+    # An iterator must not be consumed here, because it may still have to be hashed for an idempotency key.
     if not isinstance(argument, Collection) or isinstance(argument, (Placeholder, Reference, range, str, bytes)):
         return argument
-    if shape is Shape.VALUES and hasattr(argument, "keys"):  # This is how ``dict`` tells a mapping from pairs.
+    if shape is Shape.VALUES and hasattr(argument, "keys"):  # ``dict`` distinguishes a mapping from pairs this way.
         return {key: opaque(value) for key, value in dict(argument).items()}
     if shape is Shape.EACH:
         return [opaque(item) for item in argument]
@@ -250,7 +251,7 @@ def make_arguments_opaque(
     kwargs: dict[str, Any],
     objects: Callable[[], Objects] = dict,
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return a call's arguments, in which those for the stored ``parameters`` are made opaque."""
+    """Return a call's (args, kwargs), with the arguments for the store-only ``parameters`` made opaque."""
     for parameter in parameters:
         position = parameter.position
         if position is not None and position < len(args):
@@ -264,11 +265,12 @@ def make_arguments_opaque(
 def make_values_opaque(
     parameters: Iterable[StoredParameter], args: tuple[Any, ...], kwargs: dict[str, Any], values: list[Any]
 ) -> list[Any]:
-    """Return the ``values`` for the ``Placeholder`` arguments of a call, treated as by ``make_arguments_opaque``.
+    """Like ``make_arguments_opaque``, but for the resolved ``values`` of arguments that were passed as ObjectRefs.
 
-    A value stays open if the call also passes it for another kind of parameter, such as a key.
+    Each such argument is a ``Placeholder`` that holds an index into ``values``. A value stays open if the call also
+    passes it for a different kind of parameter, such as a key.
     """
-    # A place is the position or the name of a parameter.
+    # Keyed by both the position and the name of each parameter.
     shape_by_place: dict[object, Shape] = {}
     for parameter in parameters:
         shape_by_place[parameter.position] = shape_by_place[parameter.name] = parameter.shape
@@ -291,8 +293,8 @@ def make_values_opaque(
 class GroupTable(ClassTable):
     """A ``ClassTable`` for pickles that may contain opaque values."""
 
-    #: The class whose method gets the values. Unless it declares that it stores values, they are opened on arrival. A
-    #: handle makes them opaque for such a class if it is older than an upgrade.
+    #: The class whose method receives the values. Unless it declares store-only parameters, they are opened on arrival.
+    #: Opaque values reach such a class only from a handle that predates an upgrade.
     receiver: type = object
 
     @override
@@ -305,15 +307,15 @@ class GroupTable(ClassTable):
 
 
 def opened(value: V, object_id: int = 0) -> V:
-    """Return a stored value itself, whether or not it is opaque. ``object_id`` is as for ``OpaqueValue.open``."""
+    """Return a stored value, opening it if it is opaque. ``object_id`` is as for ``OpaqueValue.open``."""
     return cast("V", cast("OpaqueValue", value).open(object_id)) if type(value) is OpaqueValue else value
 
 
 def for_reader(container: object, value: V) -> V:
-    """Return a value of ``container`` as one of the container's methods must return it.
+    """Prepare a stored value to be returned by a method of ``container``, opening it if user code will see it.
 
-    The value stays opaque only if it goes straight to a caller: the call is to this very container, and its class is
-    not a user's subclass. In every other case user code gets the result, and sees the value itself.
+    The value stays opaque only if it goes directly to a remote caller: the call is to this container itself, and the
+    container's class is not a user's subclass.
     """
     if type(value) is not OpaqueValue:
         return value
@@ -327,7 +329,7 @@ def _answers_caller(container: object) -> bool:
 
 
 class _Payload:
-    """Pickles an opaque value so that a reader who cannot unpickle it gets a ``_NotUnpickled`` in its place."""
+    """Pickles an opaque value so that a reader that cannot unpickle it gets a ``_NotUnpickled`` instead."""
 
     def __init__(self, opaque: OpaqueValue) -> None:
         self._opaque = opaque
@@ -337,7 +339,7 @@ class _Payload:
 
 
 class _ResultPickler(ValuePickler):
-    """Pickles the value in each ``Delivery`` and the like apart from the rest, also if a replica has it open."""
+    """Pickles the payload of each record, such as a ``Delivery``, separately, even if the replica has opened it."""
 
     @override
     def reducer_override(self, obj: Any) -> Any:
@@ -360,7 +362,7 @@ def encode_result(result: Any, objects: Callable[[], Objects]) -> bytes:
 
 
 class _NotUnpickled(Closed):
-    """A value in a record that this process could not unpickle. A process that is given the record tries again."""
+    """A record's payload that this process could not unpickle. A process that receives the record tries again."""
 
     def __init__(self, opaque: OpaqueValue, reason: str) -> None:
         self._opaque = opaque
@@ -396,14 +398,14 @@ class _Opener:
         return OpaqueValue(data, parts).load(self._types.load, copies=False)
 
     def payload_of(self, data: bytes, parts: tuple[Any, ...]) -> Any:
-        """Open the value in a record, such as a ``Delivery``. If that fails, the rest of the record stays usable."""
+        """Open the payload of a record, such as a ``Delivery``. If that fails, the other fields remain usable."""
         try:
             return self.load(data, parts)
-        except (Exception, SystemExit, GeneratorExit) as error:  # A user's class must not end the process.
+        except (Exception, SystemExit, GeneratorExit) as error:  # A user's class must not exit the process.
             return _NotUnpickled(OpaqueValue(data, parts), why_unreadable(error))
 
     def _arriving(self, data: bytes, parts: tuple[Any, ...]) -> Any:
-        """Open a value outside of a record. If that fails, record why, and go on with the rest of the result."""
+        """Open a value outside a record. If that fails, record the reason and continue with the remaining result."""
         value = self.payload_of(data, parts)
         if type(value) is not _NotUnpickled:
             return value
@@ -412,9 +414,10 @@ class _Opener:
 
 
 def decode_result(data: bytes, resolve: Callable[[str, Any], Any], more_makers: Makers | None = None) -> Any:
-    """Decode a result in the caller's process, like ``decode``. Raises UnreadableValue if that fails.
+    """Decode a call's result in the caller's process, opening its opaque values. Raises UnreadableValue on failure.
 
-    ``more_makers`` replace functions that the pickle names.
+    If only some opaque values fail, the error's ``result`` holds the remainder. ``resolve`` creates the handle for each
+    replicated object, and ``more_factories`` replace functions that the pickle calls.
     """
     opener = _Opener()
     result = None
@@ -438,7 +441,7 @@ def _unreadable_result(reason: str, rest: Any) -> UnreadableValue:
     return error
 
 
-# The functions that pickles name for a value on its way. A replica and ``decode_result`` replace the first two.
+# The functions that pickles call for a value in transit. A replica and ``decode_result`` replace the first two.
 
 
 @stored("arriving")

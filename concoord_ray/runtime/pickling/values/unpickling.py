@@ -1,6 +1,7 @@
 """Unpickle what ``values`` has pickled, and let the reader choose the classes and objects that a pickle refers to.
 
-A replica chooses by ``class_resolution``, and a caller by ``caller_classes``.
+The reader supplies *factories*, which replace the functions that a pickle calls. A replica gets its factories from
+``class_resolution``, and a caller from ``caller_classes``.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from concoord_ray.runtime.safe_repr import text_of
 
 
 def import_name(module: str, name: str = "") -> Any:
-    """Import a module and return it, or its attribute with the qualified ``name``. Raises MissingCode."""
+    """Import a module and return it, or its attribute ``name``. Raises MissingCode, with advice, if that fails."""
     try:
         imported = import_module(module)
         return attrgetter(name)(imported) if name else imported
@@ -61,7 +62,7 @@ class Finder:
     """Finds the classes, functions and replicated objects that a pickle refers to, for either kind of unpickler.
 
     ``resolve`` is called with the ensemble id and the id or ``ObjectInfo`` of each replicated object in the pickle, and
-    returns the value to use for that object. ``makers`` replace functions that the pickle calls.
+    returns the value to use for that object. ``factories`` replace functions that the pickle calls.
     """
 
     def __init__(self, makers: Makers | Callable[[], Makers], resolve: Callable[[Any, Any], Any] | None) -> None:
@@ -83,7 +84,7 @@ class Finder:
         return self._resolve(*pid)
 
     def find_class(self, module: str, name: str) -> Any:
-        """Return the class or function that a pickle names, or its replacement from ``makers``."""
+        """Return the class or function that a pickle names, or its replacement from ``factories``."""
         if name == tagged.__name__ and module == tagged.__module__:
             return self._tagged
         if name == import_module.__name__ and module == import_module.__module__:
@@ -104,15 +105,15 @@ class Finder:
         return self._makers.get((code.__module__, code.__name__), code)
 
     def _handle_of(self, ensemble: str, info: Any, _mark: str) -> Any:
-        """Return the reader's handle. Code has no ``resolve``, and gets the handle that works in a method."""
+        """Return the reader's handle. Code is unpickled without ``resolve``, and gets the handle used in methods."""
         return (self._resolve or tagged("stored_handle", 1))(ensemble, info)
 
     def _class_of(self, version: tuple[Any, ...], encoded: bytes | Callable[[], bytes]) -> Any:
-        """Return the reader's class for a version. Only if it has none, unpickle the class from ``encoded``."""
+        """Return the reader's class for a version, unpickling ``encoded`` only if the reader has no such class."""
         known = self._makers[KNOWN](Version(*version))
         if known is not None:
             return known
-        pickled = encoded() if callable(encoded) else encoded  # That of an opaque value first checks Python's version.
+        pickled = encoded() if callable(encoded) else encoded  # An opaque value's callable checks the Python version.
         return Unpickler(io.BytesIO(pickled), self._makers).load()
 
 
@@ -137,9 +138,9 @@ class Unpickler(pickle.Unpickler):
         return self._finder.find_class(module, name)
 
 
-#: Key in ``Makers`` of the function that returns the class of a version, or None if there is none yet.
+#: Key in ``Factories`` of the function that returns the class for a version, or None if there is no class yet.
 KNOWN = ("", "known")
-#: Key in ``Makers`` of a function to call instead of ``import_name``.
+#: Key in ``Factories`` of a function to call instead of ``import_name``.
 IMPORTED = ("", "imported")
 
 

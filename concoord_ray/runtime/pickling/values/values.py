@@ -1,20 +1,21 @@
-"""Pickle arguments, results and classes, for a process that may have other code than this one.
+"""Pickle arguments, results and classes for a process whose code may differ from this process's.
 
 This module builds on pip's cloudpickle, and not on Ray's copy of it, which keeps its own table of classes. It adds:
 
 - Code that is **not installed** is sent by value, and so is the rest of its top-level package. An ensemble outlives its
   drivers, so it cannot import modules that only they have.
-- A class is sent with its **version** (see ``code_versions``). On a replica, ``class_resolution`` decides which class
-  to use.
+- A class is sent with its **version**, a hash of its code (see ``code_versions``). On a replica, ``class_resolution``
+  decides which class to use.
 - A function is sent with its **source lines**, for tracebacks (see ``tracebacks``).
-- This package's own classes and functions are sent by **tag** (see ``protocol.tags``).
+- This package's internal classes and functions are sent by a stable **tag**, not by name (see ``protocol.tags``).
 - A **sentinel** such as ``MISSING = object()`` is sent by name, so that ``value is MISSING`` holds in all code.
-- A **handle** is sent as the id of its object, and each reader makes its own kind of handle from that.
-  Ray's own things get stand-ins (``actor_handles``, ``ray_tasks``, ``ray_refs``).
+- A **handle** of a replicated object is sent as the object's id, from which each reader creates its kind of handle.
+  Ray's types are sent as stand-ins (``actor_handles``, ``ray_tasks``, ``ray_refs``).
 - **Arrays** are writable where they arrive, even if they were read-only in Ray's object store.
 - An **exception** is rebuilt without calling its ``__init__``, whose parameters often differ from its ``args``.
 
-``unpickling`` reads these pickles.
+``unpickling`` reads these pickles. ``CodePickler`` is also the base of the pickler for snapshots, which sets
+``_is_state``. A *reduction* is a ``__reduce__`` tuple; NotImplemented in its place selects default pickling.
 """
 
 from __future__ import annotations
@@ -98,7 +99,7 @@ _DECORATING = contextlib.ContextDecorator, contextlib.AsyncContextDecorator
 class MissingCode(ImportError):
     """A pickle refers to a module, or a name in one, that this process cannot import. ``name`` is the module.
 
-    The message is written for a replica. A caller words its own, with ``unpickling.why_unreadable``.
+    The message is written for a replica. A caller builds a different message with ``unpickling.why_unreadable``.
     """
 
     #: The module or name that could not be imported, and the reason. They are sent to callers under these names.
@@ -108,9 +109,9 @@ class MissingCode(ImportError):
 class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types
     """The base of our picklers. It sends uninstalled code by value, and refuses what cannot be replicated."""
 
-    #: Whether it pickles replicated state, and not a value for another process.
+    #: Whether it pickles replicated state, rather than a value for another process.
     _is_state = False
-    #: Whether it writes the ``__context__`` of exceptions. Python attaches that unasked, so no trial may fail at it.
+    #: Whether it writes the ``__context__`` of exceptions. Python sets that implicitly, so probes must not fail on it.
     _has_contexts = False
     #: Collects the handles and the ``ObjectRef``s that were encoded.
     referred: list[Reference] | None = None
@@ -123,7 +124,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         self._enums: dict[type, tuple[str, ...]] = {}
 
     def reducer_override(self, obj: Any) -> Any:
-        """Return how to pickle an object. Pickle calls this for all objects but those of the simplest builtin types."""
+        """Return the reduction of an object. Pickle calls this for everything but the simplest builtin types."""
         kind = type(obj)
         if kind in self._ordinary:
             return NotImplemented
@@ -169,9 +170,10 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         return partial(ray_refs.reduce_ref, referred=self.referred) if ray_refs.is_ref_of_ray(kind) else None
 
     def _reduce_exception(self, error: BaseException) -> Any:
+        """Reduce an exception, bypassing a subclass's ``__init__``. In state, also keep its cause and slots."""
         reduced: Any = error.__reduce_ex__(_PROTOCOL)
         if self._is_state and _is_plain_group(error):
-            # Its ``args`` have the very list that it was made from, which may be half-loaded, or changed since.
+            # Its ``args`` hold the original list of members, which may be half-loaded, or mutated since.
             reduced = (reduced[0], (error.args[0], list(error.exceptions)), *reduced[2:])  # type: ignore[attr-defined]
         if _needs_rebuilding(type(error)):
             cls, args, *state = reduced
@@ -211,15 +213,20 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         return self._reduce_class(obj) if is_by_value else super().reducer_override(obj)
 
     def _reduce_function(self, function: FunctionType, *, is_by_value: bool) -> Any:
+        """Return the reduction of a function, handling the cases that cloudpickle gets wrong for replicas.
+
+        These are ``ray.cancel`` and ``ray.kill``, the ``.remote`` of a Ray task, ``singledispatch`` functions, the lazy
+        annotations of Python 3.14, and closure cells that several functions share.
+        """
         if (stand_in := ray_tasks.stand_in_for(function)) is not None:
             return reduce_tagged(stand_in)
         if (task := ray_tasks.task_behind(function)) is not None:
-            is_method = function.__code__.co_argcount > 0  # So it is after ``.options()``, and pickle binds it again.
+            is_method = function.__code__.co_argcount > 0  # True after ``.options()``. Pickle then rebinds the method.
             return getattr, (ray_tasks.RemoteTask if is_method else task, "remote")
         if is_by_value and is_dispatcher(function):
             return reduce_dispatcher(function)
         if is_by_value and HAS_LAZY_ANNOTATIONS:
-            if function.__name__ == "__annotate__":  # A wrapper has copied it. Its closure has the insides of a class.
+            if function.__name__ == "__annotate__":  # Copied by a wrapper. Its closure holds a class's internals.
                 return type(None), ()
             _settle_annotations(function)
         reduced = super().reducer_override(function)
@@ -228,13 +235,17 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         return reduced
 
     def _reduce_class(self, cls: Any) -> Any:
-        """Return cloudpickle's reduction of a class or TypeVar by value, with our id and what cloudpickle omits."""
+        """Return cloudpickle's by-value reduction of a class or TypeVar, amended for the reader.
+
+        The class's version replaces cloudpickle's random id, so that the reader can recognize the class. Also add what
+        cloudpickle omits: lazy annotations, details of enum members, ``__qualname__`` and ``__slots__``.
+        """
         complete_model(cls)
         reduced = reduce_typevar(cls) if issubclass(type(cls), TypeVar) else super().reducer_override(cls)
         make, args, *second_step = reduced
         if make not in CLASS_ID_POSITION:
             return reduced
-        if second_step:  # It fills the empty class with its attributes. A TypeVar has none.
+        if second_step:  # The state that fills the empty class. A TypeVar has no such step.
             members, slots = second_step[0]
             members = _with_annotations(cls, without_additions(members))
             if has_schema(cls):
@@ -252,7 +263,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         return make, args, *second_step
 
     def _class_id(self, obj: Any, drawn: str) -> Any:
-        """Return the id to send with a class or TypeVar, instead of the random one that cloudpickle has ``drawn``."""
+        """Return the id to send with a class or TypeVar, in place of cloudpickle's ``random_id``."""
         return tuple(version_of(obj))
 
 
@@ -267,7 +278,7 @@ def _reduce_module(module: ModuleType) -> Any:
 
 
 def _reduce_text_file(file: io.TextIOWrapper) -> Any:
-    """Refuse an open file. cloudpickle would turn it into a StringIO with the file's present contents."""
+    """Refuse an open file. cloudpickle would turn it into a StringIO with the file's current contents."""
     if file in (sys.stdout, sys.stderr):  # cloudpickle would refuse an executor's streams, which have no mode.
         return getattr, (sys, "stdout" if file is sys.stdout else "stderr")
     raise TypeError("An open file cannot be replicated. Pass its path or its contents.")
@@ -279,10 +290,13 @@ def is_generator_manager(kind: type) -> bool:
 
 
 def _reduce_manager(manager: Any) -> Any:
-    """Reduce a ``@contextmanager`` that was not entered, as in a decorator, to the call that makes its generator."""
+    """Reduce a ``@contextmanager`` object that has not been entered, as when it is used as a decorator.
+
+    Its generator cannot be pickled, so omit it. Unpickling recreates the generator by calling the function again.
+    """
     attributes = dict(vars(manager))
     is_native = type(attributes.pop("gen", None)) in (GeneratorType, AsyncGeneratorType)
-    function = attributes.get("func")  # To enter it deletes this.
+    function = attributes.get("func")  # Entering the context manager deletes this attribute.
     if not is_native or not (inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)):
         return NotImplemented
     return vars(copyreg)["__newobj__"], (type(manager),), attributes, None, None, _fill_manager
@@ -303,7 +317,7 @@ def _reduce_proxy(proxy: Any) -> Any:
 
 
 def _reduce_generator(generator: Any) -> Any:
-    """Reduce a shared random generator to its place, and leave any other to its own pickling."""
+    """Reduce a shared random generator to its location. Any other generator is pickled normally."""
     place = random_generators.place_of(generator)
     return NotImplemented if place is None else (resolve_name, (place,))
 
@@ -347,7 +361,7 @@ def _settle_annotations(function: FunctionType) -> None:
 
 
 def _with_annotations(cls: type, members: dict[str, Any]) -> dict[str, Any]:
-    """Return the attributes to pickle for a class. cloudpickle would leave out annotations that nobody has read."""
+    """Return the attributes to pickle for a class, adding unevaluated lazy annotations, which cloudpickle omits."""
     if not HAS_LAZY_ANNOTATIONS:
         return members
     others = {name: member for name, member in members.items() if name not in OF_ANNOTATIONS}
@@ -369,15 +383,16 @@ class DescribedObjects(dict[int, tuple[str, Any]]):
 class _ClassPickler(CodePickler):
     """Pickles a value for another process. Unlike ``ValuePickler``, it uses no cached pickles of classes."""
 
-    #: The object that was pickled last. After an error it is the one at fault.
+    #: The most recently pickled object. After an error, this is the culprit.
     last: Any = None
-    #: Otherwise it takes a lock only as a class attribute.
+    #: Whether to accept every ``threading`` lock. By default, a lock is accepted only as a class attribute.
     takes_any_lock = False
-    #: Returns the replicated objects that may be in the value. The reader gets handles of them.
+    #: Returns the replicated objects that may be in the value. The reader gets handles to them.
     objects: Callable[[], Objects] = dict
 
     @override
     def reducer_override(self, obj: Any) -> Any:
+        """Reduce an object for sending: a handle becomes its id, and an allowed lock becomes a new, unheld lock."""
         self.last = obj
         if identity(obj) in self._objects:
             ensemble, info = self._objects[identity(obj)]
@@ -430,7 +445,7 @@ class _ClassPickler(CodePickler):
 
     @override
     def _sentinel_name(self, sentinel: object) -> str | None:
-        """Return the name that a sentinel has arrived with, or else that of a variable which holds it."""
+        """Return the name that a sentinel was received with, or else the name of a variable that holds it."""
         if received_name := super()._sentinel_name(sentinel):
             return received_name
         for prefix, namespace in self._namespaces.items():
@@ -445,7 +460,7 @@ class _ClassPickler(CodePickler):
         return self.objects()
 
     def persistent_id(self, obj: Any) -> bytearray | None:
-        """Write a read-only array's memory as a writable copy. Pickle asks for each object."""
+        """Write a read-only array's memory as a writable copy. Pickle calls this hook for every object."""
         if type(obj) is pickle.PickleBuffer and memoryview(obj).readonly:  # An array from Ray's object store.
             return bytearray(obj.raw())
         return None
@@ -464,7 +479,8 @@ class ValuePickler(_ClassPickler):
 
     @override
     def _reduce_code(self, obj: Any) -> Any:
-        if obj is tagged:  # These two cases only save the time to find out that our own code is not sent by value.
+        """Reduce a by-value class to its version and cached pickle, which the reader skips if it has the class."""
+        if obj is tagged:  # These two cases are only a fast path for internal code, which is never sent by value.
             return NotImplemented
         if (by_tag := reduce_tagged(obj)) is not None and tagged(*by_tag[1]) is obj:
             return by_tag
@@ -504,7 +520,7 @@ SENT_WITH_CLASS = (
 
 
 def encode_class(cls: type) -> bytes:
-    """Pickle a class as it is now, with all classes that it uses.
+    """Pickle the current state of a class, with all classes that it uses, and cache the pickle.
 
     Raises TypeError if the class uses something that cannot be pickled. The error names that attribute or global.
     """
@@ -526,10 +542,10 @@ def encode_class(cls: type) -> bytes:
 
 
 def _fault_besides_locks(cls: type) -> tuple[Any, Exception] | None:
-    """Return a value of a class that cannot be pickled and is no lock, with its error; None if there is none.
+    """Return (value, error) for an unpicklable value in a class, ignoring locks, or None if there is no such value.
 
-    A lock may be kept in an attribute. So an error that blamed the lock of a console would mislead, if the console
-    could not be kept there either.
+    This picks the culprit for an error message. A lock is allowed in an attribute, so blaming the lock inside a logging
+    console, say, would mislead if the console could not be stored in an attribute either.
     """
     pickler = _ClassPickler(io.BytesIO())
     pickler.takes_any_lock = True
@@ -542,13 +558,13 @@ def _fault_besides_locks(cls: type) -> tuple[Any, Exception] | None:
 
 @stored("class_of")
 def _class_of(version: tuple[Any, ...], encoded: bytes) -> type:
-    """Stand for a class in a pickle. ``unpickling.Finder`` replaces this function."""
+    """A placeholder for a class in a pickle. ``unpickling.Finder`` replaces this function."""
     raise pickle.UnpicklingError(f"{version[1]} is to be found by an ``Unpickler``, which knows other classes")
 
 
 @stored("handle_of")
 def _handle_of(ensemble: str, info: Any, _mark: str) -> Any:
-    """Stand for a handle, by its ``ObjectInfo`` or only by its target. ``unpickling.Finder`` replaces this function."""
+    """A placeholder for a handle, given its ``ObjectInfo`` or just its target. ``unpickling.Finder`` replaces it."""
     raise pickle.UnpicklingError(f"a handle of {info} in {ensemble} is made by an ``Unpickler``")
 
 
@@ -574,7 +590,7 @@ class _NotBuiltin(Exception):
 
 
 class _BuiltinPickler(pickle.Pickler):
-    """Pickles numbers, texts and builtin containers of these without running Python code, and refuses all else."""
+    """Pickles numbers, strings and builtin containers of these without running Python code, and refuses all else."""
 
     def reducer_override(self, _: Any) -> NoReturn:
         raise _NotBuiltin
@@ -597,7 +613,7 @@ class _TagPickler(pickle.Pickler):
 
 
 def encode_own(record: Any) -> bytes:
-    """Pickle one of this package's own records, which contains nothing of a user's."""
+    """Pickle an internal record of this package, which contains no user values."""
     buffer = io.BytesIO()
     _TagPickler(buffer, _PROTOCOL).dump(record)
     return buffer.getvalue()
@@ -614,7 +630,7 @@ _FOR_FULL_PICKLER = Reference, Closed, ray_refs.ReplicatedRef, actor_handles.Own
 class _QuickPickler(pickle.Pickler):
     """Pickles as a given ``ValuePickler`` would, but refuses handles, refs and read-only arrays.
 
-    So it needs no ``persistent_id``, which would run Python code for every number and every text.
+    It therefore needs no ``persistent_id``, which would run Python code for every number and string.
     """
 
     def __init__(self, file: io.BytesIO, full: ValuePickler) -> None:
@@ -634,7 +650,7 @@ class _QuickPickler(pickle.Pickler):
 
 
 def _require_writable(buffer: pickle.PickleBuffer) -> bool:
-    """Refuse read-only memory. The result tells pickle to write any other into its output."""
+    """Refuse a read-only buffer. For a writable buffer, return True so that pickle writes it in-band."""
     if memoryview(buffer).readonly:
         raise _NeedsFullPickler
     return True
@@ -648,7 +664,8 @@ def encode(
 ) -> bytes:
     """Pickle a value, and append the handles in it to ``referred``. Raises whatever pickling the value raises.
 
-    ``objects`` returns the replicated objects that the value may contain. The reader gets handles of them.
+    ``objects`` returns the replicated objects that the value may contain. The reader gets handles to them. Picklers are
+    tried from fastest to most general, and each bails out on a value that it cannot handle.
     """
     if _is_plain(value):
         return pickle.dumps(value, _PROTOCOL)
@@ -658,7 +675,7 @@ def encode(
     pickler = pickler_class(buffer)
     pickler.referred = referred
     pickler.objects = objects
-    with contextlib.suppress(_NeedsFullPickler, RecursionError):  # The full one says that the value is too deep.
+    with contextlib.suppress(_NeedsFullPickler, RecursionError):  # The full pickler reports excessive nesting.
         _QuickPickler(buffer, pickler).dump(value)
         return buffer.getvalue()
     buffer.seek(0)
@@ -673,7 +690,7 @@ def builtin_base(cls: type[BaseException]) -> Any:
 
 
 def _is_plain_group(error: BaseException) -> bool:
-    """Return whether this is one of Python's own exception groups, and was made from a list."""
+    """Return whether this is a builtin exception group that was created from a list."""
     kind = type(error)
     is_group = kind.__module__ == "builtins" and kind.__name__.endswith("ExceptionGroup")
     return is_group and list(map(type, error.args)) == [str, list]
@@ -689,7 +706,7 @@ def _needs_rebuilding(cls: type[BaseException]) -> bool:
 
 @stored("rebuild_error")
 def rebuild_error(cls: type[BaseException], args: tuple[Any, ...]) -> BaseException:
-    """Create an exception without calling its class's own ``__init__``."""
+    """Create an exception without calling the ``__init__`` of any non-builtin class."""
     builtin = builtin_base(cls)
     try:
         error: BaseException = builtin.__new__(cls, *args)
