@@ -128,6 +128,7 @@ _MODULES |= {"takes": "runtime.methods", "gives_back": "runtime.methods"}
 
 
 def __getattr__(name: str) -> Any:
+    """Import a public name on first use, and cache it in this module."""
     if name == "__version__":
         return import_module(f"{__name__}.protocol.version_compatibility").RELEASE
     if name == "testing":
@@ -136,7 +137,7 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     public = getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
     if _MODULES[name].startswith("api.") and type(public) is FunctionType:
-        public.__module__ = __name__  # Pickles then name it in a way that every release can read, wherever it moves.
+        public.__module__ = __name__  # Pickles then use the public path, which is the same in every release.
     globals()[name] = public
     return public
 

@@ -59,6 +59,6 @@ else:
     DBarrier = objects.Barrier
     DCountDownLatch = objects.CountDownLatch
 
-#: With this, Python takes the module for a package, as ``threadingobject.dsemaphore`` needs.
+#: This makes Python treat the module as a package, as ``threadingobject.dsemaphore`` needs.
 __path__: list[str] = []
 name_modules_by_class(__name__)

@@ -1,11 +1,11 @@
 """The functions and classes that users call. ``concoord_ray`` exports them.
 
-- ``objects``: the life of an object, from ``@replicated`` to ``delete``. ``shipped`` decorates our own classes.
-- ``class_checks``: what the decorator finds in the code of a class.
+- ``objects``: an object's lifecycle, from ``@replicated`` to ``delete``. ``shipped`` decorates the built-in classes.
+- ``class_checks``: the decorator's static analysis of a class.
 - ``ensembles``: ``init``, ``status``, resizing and ``shutdown``.
-- ``operations``: what an operator does to a running ensemble, such as ``ps`` and ``restart``.
+- ``operations``: operator commands for a running ensemble, such as ``ps`` and ``restart``.
 - ``saved_state``: ``backup``, ``recover`` and ``restore``.
-- ``durable_map``: its replicated class uses only what a user's can. Its caller's side also uses private parts.
+- ``durable_map``: resumable batch jobs. Its replicated class uses only the public API, unlike its client side.
 
-A process that only calls objects imports none of this. Its handles are those of ``on_ray.caller.handle``.
+A process that only calls objects imports none of this: its handles come from ``on_ray.caller.handle``.
 """

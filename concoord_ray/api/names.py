@@ -1,4 +1,4 @@
-"""Check the names of ensembles, namespaces and objects, and find the name of the default ensemble."""
+"""Validate the names of ensembles, namespaces and objects, and resolve the name of the default ensemble."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ def or_default(name: str | None = None) -> str:
     """Return ``name``, or the name of the default ensemble if ``name`` is None."""
     if name is not None:
         return name
-    # A worker does not see the environment that a test has set in its driver, so the fixtures also tell the GCS.
+    # Workers do not see the variables that a test sets in its driver, so the fixtures also store the name in the GCS.
     asks_gcs = is_worker() and not is_forked() and _may_be_in_test()
     test_ensemble = _find_job_default() if asks_gcs else None
     return test_ensemble or os.environ.get(variable_of("ensemble")) or "default"
 
 
 def ensemble_or_name(ensemble: str | None, name: str | None) -> str:
-    """Return the ensemble that a function was given as ``ensemble=``, or as ``name=``, the spelling before 1.0."""
+    """Return the ensemble name from a function's ``ensemble=`` argument, or from its pre-1.0 alias ``name=``."""
     if ensemble is not None and name is not None:
         raise TypeError(f"ensemble={ensemble!r} and name={name!r} both name the ensemble. Give only ensemble=.")
     return or_default(name if ensemble is None else ensemble)
@@ -42,7 +42,7 @@ def _find_job_default() -> str | None:
 
 @functools.cache
 def _may_be_in_test() -> bool:
-    """Return whether this worker may run a test's tasks. The cache spares all others a question to the GCS per call."""
+    """Return whether this worker may be running a test's tasks. Cached, to avoid a GCS request on every call."""
     return "PYTEST_VERSION" in os.environ or _find_job_default() is not None
 
 

@@ -1,4 +1,9 @@
-"""The callers' part in outgoing calls: start dispatchers with this job's environment, and word the status."""
+"""Client-side support for *outgoing calls*: the Ray tasks and actor calls that replicated methods submit.
+
+Replicas cannot call Ray themselves. A *dispatcher* actor, one per Ray job, submits the calls with that job's
+environment and *files* (its ``working_dir`` and ``py_modules``). An object is assigned to the job that created it,
+until another job *claims* its future calls. After a rollback, an object's calls are *held* until ``resume``.
+"""
 
 from __future__ import annotations
 
@@ -26,16 +31,16 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: The status does not wait longer for the leader's summary.
+#: How long ``status`` waits for the leader's summary.
 _STATUS_TIMEOUT_S = 2.0
-#: The status warns from this many dispatchers of ended jobs on. They take a gigabyte.
+#: ``status`` warns once this many dispatchers belong to finished jobs. Together they use about a gigabyte.
 _MANY_DISPATCHERS = 20
 
 _is_shell = ContextVar("is_shell", default=False)
 
 
 def own_environment() -> JobEnvironment | None:
-    """Return the environment that this process gives to a dispatcher. None if it starts none."""
+    """Return the job environment for the dispatchers that this process starts, or None if it cannot start any."""
     return _environment_of(job, worker_id()) if stand_in() is None and (job := own_job()) else None
 
 
@@ -45,9 +50,9 @@ def _environment_of(_job: str, _worker_id: bytes) -> JobEnvironment:
 
 
 def enlist(connection: EnsembleConnection, object_id: int, *, may_exist: bool) -> None:
-    """See to it that an object which may call Ray has a dispatcher. If it waits for files, give it this job's.
+    """Register an object that may call Ray, and start its dispatcher. If it is waiting for files, claim it.
 
-    That cannot wait for the first call: this job may have ended by then, and Ray would have deleted its files.
+    This must not be deferred to the object's first call: by then this job may have ended, and Ray deleted its files.
     """
     with suppress(NoSuchObject):
         job = connection.client.call(Enlist(object_id))
@@ -58,15 +63,15 @@ def enlist(connection: EnsembleConnection, object_id: int, *, may_exist: bool) -
 
 
 def claim_calls(connection: EnsembleConnection, object_id: int, grounds: Grounds) -> str:
-    """Ask for an object's later calls. Return the job that has them then, or "" if the claim is not granted."""
+    """Claim an object's future calls for this job. Return the job now assigned, or "" if the claim is refused."""
     command = _prepare_claim(connection, object_id, grounds)
     return "" if command is None else str(connection.client.call(command))
 
 
 def _prepare_claim(connection: EnsembleConnection, object_id: int, grounds: Grounds) -> ClaimCalls | None:
-    """If the ensemble would grant a claim, start the dispatcher for it, and return its command.
+    """Dry-run a claim, start the dispatcher that it needs, and return the real command. Return None if it is refused.
 
-    The dispatcher comes first, since readers of refs look for it, and it keeps the files if this process dies.
+    The dispatcher must exist first: readers of refs look it up, and it keeps the files alive if this process dies.
     """
     environment = own_environment()
     if environment is None:
@@ -82,9 +87,10 @@ def _prepare_claim(connection: EnsembleConnection, object_id: int, grounds: Grou
 
 @contextmanager
 def moving_calls(shards: Sequence[Handle[Any]], *, may_call_ray: bool, force: bool) -> Iterator[ClaimCalls | None]:
-    """Yield the ``Upgrade.claim`` for an upgrade within the block. Afterwards, warn if the calls have not moved.
+    """Wrap an upgrade so that it moves the object's outgoing calls to this job. Yield the ``Upgrade.claim`` to send.
 
-    ``shards`` has the handle of an object, or those of a family's shards. ``may_call_ray`` is about the new class.
+    On exit, start the dispatchers, and warn if the calls still run in another environment. ``shards`` holds one
+    object's handle, or the handles of a family's shards. ``may_call_ray`` describes the new class.
     """
     environment = own_environment()
     may_claim = environment is not None and (environment.has_files or not _is_shell.get())
@@ -93,11 +99,11 @@ def moving_calls(shards: Sequence[Handle[Any]], *, may_call_ray: bool, force: bo
         connection = shard.concoord_connection()
         object_id = shard.concoord_info().object_id
         try:
-            if may_call_ray:  # The old class may not have, and ``migrate`` may start a task that does so at once.
+            if may_call_ray:  # The old class may be unregistered, and ``migrate`` may start a task that calls Ray.
                 connection.client.call(Enlist(object_id))
             claim = _prepare_claim(connection, object_id, Grounds.FORCED_UPGRADE if force else Grounds.UPGRADE) or claim
         except ConcoordError:
-            if len(shards) == 1:  # Otherwise the upgrade reports this, and goes on with the shards that it can reach.
+            if len(shards) == 1:  # Otherwise the upgrade reports the error, and continues with the reachable shards.
                 raise
     yield claim
     for shard in shards if may_call_ray else ():
@@ -123,7 +129,7 @@ def _warn_of_other_environment(handle: Handle[Any], job: str, own: JobEnvironmen
 
 @contextmanager
 def as_shell() -> Iterator[None]:
-    """Mark the upgrades of the ``concoord`` command, whose job takes over an object's calls only if it has files."""
+    """Mark upgrades in this block as made by the CLI, whose job claims an object's calls only if it has files."""
     token = _is_shell.set(True)
     try:
         yield
@@ -132,14 +138,14 @@ def as_shell() -> Iterator[None]:
 
 
 def start_missing_dispatchers(connection: EnsembleConnection) -> OutgoingSummary:
-    """Start the dispatchers that the state needs and this cluster lacks. Return the state's summary."""
+    """Start the dispatchers that the objects need and that this cluster lacks. Return the leader's summary."""
     summary = read_summary(connection)
     _start(connection, summary.jobs)
     return summary
 
 
 def adopt_calls(name: str) -> None:
-    """Give this job's environment to the tasks of an ensemble that it has just started."""
+    """Record this job as the one that started an ensemble, and start the dispatchers that restored objects need."""
     run = gcs.find_record(name).run
     if run is None or not run.has_members:
         return
@@ -149,13 +155,13 @@ def adopt_calls(name: str) -> None:
 
 
 def warn_if_held(summary: OutgoingSummary) -> None:
-    """Log which objects wait for ``resume``, if any do."""
+    """Log the objects whose outgoing calls are held until ``resume``, if any."""
     if summary.held:
         logger.warning("%s", _held_text(summary))
 
 
 def _start(connection: EnsembleConnection, jobs: list[str]) -> None:
-    if jobs and stand_in() is None and own_job():  # A forked child leaves it to the reconciler.
+    if jobs and stand_in() is None and own_job():  # A forked child leaves this to the reconciler.
         in_cluster(dispatchers.start_dispatchers, connection.plan, jobs)
 
 
@@ -166,7 +172,7 @@ def read_summary(connection: EnsembleConnection, timeout_s: float | None = None,
 
 
 def outgoing_notes(plan: Plan, *, has_unserved_jobs: bool) -> list[str]:
-    """Return the notes for the status of an ensemble that has a leader. It is asked only if there may be some."""
+    """Return the status notices about outgoing calls and stored refs. Skip the leader query if there can be none."""
     cluster = cluster_of(own_job()) if plan.config.archive else ""
     if not cluster and not has_unserved_jobs and not dispatchers.jobs_with_dispatchers(plan):
         return []
@@ -195,7 +201,7 @@ def outgoing_notes(plan: Plan, *, has_unserved_jobs: bool) -> list[str]:
 
 
 def dispatcher_warnings(plan: Plan) -> tuple[str, ...]:
-    """Return a warning if many jobs have ended, and have each left a dispatcher."""
+    """Return a warning if many finished Ray jobs have each left a dispatcher running, which wastes memory."""
     jobs = dispatchers.jobs_with_dispatchers(plan)
     if len(jobs) < _MANY_DISPATCHERS or len(ended := dispatchers.find_ended(jobs)) < _MANY_DISPATCHERS:
         return ()

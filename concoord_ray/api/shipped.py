@@ -1,4 +1,4 @@
-"""The package's own classes, decorated with ``@replicated`` (``concoord.Lock`` and so on), and ``MultiLock``."""
+"""The built-in classes (``concoord.Lock`` and so on), decorated with ``@replicated``, and ``MultiLock``."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ class MultiLock(ContextManager):
         for handle in handles:
             if not hasattr(handle, "acquire_all"):
                 raise TypeError(f"MultiLock takes handles of Locks and RLocks, and names, not {handle!r}")
-        #: Every call goes to the first lock, and has the others as an argument.
+        #: Every call is sent to the first lock, with the other locks as an argument.
         self._first: Any = handles[0]
         self._others: list[Any] = handles[1:]
         if type(self._first) is StoredHandle:
@@ -171,7 +171,7 @@ class MultiLock(ContextManager):
         return taking._replace(objects=[lock.concoord_info() for lock in (first, *self._others)])
 
     def _release_each(self, token: int) -> None:
-        """Start to release each lock that still has this token. The others refuse, and nobody needs to know."""
+        """Release each lock that still has this token, without waiting. The other locks' errors are ignored."""
         with contextlib.suppress(NoSuchObject):  # The whole ensemble is gone.
             for lock in (self._first, *self._others):
                 client, make = lock.concoord_caller()
@@ -179,7 +179,7 @@ class MultiLock(ContextManager):
 
 
 class _MultiLockInMethod(MultiLock):
-    """A ``MultiLock`` that a replicated method has made or received."""
+    """A ``MultiLock`` that was created in, or passed to, a replicated method."""
 
     @property
     def _block(self) -> StoredBlock:

@@ -22,7 +22,7 @@ from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime.brief_repr import attributes_of, has_repr
 from concoord_ray.runtime.pickling.values.exceptions import RemoteTraceback
 
-#: Results are printed in this spelling, so users type it. As a string, "False" would switch a flag on.
+#: Results are printed in Python's spelling, so users type it too. As a string, "False" would be truthy.
 _PYTHON_CONSTANTS = {"True": True, "False": False, "None": None}
 
 
@@ -52,7 +52,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 
 
 def _call(options: argparse.Namespace) -> int:
-    """Make the call. Return 1 if the method raises."""
+    """Call the method and print its result. If the method raises, print the remote traceback and return 1."""
     args, kwargs = parse_arguments(options.arguments)
     connect(options.address)
     method = _method_of(find_handle(options), options.method)
@@ -60,9 +60,9 @@ def _call(options: argparse.Namespace) -> int:
         result = method(*args, **kwargs)
     except Exception as error:
         cause = error.__cause__
-        if isinstance(error, OutcomeUnknown) and cause is not None:  # It may be the error of the method's own call.
+        if isinstance(error, OutcomeUnknown) and cause is not None:  # It may wrap the error of a nested call.
             cause = cause.__cause__ or cause
-        if not isinstance(cause, RemoteTraceback):  # The method has not raised this.
+        if not isinstance(cause, RemoteTraceback):  # The error did not come from the method.
             raise
         print(printable(cause.text.rstrip(), "\n\t"), file=sys.stderr)
         return 1
@@ -70,13 +70,13 @@ def _call(options: argparse.Namespace) -> int:
         print(_as_json(result), file=options.results, flush=True)
     elif result is not None:
         text = _as_text(result)
-        # A pipe gets a string as it is. A terminal would obey the control characters in it.
+        # A pipe gets the raw string. A terminal would interpret its control characters, so escape them.
         print(printable(text, "\n\t") if options.results.isatty() else text, file=options.results, flush=True)
     return 0
 
 
 def parse_arguments(texts: Sequence[str]) -> tuple[list[Any], dict[str, Any]]:
-    """Return the positional and the keyword arguments that these words stand for. Raises ConfigurationError."""
+    """Parse command-line words into (args, kwargs). ``KEY=VALUE`` is a keyword. Raises ConfigurationError."""
     args = []
     kwargs: dict[str, Any] = {}
     for text in texts:
@@ -91,13 +91,13 @@ def parse_arguments(texts: Sequence[str]) -> tuple[list[Any], dict[str, Any]]:
 
 
 def _parse_value(text: str) -> Any:
-    """Return the value of a JSON text, or else the text itself. Raises ConfigurationError if in doubt."""
+    """Parse one argument as JSON, falling back to a string. Raises ConfigurationError if it is ambiguous."""
     if text in _PYTHON_CONSTANTS:
         return _PYTHON_CONSTANTS[text]
     try:
         value = json.loads(text, parse_constant=_refuse_constant)
     except ValueError as error:
-        # The shell has probably removed quotes. Storing the rest as a string would go unnoticed.
+        # The shell has probably removed quotes. Storing the remainder as a string would go unnoticed.
         if text.startswith(("{", "[", '"')):
             raise ConfigurationError(
                 f"The argument {text!r} begins like JSON, but is not: {error}. Put JSON into single quotes, as in "
@@ -121,11 +121,11 @@ def _how_to_write(number: float) -> str:
 
 
 def _refuse_constant(word: str) -> NoReturn:
-    raise ValueError(f"JSON has no {word}")  # Python's parser would take "NaN" and "Infinity" for numbers.
+    raise ValueError(f"JSON has no {word}")  # Python's parser would accept "NaN" and "Infinity" as numbers.
 
 
 def _method_of(handle: Handle[Any], name: str) -> Method[..., Any]:
-    """Return the method with this name. Raises ConfigurationError unless a shell can call it."""
+    """Return a handle's method by name. Raises ConfigurationError if it cannot be called from the command line."""
     info = handle.concoord_info()
     if info.is_family:
         raise ConfigurationError(f"{info.name!r} is a family. Name one of its keys, as in '{info.name}[17]'.")
@@ -139,7 +139,7 @@ def _method_of(handle: Handle[Any], name: str) -> Method[..., Any]:
 
 
 def _as_text(result: Any) -> str:
-    """Return a string as it is, and any other result as Python writes it."""
+    """Return a string result unchanged, and any other result pretty-printed."""
     if isinstance(result, str):
         return result
     if not has_repr(result):
@@ -158,15 +158,15 @@ def _as_json(result: Any) -> str:
 
 
 def _as_plain(value: Any) -> Any:
-    """Return what stands in JSON for a value of a type that JSON lacks: a list, its attributes, or else its repr."""
+    """Convert a value that JSON cannot encode to a list, dict or string. This is the ``enc_hook`` for ``--json``."""
     kind = type(value)
     if hasattr(kind, "tolist"):  # An array, or one of NumPy's numbers.
         return value.tolist()
-    if hasattr(kind, "model_dump"):  # A model of pydantic.
+    if hasattr(kind, "model_dump"):  # A pydantic model.
         return value.model_dump()
-    if hasattr(kind, "to_dict"):  # A table of pandas, whose repr leaves out rows.
+    if hasattr(kind, "to_dict"):  # A pandas table, whose repr omits rows.
         return value.to_dict()
-    if hasattr(kind, "isoformat"):  # A time of pandas. msgspec knows those of ``datetime``, but no subclasses.
+    if hasattr(kind, "isoformat"):  # A pandas time. msgspec encodes the ``datetime`` classes, but not subclasses.
         return value.isoformat()
     if isinstance(value, deque):
         return list(value)

@@ -21,9 +21,9 @@ from concoord_ray.storage.archive.ownership import DesiredState
 
 _DEFAULTS = Config()
 _POLL_INTERVAL_S = 0.5
-#: A wait for nodes can last an hour, so it reads their disks less often than it counts them.
+#: Waiting for nodes can take an hour, so their disks are scanned less often than the nodes are counted.
 _SCAN_INTERVAL_S = 5.0
-#: How long ``init`` lets members catch up, before it warns of those that are missing.
+#: How long ``init`` waits for members to catch up before it warns about missing members.
 _SETTLING_S = 15.0
 
 
@@ -88,10 +88,10 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 
 
 def _init(options: argparse.Namespace) -> int:
-    """Start the ensemble, and print its settings."""
+    """Optionally wait for nodes, start or attach to the ensemble, and print its settings and any warnings."""
     given = {name: value for name, value in vars(options).items() if name in Config.__struct_fields__}
     for name, text in given.items():
-        if isinstance(text, str) and name != "storage":  # Through Ray Client, only the cluster can complete a path.
+        if isinstance(text, str) and name != "storage":  # With Ray Client, only the cluster can resolve a path.
             given[name] = parse(name, text, f"--{name.replace('_', '-')}")
     config = config_of(**with_environment(given))  # Report impossible settings before waiting for nodes.
     if not options.timeout > 0:
@@ -101,7 +101,7 @@ def _init(options: argparse.Namespace) -> int:
     has_all_nodes = not options.wait_for_nodes or _wait_for_nodes(options.name, options.wait_for_nodes, config, until_s)
     left_s = max(1.0, until_s - time.monotonic())
     desired = DesiredState.OWN if options.take_over else None
-    # The nodes whose data have ended the wait early may leave again, and the start would then find nothing.
+    # If saved data ended the wait early, require that state: its nodes may leave, and the start would find nothing.
     started = ensemble.start_or_attach(options.name, given, {}, left_s, desired, needs_state=not has_all_nodes)
     print(f"Ensemble {started.name!r} runs: {_settings_as_text(started.config)}.")
     until_s = min(until_s, time.monotonic() + _SETTLING_S)
@@ -120,9 +120,10 @@ def _settings_as_text(config: Config) -> str:
 
 
 def _wait_for_nodes(name: str, wanted: int, config: Config, until_s: float) -> bool:
-    """Wait until so many nodes fit the label selector, and print their number. Errors for the ensemble show it too.
+    """Wait until ``wanted`` nodes match the label selector. Raises ConfigurationError at the deadline ``until_s``.
 
-    Return whether all have joined. Fewer suffice if the saved ensemble can continue from their disks.
+    Return True once all have joined, or False early if the joined nodes' disks suffice to resume the saved ensemble.
+    Progress is printed, and published in the GCS so that other processes' errors about the ensemble can show it.
     """
     n_printed = -1
     scan_at_s = time.monotonic()
@@ -130,7 +131,7 @@ def _wait_for_nodes(name: str, wanted: int, config: Config, until_s: float) -> b
         while True:
             nodes = [node.id for node in find_nodes().values() if not config.label_selector or node.fits(config)]
             n_joined = len(nodes)
-            if n_joined >= wanted > 1:  # A restarted Ray may list nodes that are gone, so count those that answer.
+            if n_joined >= wanted > 1:  # A restarted Ray may list dead nodes, so count only the nodes that respond.
                 n_joined = count_nodes(nodes)
             if n_joined >= wanted:
                 return True

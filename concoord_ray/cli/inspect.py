@@ -1,4 +1,4 @@
-"""``concoord inspect``: show one object."""
+"""``concoord inspect``: show one replicated object, or a family (a set of objects that are addressed by key)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.protocol.reports import MOST_BYTES, ObjectReport
 from concoord_ray.runtime.pickling.digests.constructor_arguments import is_field
 
-#: The text shows so many characters of an object's repr, and of a key. ``--json`` has more.
+#: The maximum characters shown of an object's repr, and of a key. ``--json`` shows more.
 _REPR_CHARACTERS = 300
 _NAME_CHARACTERS = 50
 
@@ -52,7 +52,7 @@ def _inspect(options: argparse.Namespace) -> int:
 
 
 def report_on(target: str | int, name: str, limit: int) -> ObjectReport:
-    """Return the report on an object. A family, and an object that is too large to measure, have their last size."""
+    """Return an object's report. A family, or an object too large to measure, gets its size in the last snapshot."""
     report = inspection.inspect(target, ensemble=name, limit=limit)
     is_too_large = report.size_bytes is None
     if not (is_too_large or report.info.is_family):
@@ -92,7 +92,7 @@ def report_as_plain(report: ObjectReport) -> dict[str, Any]:
 
 
 def report_as_text(report: ObjectReport) -> str:
-    """Return the report as text."""
+    """Format a report for the terminal: holders, waiters and deadlocks first, then class, size, state and errors."""
     info = report.info
     kinds = {name: _kind(flags) for name, flags in sorted(info.methods.items())}
     methods = [f"{name} ({kind})" if kind else name for name, kind in kinds.items()]

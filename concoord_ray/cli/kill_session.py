@@ -1,4 +1,4 @@
-"""``concoord kill-session``: take from a process what it holds, as if it had died."""
+"""``concoord kill-session``: end a process's session and revoke its locks and other grants, as if it had died."""
 
 from __future__ import annotations
 

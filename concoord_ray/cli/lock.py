@@ -1,4 +1,4 @@
-"""``concoord lock``: run a program while this process holds a lock, or a permit of a semaphore."""
+"""``concoord lock``: run a program while holding a replicated lock or a semaphore permit, like ``flock(1)``."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from concoord_ray.errors import (
 from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.on_ray.caller.ray_connection import connect
 
-#: The variable in which the program gets its fencing token.
+#: The environment variable in which the program gets its fencing token.
 TOKEN_VARIABLE = "CONCOORD_FENCING_TOKEN"
 _USAGE = "concoord lock [options] OBJECT -- COMMAND [ARG ...]"
 
@@ -52,7 +52,10 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 
 
 def _lock(options: argparse.Namespace) -> int:
-    """Run the program under the lock, and return its exit code."""
+    """Acquire the lock, run the program, release the lock, and return the program's exit code.
+
+    Return ``EX_TEMPFAIL`` if the lock is not free in time. If the lock is lost, stop the program and raise GrantLost.
+    """
     if options.misplaced or not options.program:
         raise ConfigurationError(f"Write the program after two dashes: {_USAGE}")
     if shutil.which(options.program[0]) is None:
@@ -62,7 +65,7 @@ def _lock(options: argparse.Namespace) -> int:
     descriptors = inherited_descriptors()
     connect(options.address)
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # Ray's handler would print a stack.
-    # 'concoord ps' shows the name. It has none of the program's arguments, which may be secret.
+    # 'concoord ps' shows this name, so it omits the program's arguments, which may be secret.
     grant = _find_or_create(options).holding(options.timeout, name=PurePath(options.program[0]).name)
     if not grant.acquire():
         print(
@@ -71,7 +74,7 @@ def _lock(options: argparse.Namespace) -> int:
             file=sys.stderr,
         )
         return os.EX_TEMPFAIL
-    if (token := getattr(grant, "token", None)) is not None:  # A semaphore has none.
+    if (token := getattr(grant, "token", None)) is not None:  # A semaphore has no fencing token.
         environment[TOKEN_VARIABLE] = str(token)
     losses: queue.SimpleQueue[str] = queue.SimpleQueue()
     threading.Thread(target=_await_loss, args=(grant, losses), name="concoord-lost", daemon=True).start()
@@ -86,12 +89,13 @@ def _lock(options: argparse.Namespace) -> int:
 
 
 def _find_or_create(options: argparse.Namespace) -> Any:
-    """Return the handle of the lock or semaphore. Raises ConfigurationError if the object is of another kind."""
+    """Return the lock or semaphore, creating it if needed. Raises ConfigurationError for another kind of object."""
     existing_plan(options.name)
     try:
         handle = find_handle(options)
     except NoSuchObject:
-        # Nobody can choose an id. A lock that is named like a key would not exclude those who use the family later.
+        # Never create '#ID' or 'FAMILY[KEY]'. Ids are assigned by the ensemble, and a standalone lock named like a key
+        # would not exclude later users of that family (a set of objects addressed by key).
         if options.object.startswith("#") or options.object.endswith("]"):
             raise
         handle = _create(options)
@@ -100,7 +104,7 @@ def _find_or_create(options: argparse.Namespace) -> Any:
         raise ConfigurationError(f"{info.name!r} is a family. Name one of its keys, as in '{info.name}[17]'.")
     if not {"holding", "lost", "release"} <= info.methods.keys():
         raise ConfigurationError(f"{options.object!r} is a {info.class_name}, not a lock or semaphore. Name another.")
-    # A program that expects to be one of two must not run as one of ten.
+    # Check the permit count: a program that expects to be one of two must not run as one of ten.
     permits = info.given.get("value") if "resize" in info.methods else None
     if options.permits is not None and permits != str(options.permits):
         kind = f"a {info.class_name}" if permits is None else f"a semaphore that was created with {permits} permits"
@@ -124,7 +128,7 @@ def _await_loss(grant: Any, losses: queue.SimpleQueue[str]) -> None:
     """Wait until the grant has ended, and put the reason into ``losses``."""
     try:
         is_taken = grant.lost()
-    except Exception as error:  # Nobody watches the grant any more, so the program must not go on.
+    except Exception as error:  # The grant can no longer be monitored, so the program must not continue.
         losses.put(str(error))
     else:
         taken = "it was taken away or deleted, or this process could not reach the ensemble for too long."
@@ -132,7 +136,7 @@ def _await_loss(grant: Any, losses: queue.SimpleQueue[str]) -> None:
 
 
 def _release(grant: Any, name: str) -> None:
-    """Release the grant after the program has ended. Raises GrantLost if it had not lasted until now."""
+    """Release the grant after the program has exited. Raises GrantLost if the grant was already lost."""
     try:
         grant.release()
     except GrantLost as error:

@@ -1,4 +1,4 @@
-"""``concoord ls``: list the ensembles of a cluster, or the objects of one."""
+"""``concoord ls``: list the ensembles of a cluster, or the objects of one ensemble."""
 
 from __future__ import annotations
 

@@ -1,9 +1,11 @@
 """Run the ``concoord`` command. Each module in ``SUBCOMMANDS`` adds its subcommands with ``add_parser``.
 
-Exit codes: 0 for success; 1 if the ensemble cannot carry out the command (``status``: no leader, or no
-majority); 2 if the command line is wrong, or names something that does not exist. ``call`` also exits with 1 if
-the method raises. ``upgrade`` exits with 3 if the object keeps a later version. ``lock`` passes on the exit code of its
-program, or exits with 75 if the lock is busy.
+``add_parser`` receives ``anywhere``, the parent parser with the options that apply to any cluster (``--address``).
+
+Exit codes: 0 for success; 1 if the ensemble cannot carry out the command (``status``: no leader, or no majority); 2 if
+the command line is wrong, or names something that does not exist. ``call`` also exits with 1 if the method raises.
+``upgrade`` exits with 3 if the object keeps a later version. ``lock`` propagates the exit code of its program, or exits
+with 75 if the lock is busy.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from typing import Any, TextIO
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
 from concoord_ray.on_ray.ray_private.local_processes import own_clusters
 
-#: The sections of ``--help``, with the everyday ones first. Each has its subcommands, and their modules.
+#: The sections of ``--help``, the most commonly used first. Each maps its subcommands to their modules.
 _BY_TASK = {
     "start, check and stop an ensemble": {
         "init": "cli.init",
@@ -63,7 +65,7 @@ _BY_TASK = {
         "bundle": "cli.classic.bundle",
     },
 }
-#: The module of each subcommand. A command imports only its own: some work without Ray, which may not be installed.
+#: The module of each subcommand. Only the needed module is imported: some work without Ray, which may be missing.
 SUBCOMMANDS = {command: module for section in _BY_TASK.values() for command, module in section.items()}
 #: Modules that only some commands need. Each maps to its name in messages, and to the argument for ``pip install``.
 _OPTIONAL = {"ray": ("Ray", "ray"), "dns": ("dnspython", "'concoord_ray[dns]'")}
@@ -80,7 +82,7 @@ class _Subparsers:
         self._summaries: dict[str, str] = {}
 
     def add_parser(self, name: str, **options: Any) -> argparse.ArgumentParser:
-        """Add a subcommand, as argparse does. It takes no abbreviated flag, which a new flag could make ambiguous."""
+        """Add a subcommand, as argparse does. Flags cannot be abbreviated, as a new flag could make that ambiguous."""
         self._summaries[name] = options.pop("help")
         return self._subparsers.add_parser(name, allow_abbrev=False, **options)
 
@@ -141,9 +143,9 @@ def make_parser(command: str | None = None) -> argparse.ArgumentParser:
 
 
 def _hide_token(arguments: Sequence[str], *flags: str) -> None:
-    """If there is a security token among the arguments, restart this process with the token in its environment.
+    """If the arguments contain a security token, re-exec this process with the token in its environment instead.
 
-    Everybody on the machine can read arguments, and Ray lists them with its cluster's jobs.
+    Every user of the machine can read a process's arguments, and Ray lists them with the cluster's jobs.
     """
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     parser.add_argument(*flags)
@@ -191,7 +193,7 @@ def _is_operator_command(command: str | None) -> bool:
 
 
 def _subject_of(command: str | None, options: argparse.Namespace | None) -> str:
-    """Return the command with which an error begins. It has the ensemble's name, which a member's message may lack."""
+    """Return the prefix of an error message. It includes the ensemble's name, which a member's message may lack."""
     name = getattr(options, "name", None)
     if _is_operator_command(command) and name not in (None, "default"):
         return f"concoord {command} --ensemble {name}"
@@ -199,17 +201,17 @@ def _subject_of(command: str | None, options: argparse.Namespace | None) -> str:
 
 
 def _die_of_sigint() -> None:
-    """End this process by the signal itself. After a mere exit code, a shell would go on with its script."""
+    """Terminate this process with SIGINT itself. After a mere exit code, a shell would continue its script."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    if "ray" in sys.modules:  # No exit handler will run. This ends the session, and gives back what it holds.
+    if "ray" in sys.modules:  # No exit handler will run, so end the session here, which releases its grants.
         sys.modules["ray"].shutdown()
     sys.stdout.flush()
     signal.raise_signal(signal.SIGINT)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command, and return the exit code."""
-    is_process = arguments is None  # A test gives arguments, and keeps its signals, environment and output.
+    """Parse and run one command, and return the exit code. Library errors become a message on standard error."""
+    is_process = arguments is None  # A test passes arguments, and keeps its signals, environment and output.
     arguments = sys.argv[1:] if arguments is None else arguments
     command = next((argument for argument in arguments if not argument.startswith("-")), None)
     program: Sequence[str] = ()
@@ -219,7 +221,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     results = sys.stdout
     options = None
     try:
-        if is_process:  # Delay Ctrl-C: an interrupted import may print a traceback, and go on.
+        if is_process:  # Delay Ctrl-C: an interrupted import may print a traceback and then continue.
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
             if isinstance(sys.stdout, io.TextIOWrapper):  # Escape what the locale cannot encode, as stderr does.
                 sys.stdout.reconfigure(errors="backslashreplace")

@@ -1,4 +1,8 @@
-"""The options and arguments that several commands have, and what they stand for."""
+"""The options and arguments that several commands share, and how to resolve them.
+
+The argument OBJECT is a name, '#ID', or 'FAMILY[KEY]'. A *family* is a set of objects that are addressed by key, each
+created by its first call.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,7 @@ def add_ensemble(parser: argparse.ArgumentParser, default: str | None, text: str
 
 
 def add_settings(parser: argparse.ArgumentParser, title: str) -> None:
-    """Add an option for each setting that has none yet, under this title in the help."""
+    """Add an option for each setting that does not have an option yet, under ``title`` in the help."""
     present = parser.parse_args([])
     group = parser.add_argument_group(title, "as for concoord.init(); a dictionary is given as JSON")
     for name in USER_SETTINGS:
@@ -78,7 +82,7 @@ def add_timeout(parser: argparse.ArgumentParser, text: str) -> None:
 
 
 def add_number(parser: argparse.ArgumentParser, flag: str, default: Any, bounds: tuple[float, int], use: str) -> None:
-    """Add an option that takes a whole number within ``bounds``; or seconds, if ``default`` is a float.
+    """Add an option that takes a number within ``bounds``: an integer, or seconds if ``default`` is a float.
 
     For an option that is None unless it is given, ``default`` is the type itself, ``int`` or ``float``.
     """
@@ -109,19 +113,19 @@ def existing_plan(name: str) -> Plan:
 def find_handle(options: argparse.Namespace) -> Handle[Any]:
     """Return the handle for the argument OBJECT: a name, '#ID', or 'FAMILY[KEY]'. Raises NoSuchObject.
 
-    A key need not have an object yet, since its first call creates one.
+    A key need not have an object yet, since its first call creates the object.
     """
     text: str = options.object
     if found := _family_and_key(options):
         family, key = found
         handle: Handle[Any] = family[key]
         return handle
-    # A plain number is a name here: 'concoord lock 17' must not take whichever object has that id.
+    # A plain number is a name here: 'concoord lock 17' must not acquire whichever object has that id.
     return lookup.handle_of(meanings_of(options)[0] if text.startswith("#") else text, options.name)
 
 
 def object_name(options: argparse.Namespace) -> str:
-    """Return the argument OBJECT as a name. The key of a family gets back the quotes that the shell has removed."""
+    """Return the argument OBJECT as a name, restoring the quotes that the shell removed from a family's key."""
     found = _family_and_key(options)
     if found is None:
         return str(options.object)
@@ -130,7 +134,10 @@ def object_name(options: argparse.Namespace) -> str:
 
 
 def _family_and_key(options: argparse.Namespace) -> tuple[Any, str | int] | None:
-    """Return the family and the key that the argument OBJECT names, or None if it names none."""
+    """Return (family handle, key) if OBJECT is 'FAMILY[KEY]' for an existing family, else None.
+
+    Raises ConfigurationError if the key is an unused integer whose string form is in use.
+    """
     keyed = _KEYED.fullmatch(options.object)
     if keyed is None:
         return None

@@ -26,7 +26,7 @@ from concoord_ray.logs import printable
 
 _T = TypeVar("_T")
 _UNITS = (("d", 86400), ("h", 3600), ("min", 60), ("s", 1))
-#: Enough of a node's id to tell it from others.
+#: The length of a node id prefix that is enough to distinguish nodes.
 NODE_CHARACTERS = 8
 
 
@@ -36,8 +36,8 @@ def show(
     as_text: Callable[[_T], str],
     as_plain: Callable[[_T], Any] = msgspec.to_builtins,
 ) -> _T:
-    """Print the result of ``look()`` as text or as JSON, and return it. With ``--watch``, repeat until Ctrl-C."""
-    logging.getLogger("concoord_ray").setLevel(logging.ERROR)  # The result itself names members that do not answer.
+    """Print the result of ``fetch()`` as text or as JSON, and return it. With ``--watch``, repeat until Ctrl-C."""
+    logging.getLogger("concoord_ray").setLevel(logging.ERROR)  # The result itself names unresponsive members.
     result = look()
     if options.watch:  # Only Ctrl-C ends this.
         watch = partial(_watch_as_json, as_plain) if options.json else partial(_watch_as_text, as_text)
@@ -49,7 +49,7 @@ def show(
 
 
 def _repeated(look: Callable[[], _T], result: _T, interval_s: float) -> Iterator[tuple[_T, str]]:
-    """Call ``look`` at intervals, for ever. Yield its last good result, with the error if the latest call failed."""
+    """Poll ``fetch`` for ever. Yield (last successful result, error text of the latest attempt or "")."""
     fault = ""
     while True:
         yield result, fault
@@ -62,7 +62,7 @@ def _repeated(look: Callable[[], _T], result: _T, interval_s: float) -> Iterator
 
 
 def _watch_as_json(as_plain: Callable[[_T], Any], looks: Iterator[tuple[_T, str]], options: argparse.Namespace) -> None:
-    """Print a line of JSON for each result in ``looks``. A fault goes to standard error instead."""
+    """Print a line of JSON for each result in ``updates``. An error goes to standard error instead."""
     for result, fault in looks:
         if fault:
             print(fault, file=sys.stderr, flush=True)
@@ -71,7 +71,7 @@ def _watch_as_json(as_plain: Callable[[_T], Any], looks: Iterator[tuple[_T, str]
 
 
 def _watch_as_text(as_text: Callable[[_T], str], looks: Iterator[tuple[_T, str]], options: argparse.Namespace) -> None:
-    """Print each result in ``looks`` under a title with the time. On a terminal, redraw it in place."""
+    """Print each result in ``updates`` under a title with the time. On a terminal, redraw it in place."""
     console = Console(file=options.results, highlight=False)
     screen = Live(console=console, screen=True, auto_refresh=False) if console.is_terminal else contextlib.nullcontext()
     with screen as live:
@@ -91,7 +91,7 @@ def _watch_as_text(as_text: Callable[[_T], str], looks: Iterator[tuple[_T, str]]
 def columns(rows: Iterable[Sequence[str]], indent: str = "") -> list[str]:
     """Return the lines of a table, with aligned columns, and without columns that are empty in all rows."""
     table = [[printable(cell) for cell in row] for row in rows]
-    # ``cell_len`` is the width on a terminal, where a Chinese character takes two places.
+    # ``cell_len`` is the width on a terminal, where a Chinese character occupies two cells.
     widths = [max(map(cell_len, column)) for column in zip(*table, strict=True)]
     lines = []
     for row in table:

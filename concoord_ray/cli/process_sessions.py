@@ -1,6 +1,6 @@
-"""Signal all processes of a POSIX session. A process group is too little, since ``timeout`` makes one of its own.
+"""Signal all processes of a POSIX session. A process group is not enough, since ``timeout(1)`` creates a new group.
 
-As a script, this file is the watcher of ``cli.program``. So it imports only the standard library.
+Run as a script, this file is the watcher of ``cli.program``, so it imports only the standard library.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _PS_TIMEOUT_S = 30.0
 
 
 def groups_in(session: int) -> set[int]:
-    """Return the process groups that have a live process in a session. A zombie may never be reaped, so it is none."""
+    """Return the process groups with a live process in a session. Zombies do not count: they may never be reaped."""
     groups = set()
     for pid in _all_pids():
         with contextlib.suppress(OSError):  # The process has ended.
@@ -33,7 +33,7 @@ def send(session: int, number: int) -> None:
 
 
 def kill(session: int) -> None:
-    """Send SIGKILL to each process of a session, also in the groups that are made meanwhile."""
+    """Send SIGKILL to each process of a session, including process groups that are created meanwhile."""
     killed: set[int] = set()
     while groups := groups_in(session) - killed:
         for group in groups:
@@ -59,5 +59,5 @@ def _is_zombie(pid: int) -> bool:
     return sys.platform == "linux" and Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].startswith(b"Z")
 
 
-if __name__ == "__main__" and not sys.stdin.readline():  # A line says that the session has ended by itself.
+if __name__ == "__main__" and not sys.stdin.readline():  # EOF means that the parent died, and a line that it finished.
     kill(int(sys.argv[1]))

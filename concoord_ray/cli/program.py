@@ -1,10 +1,10 @@
 """Run a program that does not outlive this process, for ``concoord lock``.
 
-The program has a POSIX session of its own, which its children share. It can still read and write a terminal, but the
-terminal's Ctrl-C reaches only this process, which passes it on once.
+The program runs in a new POSIX session, which its children share. It can still read and write a terminal, but the
+terminal's Ctrl-C reaches only this process, which forwards it once.
 
 No handler runs after SIGKILL. So a *watcher*, a process in a third session, reads a pipe from this process, and kills
-the program's session when the pipe closes. The program waits at a *gate*, another pipe, until its watcher runs.
+the program's session when the pipe closes. The program waits at a *gate*, another pipe, until its watcher is running.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _PASSED_ON = (
     *(signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM),
     *(signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH),
 )
-#: The first argument is the gate's file descriptor, and the others are the program. A shell's ``<&`` takes one digit.
+#: $1 is the gate's file descriptor, and the other arguments are the program. It uses /dev/fd as ``<&`` takes one digit.
 _GATE = 'read _ <"/dev/fd/$1" && shift && exec "$@"'
 
 
@@ -37,7 +37,7 @@ class RunningProgram:
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self._process = process
-        #: The signals that have been passed on.
+        #: The signals that have been forwarded.
         self.signals: set[int] = set()
 
     def wait(self, until: Callable[[], bool]) -> int | None:
@@ -54,9 +54,9 @@ class RunningProgram:
         process_sessions.send(self._process.pid, number)
 
     def stop(self) -> None:
-        """End all processes that are left of the program: by SIGTERM, and after ``GRACE_S`` by SIGKILL."""
+        """Terminate the program's remaining processes: with SIGTERM, and after ``GRACE_S`` with SIGKILL."""
         until_s = time.monotonic() + GRACE_S
-        if signal.SIGTERM not in self.signals:  # Many servers take a second one as an order to abort.
+        if signal.SIGTERM not in self.signals:  # Many servers treat a second SIGTERM as a request to abort.
             self.pass_on(signal.SIGTERM)
         while process_sessions.groups_in(self._process.pid) and time.monotonic() < until_s:
             time.sleep(_POLL_INTERVAL_S)
@@ -72,7 +72,7 @@ def inherited_descriptors() -> list[int]:
     """Return the file descriptors that a child would inherit from this process, beside the three standard ones."""
     inherited = []
     for entry in Path("/dev/fd").iterdir():
-        with contextlib.suppress(OSError):  # One of them was the folder's own, and is closed now.
+        with contextlib.suppress(OSError):  # One entry was the descriptor of this listing, and is closed now.
             if int(entry.name) > 2 and os.get_inheritable(int(entry.name)):
                 inherited.append(int(entry.name))
     return inherited
@@ -82,7 +82,7 @@ def inherited_descriptors() -> list[int]:
 def running(
     command: Sequence[str], environment: Mapping[str, str], stdout: TextIO, descriptors: Sequence[int] = ()
 ) -> Iterator[RunningProgram]:
-    """Start a program, and pass this process's signals on to it. The end of the block stops what is left of it."""
+    """Start a program under a watcher, and forward signals to it. Leaving the block stops its remaining processes."""
     gate, opener = os.pipe()
     with open(opener, "wb", buffering=0) as gate_opener, open(gate, "rb"):
         line = ["/bin/sh", "-c", _GATE, "concoord lock", str(gate), *command]
@@ -99,25 +99,25 @@ def running(
 
 @contextlib.contextmanager
 def _watching(session: int) -> Iterator[None]:
-    """Have a session killed if this process dies within the block."""
+    """Start a watcher process that kills a POSIX session if this process dies within the block."""
     line = [sys.executable, "-I", "-S", process_sessions.__file__, str(session)]
     nowhere = subprocess.DEVNULL
     watcher = subprocess.Popen(line, stdin=subprocess.PIPE, stdout=nowhere, stderr=nowhere, start_new_session=True)
     try:
         yield
     finally:
-        watcher.communicate(b"\n")  # The session's number may soon be that of another.
+        watcher.communicate(b"\n")  # Dismiss the watcher without a kill, since the session id may soon be reused.
 
 
 @contextlib.contextmanager
 def _passing_signals_to(program: RunningProgram) -> Iterator[None]:
-    """Pass signals on to a program within the block. One that is ignored, as under ``nohup``, stays so."""
+    """Forward signals to a program within the block. A signal that is ignored, as under ``nohup``, stays ignored."""
     before = {
         number: signal.signal(number, lambda received, _: program.pass_on(received))
         for number in _PASSED_ON
         if signal.getsignal(number) is not signal.SIG_IGN
     }
-    # Ctrl-Z would stop only this process, and the program would go on while the lock expires.
+    # Ctrl-Z would suspend only this process, and the program would keep running while the lock expires.
     before[signal.SIGTSTP] = signal.signal(signal.SIGTSTP, signal.SIG_IGN)
     try:
         yield

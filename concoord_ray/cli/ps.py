@@ -1,4 +1,4 @@
-"""``concoord ps``: show who holds what, who waits for it, and who is in a deadlock."""
+"""``concoord ps``: show the lock table: the holders and waiters of each object, and any deadlocks."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from concoord_ray.protocol.callers import DETACHED, IN_TASK
 from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.protocol.reports import Deadlock, Holder, ObjectUse, OlderTasks, OutgoingCall, Uses, Waiting
 
-#: Enough of a Ray task's id to tell it from others; ``--json`` has the whole id.
+#: The length of a Ray task id prefix that is enough to distinguish tasks. ``--json`` shows the full id.
 _TASK_CHARACTERS = 16
-#: So many deadlocks are printed, and so many waits of each; ``--json`` has all.
+#: The maximum number of deadlocks printed, and of waits for each deadlock. ``--json`` shows all.
 _MOST_OF_DEADLOCKS = 10
-#: A call in an async method has the name "suspended in Class.method at file:line". ``--json`` has the file's folders.
+#: Matches the directories in a name like "suspended in Class.method at file:line". Only ``--json`` shows them.
 _FOLDERS_OF_AWAIT = re.compile(r"(?<= at )/.*/(?=[^/]+:\d+$)")
 
 
@@ -62,7 +62,7 @@ def uses_as_text(uses: Uses) -> str:
 
 
 def older_lines(older: Sequence[OlderTasks]) -> list[str]:
-    """Return a block with a line for each place at which calls or tasks wait in an older version of their class."""
+    """Return a block with a line for each location where calls or tasks are suspended in pre-upgrade code."""
     rows = [(title_of(tasks), _FOLDERS_OF_AWAIT.sub("", str(tasks))) for tasks in older]
     return ["", "Running older code:", *columns(rows, "  ")] if rows else []
 
@@ -86,7 +86,7 @@ def outgoing_lines(calls: Sequence[OutgoingCall], count: int) -> list[str]:
 
 
 def deadlock_lines(deadlocks: Sequence[Deadlock]) -> list[str]:
-    """Return a block for each deadlock, with two lines for each wait: who waits for what, and who has that."""
+    """Return a block for each deadlock, with two lines for each wait: the waiter, and a holder that blocks it."""
     lines = []
     for deadlock in deadlocks[:_MOST_OF_DEADLOCKS]:
         lines += ["", *_one_deadlock_lines(deadlock)]
@@ -96,6 +96,7 @@ def deadlock_lines(deadlocks: Sequence[Deadlock]) -> list[str]:
 
 
 def _one_deadlock_lines(deadlock: Deadlock) -> list[str]:
+    """Format one deadlock: a heading that says whether it is certain, then a waiter row and a holder row per wait."""
     if deadlock.doubt:
         heading = f"Possible deadlock, but {deadlock.doubt}."
     else:
@@ -177,7 +178,7 @@ def call_of(waiting: Waiting) -> str:
 
 
 def _name_of(who: Holder | Waiting) -> str:
-    """Return what people know a holder or waiter as: its ``name``, and its object, actor, task or program."""
+    """Return a readable label for a holder or waiter: its ``name``, and its object, actor, task or program."""
     if object_of(who.session):
         runs_in = who.process
     elif who.actor:
@@ -190,7 +191,7 @@ def _name_of(who: Holder | Waiting) -> str:
 
 
 def line_of(who: Holder | Waiting) -> str:
-    """Return the line that acquired or waits, without the file's folders; ``--json`` has those."""
+    """Return the source location that acquired or waits, without directories. ``--json`` shows the full path."""
     return f"{PurePath(who.file).name}:{who.line} in {who.function}" if who.file else ""
 
 

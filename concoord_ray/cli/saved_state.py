@@ -1,4 +1,4 @@
-"""The commands that save state and bring it back: ``backup``, ``recover``, ``restore`` and ``archive``."""
+"""The commands that save and restore state: ``backup``, ``recover``, ``restore`` and ``archive``."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from concoord_ray.storage.archive.listing import Contents, list_archives
 
 _AGO = re.compile(r"(\d+(?:\.\d+)?) ?(s|m|min|h|d)(?: ago)?")
 _UNITS = {"s": "seconds", "m": "minutes", "min": "minutes", "h": "hours", "d": "days"}
-#: The text of ``archive`` shows this many snapshots, the newest; ``--json`` has all.
+#: How many of the newest snapshots ``archive`` prints. ``--json`` shows all.
 _SHOWN_SNAPSHOTS = 5
 
 
@@ -160,7 +160,7 @@ def _add_restore(add: AddCommand) -> None:
 
 
 def _restore(options: argparse.Namespace) -> int:
-    """Restore the object."""
+    """Add a copy of one object, as it was in a backup or at a past time in the archive, to the running ensemble."""
     if options.source is not None:
         restore_sources.checked_source(options.source)
     connect(options.address)
@@ -187,7 +187,7 @@ def _add_archive(subparsers: Any) -> None:
 
 
 def _archive(options: argparse.Namespace) -> int:
-    """Print the contents of the archive."""
+    """Print the contents of the archive. Return 1 if it is damaged."""
     url = options.url or os.environ.get(variable_of("archive"), "").strip()
     if not url:
         raise ConfigurationError(f"Give the URL of an archive, or set {variable_of('archive')}.")
@@ -203,6 +203,7 @@ def _archives_as_text(archives: Iterable[Contents]) -> str:
 
 
 def _as_text(contents: Contents) -> str:
+    """Format one ensemble's archive: its owner, the restorable time range with gaps, its snapshots, and damage."""
     owner = f"on {', '.join(contents.hosts)}, last heartbeat at {contents.last_written}"
     restores = f"from {contents.earliest} to {contents.latest}, which is slot {contents.next_slot}"
     shown = contents.snapshots[-_SHOWN_SNAPSHOTS:]

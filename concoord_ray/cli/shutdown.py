@@ -16,7 +16,7 @@ from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.protocol.commands import Command, ListObjects, ListUses
 from concoord_ray.protocol.reports import decode_uses
 
-#: An ensemble is often stopped because it does not answer, so each question to it waits only this long.
+#: A short timeout for each query, because an ensemble is often stopped precisely because it is unresponsive.
 _PATIENCE_S = 5.0
 _SHOWN_NAMES = 10
 
@@ -38,7 +38,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 
 
 def _shutdown(options: argparse.Namespace) -> int:
-    """Stop the ensemble. Return 1 if the user declines."""
+    """Stop the ensemble, first asking for confirmation if that would erase objects. Return 1 if the user declines."""
     connect(options.address)
     config = existing_plan(options.name).config
     may_lose_objects = not (options.yes or config.storage or config.archive)
@@ -51,7 +51,7 @@ def _shutdown(options: argparse.Namespace) -> int:
 
 
 def _describe_loss(name: str) -> str:
-    """Return what a shutdown would erase. It is empty if no object has a name, or is held or waited for."""
+    """Describe what a shutdown would erase, for the confirmation prompt. Empty if no object is named or in use."""
 
     def read(command: Command) -> Any:
         return ask(name, command, timeout_s=_PATIENCE_S)[1]
@@ -75,7 +75,7 @@ def _describe_loss(name: str) -> str:
 
 
 def _is_confirmed(name: str, loss: str) -> bool:
-    """Ask the user whether to go on. Raises ConfigurationError if there is no terminal to ask on."""
+    """Ask the user whether to continue. Raises ConfigurationError if there is no terminal to ask on."""
     warning = f"Ensemble {name!r} has no storage or archive, so stopping it erases {loss}."
     backup = "concoord backup FILE" + ("" if name == or_default() else f" --ensemble {name}")
     if not (sys.stdin and sys.stdin.isatty()):

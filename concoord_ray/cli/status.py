@@ -144,7 +144,7 @@ def faults_of(status: EnsembleStatus) -> list[str]:
 
 
 def problem_of(status: EnsembleStatus) -> str:
-    """Return why no call is answered, and what to do; empty if the ensemble is healthy."""
+    """Return why the ensemble cannot serve calls, and what to do about it. Empty if the ensemble is healthy."""
     recover = "concoord recover" + ("" if status.name == or_default() else f" --ensemble {status.name}")
     if status.is_guest and not status.is_healthy:
         return "THE OTHER CLUSTER DOES NOT SERVE, no call is executed. This one takes over if it has ended or is gone."
@@ -164,7 +164,7 @@ def problem_of(status: EnsembleStatus) -> str:
 
 
 def _has_lost_votes(status: EnsembleStatus) -> bool:
-    """Return whether there would be no majority even if all acceptors that do not answer came back with their data."""
+    """Return whether there would be no majority even if all unresponsive acceptors came back with their data."""
     n_possible = sum(acceptor.in_view or not acceptor.alive for acceptor in status.acceptors)
     # Without a replica the status has only the first view, which lacks every acceptor that has joined since.
     knows_view = any(replica.alive for replica in status.replicas)

@@ -19,7 +19,7 @@ from concoord_ray.errors import ConcoordError
 from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.runtime.safe_repr import text_of
 
-#: The exit code if the object has had this version before, and so keeps its later one.
+#: The exit code if the object has had this version before, and therefore stays at its later version.
 _KEEPS_LATER = 3
 
 
@@ -47,8 +47,9 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 
 
 def _upgrade(options: argparse.Namespace) -> int:
+    """Load the new class and upgrade the object, or do a dry run. Return 0, or 3 if the downgrade was skipped."""
     cls = load_class(options.objectname)
-    if getattr(objects, cls.__name__, None) is cls:  # Objects have the decorated subclass of a shipped class.
+    if getattr(objects, cls.__name__, None) is cls:  # Objects use the decorated subclass of a built-in class.
         cls = getattr(shipped, cls.__name__)
     migrate = load_function(options.migrate) if options.migrate else None
     classes = [load_class(name) for name in options.classes]
@@ -72,6 +73,6 @@ def _upgrade(options: argparse.Namespace) -> int:
     after = outcome.concoord_info()
     verb = "stays at" if after == before else "has"
     print(f"{options.object!r} {verb} version {after.version} ({after.class_name}, {after.about.class_id.hex()[:6]}).")
-    # Only a report tells a repeated upgrade from one to an earlier version.
+    # Only a dry run's report distinguishes a repeated upgrade from an attempted downgrade.
     keeps_later = after == before and upgrade(handle, cls, classes=classes, dry_run=True).keeps_later
     return _KEEPS_LATER if keeps_later else 0

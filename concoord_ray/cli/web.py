@@ -2,10 +2,10 @@
 
 The server is read-only. It serves one page without external assets, and the page's data as JSON at ``/state``. All
 viewers share the same queries to the ensemble. While nobody views the page, the ensemble is not queried.
-``/objects`` has a page of the list of all objects, and ``/object`` one of them.
+``/objects`` returns one page of the list of all objects, and ``/object`` the details of one object.
 
-Only ``/object`` has values, which may be secret. Another site in the same browser cannot read them: no answer allows
-other origins, and a site that has pointed its own domain at this server (DNS rebinding) shows by its Host header.
+Only ``/object`` contains values, which may be secret. Another site in the same browser cannot read them: no response
+allows other origins, and a site that points its domain at this server (DNS rebinding) is detected by its Host header.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ _HEADERS = {
 _PAUSE_S = 1.0
 #: Timeout of a browser's request.
 _REQUEST_S = 20.0
-#: Each connection has a thread. Beyond this number the oldest is closed, and its browser opens another.
+#: Each connection has a thread. Beyond this number the oldest connection is closed, and its browser reconnects.
 _MAX_CONNECTIONS = 64
 
 
@@ -111,7 +111,7 @@ def _uses(name: str, limit: int) -> Any:
 
 
 class Poller:
-    """Calls ``look`` repeatedly on a thread of its own, but only as long as somebody keeps calling ``latest``."""
+    """Calls ``fetch`` repeatedly on a dedicated thread, but only while ``latest`` keeps being called."""
 
     def __init__(self, look: Callable[[], Any]) -> None:
         self._look = look
@@ -169,7 +169,7 @@ class Server(ThreadingHTTPServer):
     def __init__(
         self, address: str, port: int, state: PageData, objects: ObjectBrowser, *, show_values: bool = False
     ) -> None:
-        """Raises ConfigurationError if it cannot listen at the address."""
+        """Start listening. Raises ConfigurationError if the address is not an IP address, or cannot be bound."""
         self.state = state
         self.objects = objects
         self._show_values = show_values
@@ -196,7 +196,7 @@ class Server(ThreadingHTTPServer):
     def process_request(self, request: Any, client_address: Any) -> None:
         self._connections = [connection for connection in (*self._connections, request) if connection.fileno() >= 0]
         if len(self._connections) > _MAX_CONNECTIONS:
-            with contextlib.suppress(OSError):  # It has just ended.
+            with contextlib.suppress(OSError):  # The connection has just closed.
                 self._connections.pop(0).shutdown(socket.SHUT_RDWR)
         super().process_request(request, client_address)
 
@@ -215,13 +215,13 @@ class Server(ThreadingHTTPServer):
         return not self.is_local or _name_in(host) in ("localhost", "127.0.0.1", "[::1]", self._host(self.server_name))
 
     def why_no_values(self, host: str) -> str:
-        """Return why a request with this Host header gets no values; empty if it does."""
+        """Return why objects' values are hidden from a request with this Host header, or "" if they may be shown."""
         if not (self.is_local or self._show_values):
             return "Values are hidden, because others can reach this page. 'concoord web --show-values' shows them."
         name = _name_in(host)
         try:
             ipaddress.ip_address(name.strip("[]"))
-        except ValueError:  # Any other domain may be that of a site which has pointed it here.
+        except ValueError:  # An unknown domain name may be a DNS rebinding attack.
             if name not in ("localhost", socket.gethostname().lower()):
                 return f"Values are hidden under this host name. Open the page by its IP address, or as {self.url}"
         return ""
@@ -238,7 +238,7 @@ def _name_in(host: str) -> str:
 
 
 def _id_in(query: dict[str, str], name: str) -> int:
-    """Return the id of an object in a request, or 0 if there is none. Raises ConfigurationError if it is no id."""
+    """Return an object id from a query string, or 0 if it is absent. Raises ConfigurationError if it is invalid."""
     text = query.get(name, "0")
     if not re.fullmatch(r"[0-9]{1,18}", text):
         raise ConfigurationError(f"{name} must be the id of an object.")
@@ -261,7 +261,7 @@ class PageHandler(BaseHTTPRequestHandler):
             self._answer(403, "text/plain", b"This page is for this machine alone.\n")
         elif path == "/":
             self._answer(200, "text/html", _PAGE.encode())
-        # Another site could not read the answer, but could keep the ensemble busy, or time a filter to guess names.
+        # Another site could not read the response, but could keep the ensemble busy, or time a filter to guess names.
         elif self.headers.get("Sec-Fetch-Site", "none") not in ("same-origin", "none"):
             self._answer(403, "text/plain", b"These data are only for the page itself.\n")
         elif path == "/state":
@@ -281,7 +281,7 @@ class PageHandler(BaseHTTPRequestHandler):
         return {"text": self.server.objects.text_of(_id_in(query, "id"), with_values=not note), "note": note}
 
     def _answer_query(self, look: Callable[[dict[str, str]], dict[str, Any]], query: str) -> None:
-        """Send the result of ``look`` as JSON, or else its error."""
+        """Send the result of ``fetch`` as JSON, or its error with status 404 or 503."""
         try:
             code, result = 200, look(dict(parse_qsl(query)))
         except ConcoordError as error:

@@ -1,7 +1,7 @@
-"""The list of all objects on the page of ``concoord web``, and the view of one.
+"""The object list and the object detail view of ``concoord web``.
 
-The list comes a page at a time, and only the objects on that page are measured. Every read is short, so the ensemble's
-other calls go on between them. Viewers take turns, so that many cost the ensemble no more than one busy viewer.
+The list is paginated, and only the objects on the current page are measured. Every read is short, so other calls
+continue in between. Queries are serialized by a lock, so many viewers cost the ensemble no more than one busy viewer.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _HIDDEN = "hidden"
 
 
 class ObjectBrowser:
-    """Answers the page's questions about the objects of one ensemble."""
+    """Serves the web page's queries about the objects of one ensemble."""
 
     def __init__(self, name: str, limit: int) -> None:
         """``limit`` is as for ``concoord inspect``."""
@@ -35,7 +35,7 @@ class ObjectBrowser:
         self._turn = threading.Lock()
 
     def page(self, wanted: str, after: int) -> dict[str, Any]:
-        """Return the next objects above the id ``after`` that have ``wanted`` in their name or class, in any case."""
+        """Return the page of objects after id ``after`` whose name or class contains ``wanted``, ignoring case."""
         with self._turn:
             command = ListObjects(unnamed=True, after=after, details=True, containing=wanted, folds_keys=True)
             rows = list_all(self._read, command)
@@ -54,7 +54,7 @@ class ObjectBrowser:
         return report_as_text(report if with_values else _without_values(report))
 
     def _row_of(self, listed: ListedObject) -> dict[str, Any] | None:
-        """Return an object's row with its size, or None if it was deleted just now."""
+        """Return an object's row with its size, or None if the object was deleted since it was listed."""
         try:
             report = decode_report(self._read(DescribeObject("", 1, listed.object_id, only_size=True)))
         except NoSuchObject:
@@ -71,7 +71,7 @@ class ObjectBrowser:
 
 
 def _without_values(report: ObjectReport) -> ObjectReport:
-    """Return a report without the texts that may show the object's state. The message of an exception may too."""
+    """Return a report with all text redacted that could reveal the object's state, including exception messages."""
     failure = report.timer_failure
     return dataclasses.replace(
         report,

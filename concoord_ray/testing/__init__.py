@@ -1,11 +1,11 @@
-"""Ensembles for users' tests. ``pytest_plugin`` offers them as fixtures.
+"""Ensembles for users' tests. ``pytest_plugin`` provides them as fixtures.
 
 - ``in_process``: ``local()``, an ensemble inside the test's own process, without Ray.
-- ``replica``: the one replica of such an ensemble. ``object_refs``: the ObjectRefs of its calls.
-- ``clock``: the clock of such ensembles, and the rule by which it moves.
-- ``held_locks``: a method's ``threading.RLock`` goes from thread to thread.
-- ``changing_reads``: notices a ``@readonly`` method that changes its object.
-- ``restarts``: what ``restart_every_call`` does.
+- ``replica``: the single replica of such an ensemble. ``object_refs``: the ObjectRefs of its calls.
+- ``clock``: the virtual clock of such ensembles, and the rule by which it advances.
+- ``held_locks``: transfers a method's ``threading.RLock`` between threads.
+- ``changing_reads``: detects a ``@readonly`` method that mutates its object.
+- ``restarts``: implements ``restart_every_call``.
 - ``mocks``: lets replicated methods in such an ensemble use the test's mocks.
 - ``shared_ensembles``: real ensembles, which the tests of one pytest process share. Only this module needs pytest.
 - ``faults``: kills the members of a real ensemble.

@@ -1,9 +1,10 @@
-"""Notice a ``@readonly`` method that changes its object, by a pickle of the object before the read and after it.
+"""Detect a ``@readonly`` method that mutates its object, by pickling the object before and after the read.
 
-A real ensemble cannot afford that. There only the leader would have the change, and a failover would undo it.
+Only in-process test ensembles do this, since it is too slow for a real ensemble. In a real ensemble only the leader
+would have the mutation, and a failover would undo it.
 
 Equal pickles prove that nothing has changed, and are quick to make. But equal values may have different pickles, so a
-difference is confirmed with the digests by which replicas compare their states.
+difference is confirmed with the digests that replicas use to compare their states.
 """
 
 from __future__ import annotations
@@ -31,22 +32,22 @@ from concoord_ray.runtime.pickling.state.trial_pickling import SingleObjectPickl
 from concoord_ray.runtime.pickling.value_parts import is_iterator
 from concoord_ray.runtime.stack_and_memory_limits import or_nothing
 
-#: The factories of defaultdicts that always make the same value. Another one may read the clock, for example.
+#: The defaultdict factories that always return the same value. Another factory might read the clock, for example.
 _CONSTANT_FACTORIES = (bool, dict, float, int, list, set, str)
 
 
 class ChangeByRead(NamedTuple):
     """The change that a read has made."""
 
-    #: As "Class.method".
+    #: Formatted as "Class.method".
     method: str
-    #: As "self.a and self.b".
+    #: Formatted as "self.a and self.b".
     attributes: str
     #: Whether the read has only looked up missing keys of a ``defaultdict``.
     is_lookup: bool
 
     def report(self) -> Exception | None:
-        """Return the error that the read's caller gets in place of the result, or warn and return None."""
+        """Return the error that replaces the read's result. For a mere defaultdict lookup, warn and return None."""
         if not self.is_lookup:
             return NotDeterministic(
                 f"{self.method} is @readonly, but has changed {self.attributes}. In a real ensemble only the leader "
@@ -59,7 +60,7 @@ class ChangeByRead(NamedTuple):
         )
         try:
             warnings.warn(text, NondeterminismWarning, stacklevel=1)
-        except NondeterminismWarning as warning:  # A filter has made it an error. This may be the client's own thread.
+        except NondeterminismWarning as warning:  # A filter made it an error. Return it: this may be the client thread.
             return warning
         return None
 
@@ -96,7 +97,7 @@ class _ObjectPickle(SingleObjectPickler):
 
 
 class ReadWatch:
-    """Remembers the object of a read that is about to run. It watches only the classes of users."""
+    """Records the state of an object before a read, to compare it afterwards. Only user-defined classes are watched."""
 
     def __init__(self, machine: StateMachine, entry: Entry) -> None:
         self._effects = machine.effects
@@ -106,7 +107,7 @@ class ReadWatch:
             self._instance = record.instance
             self._method = f"{record.info.class_name}.{command.method}"
             with saving(self._effects):
-                # An object that cannot be pickled is not watched. Its snapshot reports that.
+                # An unpicklable object is not watched. Taking a snapshot reports that error.
                 self._before = or_nothing(_ObjectPickle, self._instance) or None
 
     def find_change(self) -> ChangeByRead | None:
@@ -126,7 +127,10 @@ class ReadWatch:
         return ChangeByRead(self._method, changed or "its object", self._has_only_looked_up(before))
 
     def _has_only_looked_up(self, before: _ObjectPickle) -> bool:
-        """Return whether the object is as before, but for new keys of defaultdicts that have their default values."""
+        """Return whether the only changes are default-valued keys that lookups have added to defaultdicts.
+
+        To check, temporarily remove the new keys and compare the object with its earlier pickle.
+        """
         added = [(table, key, table[key]) for table, size in before.tables for key in islice(table, size, None)]
         if not all(_may_be_default(value, table.default_factory) for table, _, value in added):
             return False
@@ -135,18 +139,18 @@ class ReadWatch:
                 del table[key]
             return before.is_like(_ObjectPickle(self._instance))
         finally:
-            for table, key, value in added:  # A real leader keeps them too.
+            for table, key, value in added:  # A real leader would keep these keys too.
                 table[key] = value
 
 
 def _object_of(machine: StateMachine, read: Call) -> Record | None:
-    """Return the object that a read is for; None if it does not exist, is quarantined, or is a shipped one."""
+    """Return the object that a read targets, or None if it is missing, quarantined, a family or a built-in object."""
     record = machine.objects.find_usable(machine.state.keyed_objects.target_of(read))
     return None if record is None or record.info.is_family or record.code.is_shipped else record
 
 
 def _digest(copy: Any) -> tuple[bytes | None, bytes | None]:
-    """Return a digest of a copy, and use up its iterators. That of replicas leaves out how far an iterator has come."""
+    """Return digests of a copy and of its iterators' positions, which replica digests omit. Advances the iterators."""
     iterators = [value for value in values_in([copy]) if is_iterator(type(value))]
     return digest_graph(copy), digest_graph([(length_hint(iterator), next(iterator, None)) for iterator in iterators])
 

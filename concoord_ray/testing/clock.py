@@ -1,10 +1,12 @@
-"""The clock of a test's local ensembles. It stands still until ``advance`` moves it, or until a caller waits for it.
+"""The virtual clock of a test's in-process ensembles. It advances only through ``advance``, or when callers wait.
 
-Once callers have waited, in real time, for as long as the next deadline is away, the clock goes to that deadline. So a
+Once callers have waited, in real time, for as long as the next deadline is away, the clock jumps to that deadline. So a
 wait takes about as long as on Ray, and other threads get as much time to end it. A shorter wait does not move the clock
-at all, so a test that skips its long waits by ``advance`` sees exact times, however many threads it has.
+at all, so a test that skips its long waits with ``advance`` sees exact times, however many threads it has.
 
-A caller waits while it blocks in a call or awaits it, reads a ref that is not ready, or polls.
+A caller counts as waiting while it blocks in a call or awaits it, reads a ref that is not ready, or polls: that is,
+keeps repeating calls that return the same replies. Without that last rule, a loop that polls for an expiry would never
+end.
 """
 
 from __future__ import annotations
@@ -22,20 +24,20 @@ from concoord_ray.testing.replica import InProcessReplica
 
 logger = logging.getLogger(__name__)
 
-#: How often the clock looks whether callers still wait.
+#: How often the clock checks whether callers are still waiting.
 _POLL_S = 0.005
-#: A longer time between two readings counts as this much: the process did not run, or a method was at a breakpoint.
+#: The cap on the real time credited per check. A longer gap means the process was descheduled or at a breakpoint.
 _LONGEST_POLL_NS = 2 * 10**7
 #: After ``advance``, the test has this long to check its outcome before the waits of other threads count again.
 _HOLD_NS = 2 * 10**9
-#: Callers poll if they have got this many answers in a row that they had before, and nothing new for this long.
+#: Callers count as polling after this many consecutive repeated replies, with no new reply for this long.
 _POLLS = 10
 _POLLING_NS = 2 * 10**9
-#: A loop that polls gets no more different answers than this.
+#: The maximum number of distinct replies that a polling loop is assumed to get.
 _MOST_ANSWERS = 1000
-#: ``advance`` waits this long for the outgoing calls that are running. After that they count as slow.
+#: How long ``advance`` waits for running outgoing calls before it proceeds without them.
 _TASK_PATIENCE_NS = 2 * 10**9
-#: The names of the clock's thread and of the clients' threads begin with this.
+#: The name prefix of the clock's thread and the clients' threads.
 _OUR_THREADS = "concoord-"
 
 #: A caller's wait, as a function that returns whether the wait is over.
@@ -43,19 +45,19 @@ Wait = Callable[[], bool]
 
 
 class _Polling:
-    """Notices a loop that asks again and again, as in ``while key in cache: time.sleep(0.1)``."""
+    """Detects a polling loop, such as ``while key in cache: time.sleep(0.1)``."""
 
     def __init__(self) -> None:
         self._answers: set[int] = set()
         self._n_repeats = 0
-        #: When the latest new answer came, and the latest of all.
+        #: The times of the latest new reply, and of the latest reply of any kind.
         self._new_ns = 0
         self._latest_ns = 0
-        #: If no question has come by then, the loop has ended. It allows for twice the loop's last pause.
+        #: If no call has arrived by this time, the loop has ended. It allows for twice the loop's last pause.
         self._overdue_ns = 0
 
     def note(self, answer: Hashable) -> None:
-        """Record a question with its answer."""
+        """Record a (request, reply) pair, and count consecutive repeats in order to detect a polling loop."""
         now_ns = monotonic_ns()
         key = hash(answer)
         if key in self._answers:
@@ -64,19 +66,19 @@ class _Polling:
             if len(self._answers) >= _MOST_ANSWERS:
                 self._answers.clear()
             self._answers.add(key)
-            if self.is_over():  # Otherwise the answer may be new only because the clock has moved.
+            if self.is_over():  # During polling, the reply may be new only because the clock has moved.
                 self._new_ns = now_ns
             self._n_repeats = 0
         self._overdue_ns = now_ns + 2 * (now_ns - self._latest_ns) + _LONGEST_POLL_NS
         self._latest_ns = now_ns
 
     def forget(self) -> None:
-        """Take every later answer as new."""
+        """Discard the recorded replies, so that every later reply counts as new."""
         self._answers.clear()
         self._n_repeats = 0
 
     def is_over(self) -> bool:
-        """Return whether nobody polls."""
+        """Return whether no caller is currently polling."""
         is_polling = self._n_repeats >= _POLLS and self._latest_ns - self._new_ns >= _POLLING_NS
         return not is_polling or monotonic_ns() > self._overdue_ns
 
@@ -84,7 +86,7 @@ class _Polling:
 class Clock:
     """The time of all ensembles in one ``local()`` block.
 
-    The ``note_`` methods take no lock, because a finalizer may make a call on any thread at any moment.
+    The ``on_`` methods acquire no lock, because a finalizer may make a call on any thread at any moment.
     """
 
     def __init__(self) -> None:
@@ -93,26 +95,26 @@ class Clock:
         #: The Unix time at ensemble time 0. It is a whole second, so that differences of ``now()`` come out even.
         self.began_ns = int(time.time()) * 10**9
         self._replicas: list[InProcessReplica] = []
-        #: The calls that have a timeout of their caller's, each with its deadline and its replica.
+        #: The calls with a client-side timeout, each with its deadline and its replica.
         self._timeouts: dict[PendingCall, tuple[int, InProcessReplica]] = {}
         self._waits: set[Wait] = set()
         self._polling = _Polling()
         #: Returns whether an outgoing call is running.
         self.has_work: Callable[[], bool] = bool
-        #: For how long callers have waited for the next deadline, and how much of that was after the latest call.
+        #: How long callers have waited for the next deadline, and how much of that time was after the latest command.
         self._waited_ns = 0
         self._quiet_ns = 0
         #: The thread that called ``hold`` last.
         self._holder: threading.Thread | None = None
         #: Held by the thread that moves the clock.
         self._moving = threading.RLock()
-        #: Wakes the clock's thread, which rests while nobody waits.
+        #: Wakes the clock's thread, which sleeps while no caller is waiting.
         self._bell: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._is_closed = False
         threading.Thread(target=self._run, name=f"{_OUR_THREADS}clock", daemon=True).start()
 
     def close(self) -> None:
-        """End the clock's thread."""
+        """Stop the clock's thread."""
         self._is_closed = True
         self._bell.put(None)
 
@@ -128,7 +130,7 @@ class Clock:
         self._replicas.append(replica)
 
     def note_call(self, call: PendingCall, replica: InProcessReplica) -> None:
-        """Take the timeouts of a call that is about to start off real time, and put them on this clock."""
+        """Move the timeouts of a call that is about to start from real time to this clock."""
         if call.timeout_s is not None:
             self._timeouts[call] = self.time_ns + round(call.timeout_s * 1e9), replica
             call.timeout_s = call.deadline_s = None
@@ -137,22 +139,22 @@ class Clock:
             self._quiet_ns = 0
 
     def note_wait(self, is_over: Wait) -> None:
-        """Count the real time from now until ``is_over()`` as time for which a caller has waited."""
+        """Register a waiting caller. The real time from now until ``is_over()`` counts towards advancing the clock."""
         if is_over():
             return
-        if threading.current_thread() is self._holder:  # A thread that waits checks no outcome.
+        if threading.current_thread() is self._holder:  # The holder has finished its checks, so end the hold.
             self._waited_ns = max(0, self._waited_ns)
         self._waits.add(is_over)
         if self._bell.empty():
             self._bell.put(None)
 
     def note_answer(self, answer: Hashable) -> None:
-        """Record a question that was answered at once, with its answer. A caller that keeps repeating it waits."""
+        """Record a request that got an immediate reply. A caller that keeps repeating it counts as waiting."""
         self._polling.note(answer)
         self.note_wait(self._polling.is_over)
 
     def hold(self) -> None:
-        """Forget how long callers have waited. For ``_HOLD_NS``, only a new wait of this thread moves the clock."""
+        """Reset the accumulated wait. For ``_HOLD_NS``, only a new wait by this thread can move the clock."""
         with self._moving:
             self._waited_ns = -_HOLD_NS
             self._quiet_ns = 0
@@ -160,7 +162,10 @@ class Clock:
             self._polling.forget()
 
     def advance(self, duration_ns: int) -> None:
-        """Move the clock forward at once, from deadline to deadline. Raises ConcoordError if timers have raised."""
+        """Fast-forward the clock, stopping at each deadline to let timers fire and outgoing calls finish.
+
+        Raises ConcoordError at the end if a timer's callback raised.
+        """
         with self._moving:
             until_ns = self.time_ns + duration_ns
             self._settle()
@@ -175,7 +180,7 @@ class Clock:
                 raise ConcoordError(failures)
 
     def _await_tasks(self) -> bool:
-        """Wait a while until no call of Ray or between objects is running, and return whether none is."""
+        """Wait briefly for outgoing Ray calls and object-to-object calls to finish. Return whether they all have."""
         until_ns = monotonic_ns() + _TASK_PATIENCE_NS
         while all(replica.finish_object_calls() for replica in self.replicas):
             if not self._is_busy():
@@ -189,20 +194,21 @@ class Clock:
         return self.has_work() or any(replica.offered for replica in self.replicas)
 
     def check_snapshots(self) -> None:
-        """Do ``InProcessReplica.check_snapshots`` for all ensembles, also those that have been stopped."""
+        """Call ``InProcessReplica.check_snapshots`` for all ensembles, including stopped ones."""
         for replica in self._replicas:
             replica.check_snapshots()
 
     def is_deadlocked(self) -> bool:
-        """Return whether nothing is left that could end a wait of this thread: no deadline, and no other thread."""
+        """Return whether nothing could end a wait of this thread: no deadline, outgoing call or other thread."""
         with self._moving:
             others = set(threading.enumerate()) - {threading.current_thread()}
             if self._is_busy():
                 return False
-            self._settle()  # Only now: a thread may end before the calls that it has woken have their replies.
+            self._settle()  # After listing the threads: one may exit before the calls that it woke have their replies.
             return self._next_deadline_ns() is None and all(other.name.startswith(_OUR_THREADS) for other in others)
 
     def _run(self) -> None:
+        """Run the clock's thread: while any caller waits, periodically credit the elapsed real time to the wait."""
         while not self._is_closed:
             self._bell.get()
             looked_ns = monotonic_ns()
@@ -213,15 +219,15 @@ class Clock:
                 try:
                     with self._moving:
                         self._count_wait(min(looked_ns - before_ns, _LONGEST_POLL_NS))
-                except ConcoordError:  # That ensemble has stopped, and its calls fail. The others go on.
+                except ConcoordError:  # That ensemble has stopped, and its calls fail. Other ensembles continue.
                     logger.exception("a local ensemble has stopped in a timer")
 
     def _count_wait(self, waited_ns: int) -> None:
-        """Add real time for which callers have waited, and pass the deadlines for which they have waited long enough.
+        """Credit real time that callers have waited, and move the clock to each deadline that the total now covers.
 
-        A call during the wait may have set or renewed a deadline, as ``extend`` does, and a jump would cut that
-        deadline short. So the clock moves by no more than the time since the latest call. While calls keep coming, it
-        therefore runs at the speed of real time instead of jumping.
+        A command during the wait may have set or renewed a deadline, as ``extend`` does, and a jump would cut that
+        deadline short. So the clock moves by no more than the time since the latest command (``_quiet_ns``). While
+        commands keep arriving, it therefore runs at the speed of real time instead of jumping.
         """
         before = {replica: replica.timer_errors for replica in self._replicas}
         # A caller may poll for something that has no deadline, such as the next permit of a rate limiter.
@@ -229,7 +235,7 @@ class Clock:
         while self._is_waited_for() and (deadline_ns := self._next_deadline_ns(*of_poll)) is not None:
             self._waited_ns += waited_ns
             self._quiet_ns += waited_ns
-            # Both count only in the first round.
+            # The elapsed time and the polling deadline apply only to the first iteration.
             waited_ns = 0
             of_poll = []
             distance_ns = deadline_ns - self.time_ns
@@ -249,7 +255,7 @@ class Clock:
         return bool(self._waits) and not self._is_closed
 
     def _next_deadline_ns(self, *more: int) -> int | None:
-        """Return the earliest deadline of the replicas, of callers' timeouts and of ``more``; now if that is past."""
+        """Return the earliest replica deadline, client timeout or time in ``more``, clamped to now. None if none."""
         deadlines = [*more, *(replica.next_deadline_ns() for replica in self.replicas)]
         for call, (deadline_ns, _) in self._timeouts.copy().items():
             if call.ending is None:
@@ -276,7 +282,7 @@ class Clock:
 
 
 def _timer_failures(before: dict[InProcessReplica, int]) -> str:
-    """Describe the exceptions of timers since each replica had counted so many. Return "" if there were none."""
+    """Describe the timer exceptions since each replica's count was as in ``before``. Return "" if there were none."""
     return "\n".join(
         f"Exceptions in the callbacks of timers: {replica.timer_errors - count}. The last:\n{replica.last_traceback}"
         for replica, count in before.items()

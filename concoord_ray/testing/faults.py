@@ -85,12 +85,14 @@ class Faults:
         return self._wait_until(lambda status: status.is_ready)
 
     def _kill(self, member: MemberStatus) -> MemberStatus:
+        """Kill a member's actor, allowing Ray to restart it, and wait until the status shows that process dead."""
+
         def is_dead(status: EnsembleStatus) -> bool:
             members = (*status.replicas, *status.acceptors)
             alive = [(other.node_id, other.pid) for other in members if other.alive]
             return (member.node_id, member.pid) not in alive
 
-        # A connection outlasts a restart, and keeps the plan of the run that it was made for.
+        # Prefer the GCS's plan: a connection outlives a restart, and keeps the plan of the run that it was made for.
         plan = gcs.find_plan(self.ensemble.name) or connection_to(self.ensemble.name).plan
         name = plan.actor_name(Role(member.role), member.index)
         ray.kill(named_actors.find_actor(name), no_restart=False)

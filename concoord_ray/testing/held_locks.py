@@ -1,8 +1,8 @@
-"""Hand the ``threading.RLock``s that methods hold from thread to thread.
+"""Transfer the ``threading.RLock``s that replicated methods hold between the threads of an in-process test ensemble.
 
-A real replica runs all methods on one thread, so an ``RLock`` stays theirs across an await, and between two calls. A
-local ensemble runs a call on its caller's thread, and a timer on the clock's. There the next step could not release
-the lock, and another method would wait for it for ever.
+A real replica runs all methods on one thread, so they keep owning an ``RLock`` across an await, and between calls. A
+local ensemble runs a call on its caller's thread, and a timer on the clock's thread. Without this module, the next step
+could not release the lock, and another method would block on it for ever.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from concoord_ray.executor.sandbox.stdlib_patches import Assignment
 from concoord_ray.runtime.pickling.python_types.thread_locks import RLock
 
 _real_acquire = RLock.acquire
-#: The locks that were taken inside the sandbox, each with how often it was held when the last thread left.
+#: The locks acquired inside the sandbox, each with its hold count when the last thread left the sandbox.
 _counts: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
 
 
 def acquire(lock: Any, /, blocking: bool = True, timeout: float = -1) -> bool:
-    """Do what ``RLock.acquire`` does. Note the lock, unless the caller of the method holds it."""
+    """Replace ``RLock.acquire``. Track a lock that a method acquires, unless the method's caller already holds it."""
     if SANDBOX.has_this_thread and not lock._is_owned():
         _counts[lock] = 0
     is_acquired: bool = _real_acquire(lock, blocking, timeout)
@@ -34,7 +34,10 @@ _PATCHES = [Assignment(RLock, name, acquire) for name in ("acquire", "__enter__"
 
 @contextlib.contextmanager
 def in_sandbox() -> Iterator[None]:
-    """Enter the sandbox. This thread has the locks that methods hold until it leaves."""
+    """Enter the sandbox in which methods run, and make this thread the owner of the locks that methods hold.
+
+    On exit, release those locks and save their hold counts for the next thread that enters.
+    """
     is_nested = SANDBOX.has_this_thread
     with SANDBOX, contextlib.ExitStack() as stack:
         if not is_nested:

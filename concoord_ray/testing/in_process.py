@@ -1,6 +1,7 @@
 """``local()``: an ensemble for unit tests, inside the test's own process and without Ray.
 
-Handles, the client and the state machine are the real ones. ``InProcessReplica`` takes the place of the members.
+Handles, the client and the state machine are the production classes. ``InProcessReplica`` replaces the members. The
+client has an event loop on a background thread, but most calls execute directly on their caller's thread.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ _FOR_EVER = (
     "end the wait. Give it a timeout, or start it with .remote(), with .aio() or on a thread."
 )
 _FORKED = "A local ensemble exists only in the test's own process, and this is a child. Use concoord_ensemble."
-#: How often a blocked thread checks whether anything is left that could end its call.
+#: How often a blocked thread checks for a deadlock.
 _LOOK_AGAIN_S = 1.0
 #: How often ``wait_for_waiters`` counts the waiting calls.
 _POLL_S = 0.001
@@ -63,13 +64,13 @@ _MAY_WAIT = PARKS | int(MethodFlag.LIMITED)
 class _SteppingClient(Client):
     """A client that executes each call on its caller's thread, so that a debugger sees one stack from test to method.
 
-    When ``begin`` returns, the call has ended or is parked. So a test knows the order of its calls and of ``advance``.
+    When ``begin`` returns, the call has finished or is parked, so a test's calls and ``advance`` have a definite order.
     """
 
     def __init__(self, boot: Boot, clock: Clock, *, restarts: bool) -> None:
         super().__init__(boot, None, "this test")
         self.clock = clock
-        #: The calls of ``.remote()``. Nobody waits for such a call until its ref is read.
+        #: The calls made with ``.remote()``. Such a call does not count as waited for until its ref is read.
         self.with_refs: WeakSet[PendingCall] = WeakSet()
         self.replica = InProcessReplica(self, restarts=restarts)
         clock.add(self.replica)
@@ -78,6 +79,7 @@ class _SteppingClient(Client):
 
     @override
     def _run_call(self, call: PendingCall) -> None:
+        """Execute a blocking call. Raise instead of hanging if it is nested in a method, or nothing could wake it."""
         if SANDBOX.has_this_thread and not call.flags & GIVES_BACK:  # A finalizer may release a lock.
             raise ConfigurationError(_INSIDE)
         if self.is_on_loop:
@@ -105,14 +107,14 @@ class _SteppingClient(Client):
         if not self.is_on_loop and type(call.command) is not Keep:  # Only the loop sends a command without a session.
             self._attempt(call)
         if call.ending is None:
-            super().begin(call)  # The loop sends the same entry again, and the log executes it once.
+            super().begin(call)  # The loop retries the same entry, and the state machine deduplicates it.
             if call not in self.with_refs:
                 self.clock.note_wait(lambda: call.ending is not None)
 
     def _attempt(self, call: PendingCall) -> None:
-        """Execute a call on this thread, after all earlier calls.
+        """Try to execute a call directly on this thread, after all earlier calls.
 
-        If the call is refused, it stays unanswered, and the client's loop sends it again, as after the fast path.
+        If the call is held back, too large or refused, it stays pending, and the client's loop sends it as usual.
         """
         self.replica.settle()
         if self.is_closed or self.tracker.is_held_back(call):
@@ -125,7 +127,7 @@ class _SteppingClient(Client):
         for reply in replies:
             if (reply.session, reply.seq) == (entry.session, entry.seq) and reply.outcome is not REFUSED:
                 self.tracker.answered(call, reply)
-                # Each attempt to acquire is a new block, yet the same question.
+                # Each acquire attempt has a new ``block``. Ignore it, so that the clock can detect a polling loop.
                 asked = replace(call.command, block=None) if type(call.command) is Call else call.command
                 self.clock.note_answer((encode_message(asked), bytes(reply.payload)))
 
@@ -144,7 +146,7 @@ class _LocalConnection(EnsembleConnection):
     def _make_ref(self, call: PendingCall, finished: Callable[[], None]) -> LocalRef:
         client = self.client
         client.with_refs.add(call)
-        # A call whose argument has an error does not go through ``begin``.
+        # A call whose argument is a failed ref does not go through ``begin``.
         client.clock.note_call(call, client.replica)
         kind = LocalAwaitedRef if call.flags & TAKES else LocalRef
         return kind(client.replica, client.clock, call, finished)
@@ -155,7 +157,7 @@ class _LocalConnection(EnsembleConnection):
 
     @override
     def are_ready(self, refs: list[ray.ObjectRef[Any]]) -> bool:
-        """Do not ask ``ray.wait``, since the clock would take that for a caller that polls."""
+        """Check local refs without ``ray.wait``, which the clock would mistake for a polling caller."""
         if not all(ref.settled_future().done() for ref in refs if isinstance(ref, LocalRef)):
             return False
         of_ray = [ref for ref in refs if not isinstance(ref, LocalRef)]
@@ -198,7 +200,7 @@ class _Ensembles:
             return self.running[name]
 
     def stop(self, name: str) -> None:
-        """Stop an ensemble. One that would keep its state on disk or in an archive just goes on."""
+        """Stop an ensemble. An ensemble configured with storage or an archive keeps running, to keep its state."""
         connection = self.running.get(name)
         if connection is not None and not (connection.plan.config.storage or connection.plan.config.archive):
             self._end(name)

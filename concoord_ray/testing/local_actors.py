@@ -1,7 +1,8 @@
-"""The actors that the methods of a local ensemble create. Each is an instance of the test's own class, on threads.
+"""Thread-based emulation of the Ray actors that replicated methods create in an in-process test ensemble.
 
-As in Ray, a plain actor runs one call at a time, in order, and an async one has an event loop. Of Ray's options it
-obeys ``max_concurrency``, ``num_returns``, and ``max_restarts`` after a ``ray.kill`` with ``no_restart=False``.
+Each actor is an instance of the test's class. As in Ray, a plain actor runs one call at a time, in order, and an async
+actor has an event loop. The supported Ray options are ``max_concurrency``, ``num_returns``, and ``max_restarts`` after
+a ``ray.kill`` with ``no_restart=False``.
 """
 
 from __future__ import annotations
@@ -22,42 +23,43 @@ import ray
 from concoord_ray.on_ray.dispatcher.created_actors import died
 from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle, is_method_name
 
-#: In place of a cluster's name in the handle of a local actor.
+#: Replaces the cluster's name in the handle of a local actor.
 LOCAL = "local"
 #: Ray's default for the ``max_concurrency`` of an async actor.
 _ASYNC_CALLS = 1000
-#: Ray gives these to every actor.
+#: The methods that Ray adds to every actor.
 _METHODS_OF_RAY = ("__ray_ready__", "__ray_terminate__")
 
 
 class TaskFunctionsOfTest(NamedTuple):
     """The functions of ``local_tasks`` that actors need too."""
 
-    #: Returns so many new refs for the results of one call.
+    #: Returns the given number of new refs, for the results of one call.
     new_refs: Callable[[int], list[Any]]
-    #: Runs a function with its args and kwargs, and gives futures its results or its error.
+    #: Runs a function with its args and kwargs, and resolves the futures with its results or its error.
     run: Callable[[Any, Any, Any, dict[str, Any], list[Future[Any]]], None]
-    #: Gives a future a value or one of Ray's errors, unless it has one.
+    #: Resolves a future with a value or a Ray error, unless it is already done.
     settle: Callable[[Future[Any], Any], None]
 
 
 class _Process:
-    """One instance of an actor's class, from its constructor until it is killed."""
+    """One incarnation of an actor: an instance of its class, from construction until it is killed."""
 
     def __init__(self, cls: type, args: Any, kwargs: Any, options: dict[str, Any], of_test: TaskFunctionsOfTest):
+        """Start constructing the instance on a new thread. For an async actor, also start an event loop."""
         self._of_test = of_test
         self._class_name = cls.__name__
         is_async = any(inspect.iscoroutinefunction(member) for _, member in inspect.getmembers(cls))
         self._loop = asyncio.new_event_loop() if is_async else None
         self._most_threads = options.get("max_concurrency") or (_ASYNC_CALLS if is_async else 1)
         self._n_threads = 0
-        #: The calls to run. None ends the threads.
+        #: The calls to run. None stops the worker threads.
         self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._unfinished: set[Future[Any]] = set()
         self._instance: Any = None
         self._is_constructed = threading.Event()
-        #: Why it has ended.
+        #: The cause of death, or "" while the actor is alive.
         self.death = ""
         if self._loop is not None:
             _start_thread(self._run_loop, self._loop)
@@ -84,7 +86,7 @@ class _Process:
         loop.close()
 
     def _invoke(self, outcome: Future[Any], function: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Run a function of the actor. If it is async, it is cancelled when its call gets an ``outcome`` elsewhere."""
+        """Run a function, on the actor's event loop if it has one. There it is cancelled once ``outcome`` is done."""
         if self._loop is None:
             return function(*args, **kwargs)
 
@@ -100,7 +102,7 @@ class _Process:
         return running.result()
 
     def call(self, name: str, args: Any, kwargs: Any, futures: list[Future[Any]]) -> None:
-        """Have a method called, after the earlier ones."""
+        """Queue a method call whose results resolve ``futures``, starting a worker thread if concurrency allows."""
 
         def method(*values: Any, **keywords: Any) -> Any:
             self._is_constructed.wait()
@@ -126,7 +128,7 @@ class _Process:
             _start_thread(self._run_calls)
 
     def _exit(self) -> None:
-        """End in order, and free the instance, so that its files are closed."""
+        """Exit gracefully, and release the instance so that its files are closed."""
         try:
             if hasattr(self._instance, "__ray_shutdown__"):
                 self._instance.__ray_shutdown__()
@@ -140,7 +142,7 @@ class _Process:
         self._calls.put(None)
 
     def end(self, how: str) -> None:
-        """Fail all calls. One that has begun runs on, since a thread cannot be stopped."""
+        """Mark the actor dead and fail all its calls. A running call continues, since a thread cannot be stopped."""
         with self._lock:
             if self.death:
                 return
@@ -191,11 +193,11 @@ class LocalActor:
         return self._actor_id
 
     def concoord_is_dead(self) -> bool:
-        """Return whether the actor has ended for good."""
+        """Return whether the actor is permanently dead."""
         return bool(self._process.death)
 
     def concoord_kill(self, *, no_restart: bool) -> None:
-        """Do ``ray.kill``."""
+        """Implement ``ray.kill``, restarting the actor if that is allowed."""
         process = self._process
         if not no_restart and self._restarts and not process.death:
             self._restarts -= 1

@@ -1,8 +1,10 @@
-"""The outgoing calls of a local ensemble. The dispatcher is the real one, but tasks run on threads of the test.
+"""Thread-based emulation of the Ray tasks that replicated methods start in an in-process test ensemble.
 
-A task is the test's own function, with the test's globals and mocks. It runs outside the sandbox, so it has the real
-clock. Of Ray's options it obeys ``num_returns``, and ``retry_exceptions`` with ``max_retries``.
-``local_actors`` has the actors that methods create. Any other actor needs Ray.
+The dispatcher, which submits methods' outgoing calls for one Ray job and reports their results, is the production
+class. ``LocalTasks`` is its backend in place of Ray. A task is the test's function, with the test's globals and mocks.
+It runs outside the sandbox, so it sees the real clock. The supported Ray options are ``num_returns``, and
+``retry_exceptions`` with ``max_retries``. ``local_actors`` emulates the actors that methods create. Any other actor
+needs Ray.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ from concoord_ray.testing.local_actors import LOCAL, LocalActor, LocalMethod, Ta
 from concoord_ray.testing.object_refs import LocalRef
 from concoord_ray.testing.replica import InProcessReplica
 
-#: So many tasks run at once.
+#: The maximum number of concurrent tasks.
 _THREADS = 64
 _FOR_EVER_NS = 1 << 62
 
@@ -68,7 +70,7 @@ class LocalTaskRef(LocalRef):
 
     @override
     def cancel(self) -> None:
-        """Fail the call. A task that has begun runs on, since a thread cannot be stopped."""
+        """Fail the call. A running task continues, since a thread cannot be stopped."""
         for future in self.siblings:
             _settle(future, ray.exceptions.TaskCancelledError())
 
@@ -82,7 +84,7 @@ class LocalTaskRef(LocalRef):
 
 
 def _settle(future: Future[Any], value: Any) -> None:
-    """Give a future a value, or one of Ray's errors, unless it has one."""
+    """Resolve a future with a value or a Ray error, unless it is already done."""
     with contextlib.suppress(InvalidStateError):
         if isinstance(value, ray.exceptions.RayError):
             of_task: Any = value
@@ -92,7 +94,7 @@ def _settle(future: Future[Any], value: Any) -> None:
 
 
 class _LocalLink:
-    """The ``EnsembleLink`` of a local ensemble. It has a session of its own, which never expires."""
+    """The dispatcher's ``EnsembleLink`` to a local ensemble. It has a dedicated session, which never expires."""
 
     def __init__(self, replica: InProcessReplica) -> None:
         self.ensemble = replica.client.boot.ensemble
@@ -129,11 +131,11 @@ class LocalTasks:
         #: By ensemble and job.
         self._dispatchers: dict[tuple[str, str], Dispatcher] = {}
         self._shelf_of: dict[tuple[str, str], Shelf] = {}
-        #: The tasks and the refs that have gone into an ensemble or come out of one. They stay until the block ends.
+        #: The tasks and refs that have entered or left an ensemble. They are retained until the block ends.
         self._tasks: dict[bytes, Any] = {}
         self._refs: dict[str, Any] = {}
         self._actors: dict[bytes, LocalActor] = {}
-        #: The tasks to run. None ends a thread.
+        #: The tasks to run. None stops a thread.
         self._work: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._n_threads = 0
         self._is_closed = False
@@ -141,7 +143,10 @@ class LocalTasks:
 
     @contextlib.contextmanager
     def in_place_of_ray(self) -> Iterator[None]:
-        """Have tasks, refs and local actors pickled by their identity within the block."""
+        """Patch the picklers so that tasks, refs and local actors are pickled by identity, and patch ``ray.kill``.
+
+        On exit, kill all local actors and stop the worker threads.
+        """
         for_tasks = ray_tasks.TaskFunctions(parts_of, self._dump_task, self.load_task)
         for_refs = ray_refs.RefFunctions(self.describe, self.rebuild, deposit=lambda *_: None)
         for_actors = actor_handles.RayFunctions(fields_of, self.load_actor, failed_call)
@@ -161,7 +166,7 @@ class LocalTasks:
                 self._work.put(None)
 
     def wake(self, replica: InProcessReplica, job: str) -> None:
-        """Have a job's dispatcher ask for orders. It starts on first use."""
+        """Wake a Ray job's dispatcher to fetch its pending requests, starting the dispatcher on first use."""
         key = replica.client.boot.ensemble, job
         dispatcher = self._dispatchers.get(key)  # Its thread removes it when the ensemble ends.
         if dispatcher is None:
@@ -183,12 +188,12 @@ class LocalTasks:
         return code
 
     def load_task(self, code: bytes) -> Any:
-        """Return the test's own task."""
+        """Return the test's original task, given the key that ``_dump_task`` produced."""
         return self._tasks[code]
 
     def submit(self, callee: Any, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
-        """Run a task on a thread, create a local actor, or call an actor."""
-        chosen = callee.options(**options) if options else callee  # Ray checks the options.
+        """Submit a call for the dispatcher: run a task on a thread, create a local actor, or call an actor."""
+        chosen = callee.options(**options) if options else callee  # Ray validates the options.
         if type(chosen) is LocalMethod:
             return chosen.remote(*args, **kwargs)
         if not ray_tasks.is_task_of_ray(type(callee)):
@@ -234,23 +239,23 @@ class LocalTasks:
         _kill(ray.kill, actor, no_restart=no_restart)
 
     def is_dead(self, actor: LocalActor) -> bool:
-        """Return whether a local actor has ended for good."""
+        """Return whether a local actor is permanently dead."""
         return actor.concoord_is_dead()
 
     # Refs.
 
     def put(self, value: Any) -> LocalTaskRef:
-        """Return a ref that has a value, or one of Ray's errors."""
+        """Return a ref that is already resolved with a value or a Ray error."""
         ref = LocalTaskRef(self._clock)
         _settle(ref.future(), value)
         return ref
 
     def measure(self, ref: Any, then: Callable[[int], None]) -> None:
-        """Call every result small. It is in this process anyway, and is measured when it is pickled."""
+        """Report every result's size as 0. The result is already in this process, and is measured when pickled."""
         ref.future().add_done_callback(lambda _: then(0))
 
     def fetch(self, ref: Any, then: Callable[[Future[Any]], None]) -> None:
-        """Call a function with the future of a ref, when that is done."""
+        """Call ``then`` with the future of a ref, once that future is done."""
         ref.future().add_done_callback(then)
 
     def flush(self) -> None:
@@ -263,7 +268,11 @@ class LocalTasks:
         return SentRef(key, RefResult(ResultKind.STORED, b"", key))
 
     def rebuild(self, sent: SentRef) -> Any:
-        """Return the ref for one of the replicated state."""
+        """Return a usable ref for a ``SentRef`` from the replicated state.
+
+        If the ref is unknown here and has no result yet, return a new ref that follows the dispatcher's ref for that
+        call.
+        """
         if sent.key in self._refs:
             return self._refs[sent.key]
         if sent.result is not None:
@@ -276,7 +285,7 @@ class LocalTasks:
             source.future().add_done_callback(lambda done: _settle(ref.future(), done.exception() or done.result()))
 
         if (submitted := self._shelf_of[ensemble, job].get(sent.key)) is not None:
-            follow(submitted)  # This may be the dispatcher's own thread, which is about to wait for the ref.
+            follow(submitted)  # Follow it now: this may be the dispatcher's thread, about to block on the ref.
         self._dispatchers[ensemble, job].hand_out(sent.key, follow)
         return ref
 
@@ -298,7 +307,7 @@ def _call_with_values(function: Callable[..., Any], args: Any, kwargs: Any) -> A
 
 
 def _run_task(function: Any, args: Any, kwargs: Any, options: dict[str, Any], futures: list[Future[Any]]) -> None:
-    """Run a task until it has returned, is cancelled, or has no retry left."""
+    """Run a task, retrying as Ray's options specify, and resolve ``futures`` with its results or its error."""
     retried = options.get("retry_exceptions") or ()
     retries = options.get("max_retries", TASK_RETRIES)
     while not futures[0].done():

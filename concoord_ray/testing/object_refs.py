@@ -1,6 +1,7 @@
-"""The ObjectRefs of calls to a local ensemble, and a ``ray.get``, ``ray.wait`` and ``ray.cancel`` that accept them.
+"""ObjectRefs for calls to an in-process test ensemble, and patches that make ``ray.get`` and the like accept them.
 
-Ray does not know these refs, so they cannot be passed to a Ray task.
+Ray does not know these refs, so they cannot be passed to a Ray task. Waiting on a ref is reported to the ensemble's
+virtual clock, which advances only while callers wait or poll.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
         finished: Callable[[], None],
         published: PendingCall | None = None,
     ) -> None:
-        """Create the ref before the call starts. ``finished`` is called when the call has ended."""
+        """Create the ref before the call starts. ``finished`` is called once the ref is resolved."""
         super().__init__(os.urandom(ray.ObjectRef.size()), skip_adding_local_ref=True)
         client = replica.client
         self._replica = replica
@@ -52,7 +53,7 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
         self._call = call
         self._future: Future[Any] = Future()
         self._future.set_running_or_notify_cancel()  # Cancelling an ``await`` does not cancel the future.
-        #: The call whose ending the ref gets.
+        #: The call whose outcome resolves the ref.
         self._published = call if published is None else published
         self._published.on_end = partial(_resolve_ref, client, self._future, finished)
 
@@ -67,7 +68,7 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
         return self.copy_of_result()
 
     def future(self) -> Future[Any]:
-        """Return a future of the call's result. From now on, the clock takes it that somebody waits for the call."""
+        """Return a future of the call's result. From now on, the clock counts the call as waited for."""
         call = self._call
         self.clock.note_wait(lambda: call.ending is not None)
         return self._kept_future()
@@ -79,28 +80,28 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
         return self._future
 
     def cancel(self) -> None:
-        """Cancel the call if it still waits."""
+        """Cancel the call if it is still pending."""
         self._replica.client.on_loop(_cancel_if_waiting, self._replica.client, self._call)
 
     def settled_future(self) -> Future[Any]:
-        """Let the client handle pending replies, then return the future. So it is done if the call was answered."""
+        """Let the client handle pending replies, then return the future, which is done if the call has a reply."""
         if not self._future.done():
             self._replica.settle()
         self.wait_if_answered()
         return self._future
 
     def copy_of_result(self) -> Any:
-        """Decode the result of the call anew. Ray, too, gives each reader of a ref a copy of its own."""
+        """Decode the call's result again. Like Ray, this gives each reader of a ref a separate copy."""
         return self._published.result()
 
     def wait_if_answered(self) -> None:
-        """If the call has ended, wait for the thread that decodes its result."""
+        """If the call has finished, wait for the thread that decodes its result."""
         if self._published.ending is not None and not self._future.done():
             concurrent.futures.wait([self._future])
 
 
 class LocalAwaitedRef(NoticesCancellation, LocalRef):
-    """The ObjectRef of a call that takes something. As on Ray, dropping it or cancelling its await cancels the call."""
+    """The ObjectRef of an ``@acquires`` call. As on Ray, dropping it or cancelling its await cancels the call."""
 
     def __init__(
         self, replica: InProcessReplica, clock: Clock, call: PendingCall, finished: Callable[[], None]
@@ -124,7 +125,7 @@ class LocalAwaitedRef(NoticesCancellation, LocalRef):
         if not (yield from self._result.wait()):
             return (yield from LocalRef.__await__(self))
         result = call.result()
-        if result is False:  # The task may be polling, and the holder has to get its turn.
+        if result is False:  # The task may be polling, so yield to the event loop to let the holder run.
             yield
         return result
 
@@ -137,7 +138,7 @@ def _cancel_if_waiting(client: Client, call: PendingCall) -> None:
 def _resolve_ref(client: Client, future: Future[Any], finished: Callable[[], None], call: PendingCall) -> None:
     """Resolve ``future`` with the result of ``call``, and then call ``finished``.
 
-    Decoding the result runs user code, which must not block the client's loop. So the loop uses another thread for it.
+    Decoding the result runs user code, which must not block the client's loop. So the loop hands it to another thread.
     """
 
     def resolve() -> None:
@@ -180,7 +181,7 @@ def known_to_ray() -> Iterator[None]:
 
 
 def _are_for_ray(refs: Any) -> bool:
-    """Return whether to leave an argument to Ray's own function: it has only Ray's refs, or is no list of refs."""
+    """Return whether to pass an argument on to Ray: it contains only Ray's refs, or is not a list of refs."""
     if not isinstance(refs, list) or not all(isinstance(ref, ray.ObjectRef) for ref in refs):
         return True
     # An empty list is handled here, since Ray's function would start Ray.
@@ -188,7 +189,10 @@ def _are_for_ray(refs: Any) -> bool:
 
 
 def _wait_for(refs: list[Any], count: int, timeout: float | None, *, ends_at_error: bool) -> list[Future[Any]]:
-    """Block until ``count`` refs have resolved, for at most ``timeout`` seconds of real time. Return all futures."""
+    """Block until ``count`` refs have resolved, for at most ``timeout`` seconds of real time. Return all futures.
+
+    The wait is reported to the virtual clock, so that deadlines can pass. ``ends_at_error`` stops at the first failure.
+    """
     futures = [ref.settled_future() if isinstance(ref, LocalRef) else ref.future() for ref in refs]
     own = [ref for ref in refs if isinstance(ref, LocalRef)]
     has_returned = False
@@ -240,6 +244,7 @@ def _wait(
     timeout: float | None = None,
     **options: Any,
 ) -> Any:
+    """Replace ``ray.wait``. Lists without a ``LocalRef`` are passed on to the original function."""
     if _are_for_ray(ray_waitables):
         return of_ray(ray_waitables, num_returns=num_returns, timeout=timeout, **options)
     if len(set(ray_waitables)) < len(ray_waitables):

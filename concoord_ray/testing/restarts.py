@@ -1,7 +1,8 @@
-"""``local(restart_every_call=True)``: go on from a snapshot after every slot, and between two rounds of the event loop.
+"""``local(restart_every_call=True)``: restore from a snapshot after every slot, and between event loop iterations.
 
-A real replica runs many rounds in one slot, and takes a snapshot between two only if its tasks have used up their turn.
-Here the next round is put off to another slot, which follows at once and at the same time.
+This tests that objects survive a restart at every await. A *round* is one iteration of the replicated event loop. A
+real replica runs many rounds in one slot, and can take a snapshot between two rounds only if its tasks have used up
+their time slice. Here the next round is deferred to another slot, which follows immediately at the same ensemble time.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ from concoord_ray.runtime.context import Alarm, Primitive, current
 from concoord_ray.runtime.pickling.state.trial_pickling import size_of
 from concoord_ray.runtime.stack_and_memory_limits import or_nothing
 
-#: So many rounds of one command get a restart. Tasks may wake each other for ever.
+#: The maximum number of rounds per command that get a restart, since tasks may wake each other for ever.
 _MOST_ROUNDS = 100
-#: A task that has done ``sleep(0)`` more often than this in a row polls, and further restarts would show nothing new.
+#: A task with more consecutive ``sleep(0)`` calls than this is polling, and further restarts would show nothing new.
 _MOST_SPINS = 10
 
 
 class _NextRound(Primitive):
-    """The callbacks of a round that is put off."""
+    """The callbacks of a deferred round."""
 
     def __init__(self, callbacks: list[coroutines.Callback]) -> None:
         self.object_id = callbacks[0].owner.object_id
@@ -49,14 +50,14 @@ class Restarts:
     def __init__(self, restart: Callable[[], None], on_failure: Callable[[SnapshotFailed], None]) -> None:
         self._restart = restart
         self._on_failure = on_failure
-        #: Whether no call and no round has run since the last restart.
+        #: Whether nothing has run since the last restart.
         self._is_fresh = False
         self._has_put_off = False
         self._n_rounds = 0
         self._n_entries = 0
 
     def begin_slot(self, machine: StateMachine, n_entries: int) -> None:
-        """Prepare for a slot."""
+        """Reset the per-slot state, and install the hook that defers rounds."""
         self._n_rounds = self._n_rounds + 1 if self._has_put_off else 0
         self._has_put_off = False
         self._is_fresh = not n_entries
@@ -64,25 +65,26 @@ class Restarts:
         machine.effects.callbacks.put_off = partial(self._put_off, machine)
 
     def end_slot(self) -> bool:
-        """Restart. Return whether another slot has to follow, since a round was put off."""
+        """Restart from a snapshot. Return whether a round was deferred, so that another slot must follow."""
         try:
             self._restart()
         except SnapshotFailed as failure:
-            # A state that the next round may yet put right is no failure.
+            # Ignore the failure if a deferred round may still make the state picklable.
             if not self._has_put_off:
                 self._on_failure(failure)
         return self._has_put_off
 
     def _put_off(self, machine: StateMachine, callbacks: list[coroutines.Callback]) -> bool:
-        """Put a round off until after a restart, if that is of use. Return whether it is."""
+        """Defer a round to a timer that fires after the next restart, if that is safe and useful. True if deferred."""
         if self._is_fresh or self._n_rounds >= _MOST_ROUNDS:
             self._is_fresh = False
             return False
-        if 0 <= MARKER.entry < self._n_entries - 1:  # The slot's next entry would come before the round.
+        if 0 <= MARKER.entry < self._n_entries - 1:  # Deferring would run the slot's next entry before the round.
             return False
         if all(task is not None and task.n_spins > _MOST_SPINS for task in map(coroutines.task_of, callbacks)):
             return False
-        if not machine.state.keepers.is_kept(callbacks[0].owner.object_id):  # Only its next call would keep it alive.
+        # An unreferenced object would be deleted before the deferred round could make the call that keeps it alive.
+        if not machine.state.keepers.is_kept(callbacks[0].owner.object_id):
             return False
         with saving(machine.effects):
             # A task may hand any value to the next round, such as a ``re.Match``. A snapshot would drop it.
@@ -95,7 +97,7 @@ class Restarts:
 
 @contextlib.contextmanager
 def without_warnings_of_old_states() -> Iterator[None]:
-    """Keep Python from warning of the coroutines in the states that restarts drop. Their copies are awaited."""
+    """Suppress "never awaited" warnings for coroutines in the states that restarts discard. Their copies do run."""
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "coroutine .* was never awaited")
         try:

@@ -1,4 +1,4 @@
-"""Real ensembles that the tests of one pytest process share."""
+"""Real ensembles on Ray that the tests of one pytest process share. Each test borrows an emptied ensemble."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class SharedEnsembles:
         self._prefix = f"pytest-{secrets.token_hex(6)}"
         self._started: set[str] = set()
         self._owns_ray = False
-        #: The size of the ensemble that a test uses now, 0 between tests.
+        #: The size of the ensemble that the current test uses, or 0 between tests.
         self._size = 0
         self._lent: ensemble.Ensemble | None = None
         #: While open, module-level handles point to objects in the test's ensemble. Closing it restores the handles.
@@ -77,10 +77,10 @@ class SharedEnsembles:
                     gcs_notes.set_job_default(ray.get_runtime_context().get_job_id(), "")
 
     def _start_empty(self) -> ensemble.Ensemble:
-        """Start the ensemble of the present size, or delete all objects of the one that runs."""
+        """Start the ensemble of the current size, or delete all its objects if it is already running."""
         name = f"{self._prefix}-{self._size}"
         self._started.add(name)
-        detach(name)  # The last test's session ends, with its calls.
+        detach(name)  # End the previous test's session, and with it that test's calls.
         started = ensemble.init(name, acceptors=self._size, replicas=self._size)
         client = connection_to(name).client
         for object_id, _ in list_all(partial(client.call, readonly=True), ListObjects(unnamed=True)):
@@ -95,7 +95,10 @@ class SharedEnsembles:
             ensemble.shutdown(self._started.pop())
 
     def _on_init(self, *args: Any, **kwargs: Any) -> Any:
-        """Take the place of ``ray.init``. Stop a Ray that this class has started, since the user wants their own."""
+        """Replace ``ray.init``. First stop a Ray that this class started, since the user wants to start their own.
+
+        If that happens during a test, start the test's ensemble again on the new cluster.
+        """
         accepts_running_ray = self._size and kwargs.get("ignore_reinit_error")
         if self._owns_ray and not accepts_running_ray:
             self._on_shutdown()
@@ -104,7 +107,7 @@ class SharedEnsembles:
                 patch.delenv(_DEFAULT, raising=False)
             context = self._init_ray(*args, **kwargs)
         if self._size and not self._started:
-            vars(self._lent).update(vars(self._start_empty()))  # The test's fixture now stands for the new ensemble.
+            vars(self._lent).update(vars(self._start_empty()))  # Point the test's fixture at the new ensemble.
         return context
 
     def _on_shutdown(self, *args: Any, **kwargs: Any) -> None:

@@ -1,6 +1,5 @@
-"""Read the bytecode of a user's class before it is sent to the replicas.
+"""Static analysis of a user's class, from its bytecode, before the class is sent to the replicas.
 
-``determinism`` refuses or warns of the lines that break one of the ``determinism_rules``, which ``determinism_scan``
-finds. ``timed_reads`` finds the reads that must not run twice. ``library_classes`` tells a library's class from the
-user's.
+``determinism`` rejects or warns of violations of the ``determinism_rules``, which ``determinism_scan`` finds.
+``timed_reads`` finds the reads that must not run twice. ``library_classes`` tells library classes from user classes.
 """

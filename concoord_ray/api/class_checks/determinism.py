@@ -1,18 +1,17 @@
-"""Check, when a class is decorated, for code that would make its replicas differ.
+"""Check a class, when it is decorated, for code that would make its replicas diverge.
 
-A method that reads a file or asks for its process id leaves another state on each replica, and that shows only later.
-So the check goes through the names that the methods use, such as ``os.getpid`` (``class_checks.determinism_scan``), and
-looks up what they stand for in a table (``class_checks.determinism_rules``). It follows the user's own functions and
-classes.
+A method that reads a file or its process id leaves a different state on each replica, which shows only later. So the
+check resolves the names that the methods use, such as ``os.getpid`` (``class_checks.determinism_scan``), and looks them
+up in a table of rules (``class_checks.determinism_rules``). It follows user-defined functions and classes.
 
 **Certain errors are refused** (``NotDeterministic``): threads, files, sockets and Ray. **Possible errors cause a
 warning** (``NondeterminismWarning``): ``id``, local time, and changes of globals or of a library's settings.
 
-A false alarm is worse than a miss, because the executor notices what a library does (``sandbox.side_effects``), and
-replicas compare their states. So the check knows no value that is computed. It does not read methods that run in the
-caller's process, nor installed packages other than the class's own. A ``@readonly`` method runs on one replica only, so
-there it looks only for writes to ``self`` and for local time. A class method that no other method uses is refused only
-at a handle (``objects.decorator``).
+A false positive is worse than a false negative, because the executor detects a library's side effects at run time
+(``sandbox.side_effects``), and replicas compare their states. So the check ignores computed values, methods that run in
+the caller's process, and installed packages other than the class's own. A ``@readonly`` method runs on one replica
+only, so it is checked only for writes to ``self`` and for local time. A class method that no other method uses is
+refused only when it is called through a handle (``objects.decorator``).
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ def check_determinism(cls: type, methods: Mapping[str, int], determinism: Determ
     """
     if determinism not in ("refuse", "warn", "ignore"):
         raise ConfigurationError(f'determinism={determinism!r}: use "refuse", "warn" or "ignore".')
-    # This package's own classes are checked by its tests, not in every process that imports them.
+    # The built-in classes are checked by this package's tests, not in every process that imports them.
     if determinism == "ignore" or is_shipped(cls):
         return
     all_findings = findings(cls, methods)
@@ -61,7 +60,7 @@ def check_determinism(cls: type, methods: Mapping[str, int], determinism: Determ
     for finding in all_findings:
         if finding.rule in warned_once:
             continue
-        if finding.rule in (LOCAL_TIME, RAYS_METRICS):  # One warning says it for all such lines.
+        if finding.rule in (LOCAL_TIME, RAYS_METRICS):  # One warning covers all such lines.
             warned_once.add(finding.rule)
         text = f'{finding} (@concoord.replicated(determinism="ignore") turns this warning off.)'
         warnings.warn_explicit(text, NondeterminismWarning, finding.file, finding.line, str(cls.__module__))

@@ -1,4 +1,4 @@
-"""The table of what a replicated method must not do, each entry with its reason and with what to write instead."""
+"""The denylist of what a replicated method must not do. Each rule has a reason, and advice on what to write instead."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Rule(NamedTuple):
     instead: str
     #: The names that break the rule, written as "module: name name; module.Class: name".
     names: str = ""
-    #: Whether such code is sure to make replicas differ. If False, the finding is only a warning.
+    #: Whether such code is certain to make replicas diverge. If False, the finding is only a warning.
     is_sure: bool = True
     #: Whether such code runs at all on a replica, so that ``determinism="warn"`` can be suggested.
     can_run: bool = True
@@ -43,7 +43,7 @@ RAYS_METRICS = Rule("uses Ray's metrics, which are not exported from replicas",
                     "record them in the caller, or in an actor that reads the object", """
     ray.util.metrics: Counter Gauge Histogram; ray.serve.metrics: Counter Gauge Histogram;
     ray.util.metrics.Counter: inc; ray.util.metrics.Gauge: set; ray.util.metrics.Histogram: observe""", is_sure=False)
-#: The scan completes its advice, which depends on the method and its class.
+#: The scan completes this rule's advice, which depends on the method and its class.
 BLOCKS_IN_RAY = Rule("blocks every call of the ensemble",
                      "'await ref', 'await asyncio.gather(*refs)' or 'await asyncio.wait(refs)'", "ray: get wait",
                      can_run=False)
@@ -119,7 +119,7 @@ SHARED_DICT = Rule("lets an object share its attributes with a dict, which are t
 LOCAL_TIME = Rule("uses the local time zone, which is UTC on replicas, but not in this process",
              "give the zone, here and in callers, as in datetime.now(timezone.utc) or "
              'datetime.now(ZoneInfo("Europe/Paris")).date()', is_sure=False)
-#: The builtins that use the local time zone, by ``__qualname__``, each with the most arguments with which it does so.
+#: The functions that use the local time zone, by ``__qualname__``, each with the maximum argument count that does so.
 LOCAL_CLOCKS = {"datetime.now": 0, "datetime.today": 0, "date.today": 0, "datetime.fromtimestamp": 1,
                 "date.fromtimestamp": 1, "localtime": 1, "ctime": 1, "asctime": 0, "strftime": 1, "mktime": 1,
                 "astimezone": 0}
@@ -127,18 +127,18 @@ LOCAL_CLOCKS = {"datetime.now": 0, "datetime.today": 0, "date.today": 0, "dateti
 
 
 class Ban(NamedTuple):
-    """A function, class or other object that a rule names."""
+    """A denylist entry: a function, class or other object that a rule names."""
 
     #: None if the object is exempt.
     rule: Rule | None
     #: The object's name in messages, such as "os.getpid()".
     code_text: str
-    #: It is kept alive, so that no other object gets its ``id``.
+    #: The object itself, referenced here so that no other object can reuse its ``id``.
     banned: Any
 
 
 def find_bans() -> dict[int, Ban]:
-    """Return the objects that ``_RULES`` names, by their ``id``. Only modules that are imported are searched."""
+    """Resolve the names in ``_RULES`` to objects, keyed by ``id``. Only modules already imported are searched."""
     bans: dict[int, Ban] = {}
     for rule in _RULES:
         for group in rule.names.split(";"):
@@ -149,7 +149,7 @@ def find_bans() -> dict[int, Ban]:
 
 
 def _bans_in(path: str, names: str, rule: Rule) -> Iterator[Ban]:
-    """Yield a ``Ban`` for each of the ``names`` in one module or class, such as "os" or "pathlib.Path"."""
+    """Resolve a rule's ``names`` in a module or class, such as "pathlib.Path". "*" is ``__all__``; "-x" exempts x."""
     module, _, class_name = path.rpartition(".")
     namespace = sys.modules.get(path) or getattr(sys.modules.get(module), "__dict__", {}).get(class_name)
     all_public = " ".join(getattr(namespace, "__all__", ()))
@@ -167,6 +167,6 @@ def _bans_in(path: str, names: str, rule: Rule) -> Iterator[Ban]:
 
 
 def _is_bannable(value: Any) -> bool:
-    """Return whether a value is a function, a method or a class, other than that of an exception."""
+    """Return whether a value is a function, a method, or a class that is not an exception."""
     is_error = isinstance(value, type) and issubclass(value, BaseException)
     return (callable(value) or isinstance(value, classmethod)) and not is_error

@@ -1,9 +1,9 @@
-"""Go through the bytecode of a class's methods, and find the lines that break a rule of
-``class_checks.determinism_rules``.
+"""Scan the bytecode of a replicated class's methods for code that breaks a rule in ``class_checks.determinism_rules``.
 
-The scan reads bytecode because a class may have no source, as in an interactive session. It runs nothing, and follows
-only chains of names, such as ``os.path.exists``. It counts the depth of the stack for one question: is a name called,
-or only mentioned, as in ``isinstance(value, threading.Thread)``?
+The scan reads bytecode because a class may have no source, as in an interactive session. It is a minimal abstract
+interpreter: it runs nothing, and resolves only chains of names, such as ``os.path.exists``. A *step* is one
+instruction, and its *value* is the object that it loads, or None if unknown. ``_Instance`` represents values such as
+``self``. Stack depth is tracked only to tell a call from a mention, as in ``isinstance(value, threading.Thread)``.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ _PICKLING_HOOKS = ("__getstate__", "__reduce__", "__reduce_ex__")
 
 
 class Finding(NamedTuple):
-    """One line of code that makes replicas differ, or may do so."""
+    """One line of code that makes replicas diverge, or may do so."""
 
     #: The method that contains this line, or reaches it through other functions, as "Class.method".
     method: str
@@ -98,7 +98,7 @@ def findings(cls: type, methods: Mapping[str, int]) -> list[Finding]:
 
 
 def unused_class_methods(cls: type, methods: Mapping[str, int]) -> list[str]:
-    """Return those of ``methods`` that are class methods or static methods, and that no other kind of method uses."""
+    """Return the class methods and static methods in ``methods`` that no instance method or constructor uses."""
     names = [name for name in methods if _is_public_class_method(cls, name)]
     if not names:
         return []
@@ -124,9 +124,9 @@ def _scan(cls: type, methods: Mapping[str, int]) -> _ClassScan:
 
 
 def _writes_of(cls: type, method: str) -> Iterator[Finding]:
-    """Yield the lines of a method that assign to an attribute of ``self``, or to something in one, or delete it.
+    """Yield the lines of a ``@readonly`` method that modify ``self``, which would change only the leader's copy.
 
-    The methods that it calls are not read: whether they write may depend on their arguments.
+    The methods that it calls are not scanned: whether they write may depend on their arguments.
     """
     member = find_definition(cls.__mro__, method)[1]
     function = next(functions_in(member), None)
@@ -142,7 +142,7 @@ def _writes_of(cls: type, method: str) -> Iterator[Finding]:
 
 
 def _written_target(steps: list[_Instruction]) -> str:
-    """Return what these instructions write in the value that was loaded before them, such as ".n"; or else ""."""
+    """Return the path, such as ".n", that ``steps`` assign or delete in the value loaded before them, or ""."""
     path = "".join(f".{step.argument}" for step in takewhile(lambda step: step.op == "LOAD_ATTR", steps))
     padding = [_Instruction("", None, 0, 0)] * 3
     first, second, third, *_ = steps[path.count(".") :] + padding
@@ -199,7 +199,7 @@ class _ClassScan:
         self.findings.setdefault((file, line, code_text), finding)
 
     def read(self, member: Any, cls: type | None) -> None:
-        """Check the user's functions in ``member``. ``cls`` is the class that ``member`` belongs to, if known."""
+        """Scan each user-defined function in ``member`` once. ``cls`` is the class that owns ``member``, if known."""
         for function in filter(self._is_users_code, functions_in(member)):
             code = function.__code__
             if code in self._seen or len(self._seen) >= _MAX_FUNCTIONS:
@@ -217,7 +217,7 @@ class _ClassScan:
                 self._is_in_helper = was_in_helper
 
     def has_read(self, member: Any) -> bool:
-        """Return whether the scan has come to a member of the class."""
+        """Return whether the scan has reached a member of the class."""
         innermost = next(functions_in(member), None)  # Other members may have the same wrappers.
         return innermost is not None and innermost.__code__ in self._seen
 
@@ -247,19 +247,19 @@ class _FunctionScan:
     """Checks the names in one function, such as ``helper``, ``os.path.exists`` and ``self._save``.
 
     A name is one instruction that loads a variable, and one more for each attribute. Its **value** is the object that
-    it stands for now, or None if that is unknown. A function of the user's is read wherever it is named, as in
-    ``key=rank``. A class and a banned function count only where they are called.
+    it currently refers to, or None if unknown. A user-defined function is scanned wherever it is mentioned, as in
+    ``key=rank``. A class or a denylisted function counts only where it is called.
     """
 
     def __init__(self, scan: _ClassScan, code: CodeType, namespace: Mapping[str, Any], known: dict[str, Any]) -> None:
         self._scan = scan
         self._code = code
         self._globals = namespace
-        #: The values of the local variables and of the closure's.
+        #: The values of the local and closure variables.
         self._variables = known
         #: The module of the last ``import`` statement.
         self._imported: ModuleType | None = None
-        #: The values of the instructions so far. The two at the beginning stand for none.
+        #: The values of the instructions so far, after two entries of padding.
         self._values: list[Any] = [None, None]
         self._instructions = list(dis.get_instructions(code))
         #: The values of the calls of ``Path``, ``type`` and ``decimal.getcontext``, by their offsets.
@@ -281,7 +281,7 @@ class _FunctionScan:
                 _FunctionScan(self._scan, inner, self._globals, outer).read()
 
     def _value_of(self, step: _Instruction) -> Any:
-        """Return the object that an instruction leaves on the stack, or None. Also keep track of local variables."""
+        """Return the object that an instruction leaves on the stack, or None if unknown. Track local variables."""
         name = step.argument
         if step.op in ("LOAD_GLOBAL", "LOAD_DEREF") and self._names_own_class(name):
             return _OWN_CLASS
@@ -307,7 +307,7 @@ class _FunctionScan:
         return None
 
     def _names_own_class(self, name: str) -> bool:
-        """Return whether a variable is about to get the checked class. In a notebook it may have an older one now."""
+        """Return whether ``name`` will be bound to the checked class. In a notebook it may still hold an old one."""
         cls = self._scan.cls
         is_beside_class = self._globals.get("__name__") == cls.__module__
         return (
@@ -318,7 +318,7 @@ class _FunctionScan:
         return type(value) is _Instance and value.cls is self._scan.cls
 
     def _attribute(self, owner: Any, name: str) -> Any:
-        """Return the value of ``owner.name``, or None. If that is a method of the user's, check it too."""
+        """Statically resolve ``owner.name``, or return None. If it is a user-defined method, scan it too."""
         if isinstance(owner, ModuleType):
             return getattr(owner, name, None) if owner.__name__ in _LAZY else vars(owner).get(name)
         if name == "__class__" and self._is_self(owner):
@@ -334,7 +334,7 @@ class _FunctionScan:
             mro = cls.__mro__
         member = find_definition(mro, name)[1]
         self._scan.read(member, cls)
-        # Of an instance's attributes only the methods are known. It may have replaced the other ones of its class.
+        # Only an instance's methods are known, since the instance may shadow its class's other attributes.
         is_known = owner is cls or type(member) is FunctionType
         return member if is_known else None
 
@@ -347,8 +347,8 @@ class _FunctionScan:
         return _Instance(instance.cls, instance.mro[instance.mro.index(own_class) + 1 :])
 
     def _check_value(self, value: Any, step: _Instruction, following: _Instruction) -> None:
-        """Report a value that is banned, and read the code of one that is the user's."""
-        if value is os.environ:  # The only banned object that is used without a call.
+        """Check a loaded value against the rules, and scan its code if it is user-defined."""
+        if value is os.environ:  # The only denylisted object that is used without a call.
             self._check_ban(value, step)
         elif following.op == "IS_OP" and _is_copied_constant(value):
             self._note(step, f"is {step.argument}", SAME_CONSTANT)
@@ -365,7 +365,11 @@ class _FunctionScan:
                 self._check_local_time(step.argument, call_offset, step)
 
     def _check_call(self, called: Any, call_offset: int, step: _Instruction, following: _Instruction) -> None:
-        """Check a function or class that ``step`` has loaded, and that the instruction at ``call_offset`` calls."""
+        """Check a function or class that ``step`` has loaded, and that the instruction at ``call_offset`` calls.
+
+        Scan a called class's constructor, record call results that can be resolved later, and report denylisted calls.
+        Harmless forms are exempt: reading the decimal context, a scoped grad mode, and an in-memory SQLite database.
+        """
         if called is Path:
             self._results[call_offset] = _Instance(Path, Path.__mro__)
         if called is type and following.op != "LOAD_CONST" and self._is_self(self._variables.get(following.argument)):
@@ -378,7 +382,7 @@ class _FunctionScan:
             self._results[call_offset] = _DECIMAL_CONTEXT
         elif ban is not None and ban.rule is GRAD_MODE:
             after_call = next(later for later in self._instructions if later.offset > call_offset)
-            if after_call.opname == "POP_TOP":  # A with block or a decorator would put the setting back.
+            if after_call.opname == "POP_TOP":  # A with block or a decorator would restore the setting.
                 self._check_ban(called, step)
         elif ban is None or ban.code_text != "sqlite3.connect()" or not self._is_in_memory(following):
             self._check_ban(called, step)
@@ -394,7 +398,7 @@ class _FunctionScan:
         return type(name) is str and name == ":memory:"
 
     def _check_local_time(self, name: str, call_offset: int, step: _Instruction) -> None:
-        """Report a call of a builtin that uses the local time zone, unless its result becomes an instant at once."""
+        """Report a call that uses the local time zone, unless its result is immediately converted to an instant."""
         call, after_call, *_ = (later for later in self._instructions if later.offset >= call_offset)
         has_no_zone = call.opname != "CALL_FUNCTION_EX" and call.argval <= LOCAL_CLOCKS.get(name, -1)
         if not has_no_zone or after_call.argval in ("timestamp", "astimezone"):
@@ -402,7 +406,7 @@ class _FunctionScan:
         instance = self._variables.get(self._code.co_varnames[0]) if self._code.co_argcount else None
         # The ``__init__`` of a dataclass has no source, so show the class.
         if "_dflt_" in step.argument and type(instance) is _Instance:
-            with contextlib.suppress(OSError, TypeError):  # Nor may the class have any.
+            with contextlib.suppress(OSError, TypeError):  # The class may have no source either.
                 line = inspect.findsource(instance.cls)[1] + 1
                 self._scan.report(inspect.getfile(instance.cls), line, f"default_factory={name}", LOCAL_TIME)
                 return
@@ -414,7 +418,7 @@ class _FunctionScan:
             return
         if value is globals and "TypeCheckMemo" in self._code.co_varnames + self._code.co_names:  # typeguard's call.
             return
-        # A seed in any other function than a constructor is meant for that call, where it works.
+        # Seeding a global generator lasts for one call. That is a mistake only in a constructor.
         if ban.rule is not GLOBAL_SEED or self._code.co_name == "__init__":
             self._note(step, ban.code_text, ban.rule)
 
@@ -450,7 +454,7 @@ class _FunctionScan:
 
 
 def _is_copied_constant(value: Any) -> bool:
-    """Return whether a snapshot gives the state an equal copy of a value of the code, and not that very value."""
+    """Return whether loading a snapshot replaces this constant by an equal copy, which breaks ``is`` comparisons."""
     return issubclass(type(value), (str, float, tuple)) and not issubclass(type(value), (Enum, _Instance))
 
 
@@ -481,7 +485,7 @@ def _simplified_instructions(code: CodeType) -> Iterator[_Instruction]:
 
 def _find_call(instructions: list[dis.Instruction], step: _Instruction, following: _Instruction) -> int | None:
     """Return the offset of the instruction that calls what ``step`` has loaded, or None if nothing does."""
-    if following.op in _LOAD_ATTRIBUTE:  # The name goes on, as in ``Path.home``.
+    if following.op in _LOAD_ATTRIBUTE:  # The name continues, as in ``Path.home``.
         return None
     if following.offset == step.offset:  # Python joins two loads only if the first value is not called.
         return None
@@ -489,9 +493,9 @@ def _find_call(instructions: list[dis.Instruction], step: _Instruction, followin
 
 
 def _offset_of_call(instructions: list[dis.Instruction], loaded_at: int) -> int | None:
-    """Return the offset of the instruction that calls what was loaded at an offset; None if that is only named.
+    """Return the offset of the instruction that calls the value loaded at ``loaded_at``, or None if it is not called.
 
-    This counts the values that lie above it on the stack, until an instruction takes it.
+    This counts the values above it on the stack, until an instruction pops it.
     """
     n_above = 0
     next_offset = loaded_at + 1
@@ -508,7 +512,7 @@ def _offset_of_call(instructions: list[dis.Instruction], loaded_at: int) -> int 
         else:
             n_above += dis.stack_effect(instruction.opcode, instruction.arg, jump=is_jump)
         if op.startswith("CALL") and "INTRINSIC" not in op and n_above <= 0:
-            # A call also takes a place for ``self``, except that of a function in Python 3.10.
+            # A call also pops a stack slot for ``self``, except for a plain function call in Python 3.10.
             has_self = sys.version_info >= (3, 11) or op == "CALL_METHOD"
             return instruction.offset if n_above >= (-1 if has_self else 0) else None
         if n_above < 0:

@@ -1,10 +1,10 @@
 """Replicate an empty subclass in place of a library's class, as in ``replicated(InMemoryStorage)``.
 
-The library goes on creating plain objects, so its class must not change. It also stays a library: the replicas import
-it, and the checks of code do not read it.
+The library continues to create plain objects, so its class must not be modified. It also remains a library: the
+replicas import it, and the static checks do not scan it.
 
-The subclass has the module and name of its base. So it has one version in all processes, and ``get_if_exists`` finds
-the objects of releases that replicated the library's class itself.
+The subclass has the module and name of its base. So it has the same version in all processes, and ``get_if_exists``
+finds objects created by earlier releases, which replicated the library's class itself.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ from concoord_ray.runtime.pickling.class_versions.class_names import found_at
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import is_installed
 from concoord_ray.runtime.pickling.values.class_resolution import package_of
 
-#: Takes the place of such a subclass's module wherever the module's package would be sent by value.
+#: A placeholder for such a subclass's module name, so that the library's package is not sent by value.
 LIBRARY = "<library>"
 #: The class attribute that marks such a subclass, also in Ray's copies of it.
 _MARK = "__concoord_library_subclass__"
 #: In the ``About.place`` of such a subclass, this text precedes the hash of its package. ``About`` cannot get a new
-#: field, and callers of 1.0.0rc3 would take another ``About.source`` for an edit.
+#: field, and 1.0.0rc3 clients would mistake a change of ``About.source`` for an edit.
 PACKAGE_HASH = ", package hash "
 
 
 def module_name_in(namespace: dict[str, Any]) -> str:
-    """Return the module or package that has these globals. Under ``python -m shop.main``, that is not "__main__"."""
+    """Return the name of the module or package with these globals: its real name, even under ``python -m``."""
     # Ray's copy of a function from such a module has no spec, but has the package.
     name = getattr(namespace.get("__spec__"), "name", None) or namespace.get("__package__")
     return str(name or namespace.get("__name__", ""))
@@ -45,7 +45,7 @@ def is_library_class(cls: type, caller: str) -> bool:
     package, callers_package = (str(module).partition(".")[0] for module in (cls.__module__, caller))
     if package in (callers_package, PACKAGE, "__main__") or callers_package == PACKAGE:
         return False
-    # A class that is being decorated is not in its module yet. Its author has chosen the decorator, or one around it.
+    # A class that is still being defined is not in its module yet. Its own author has applied the decorator.
     if found_at(cls.__module__, cls.__qualname__) is not cls or isinstance(vars(cls).get("remote"), OnClass):
         return False
     file = getattr(sys.modules[cls.__module__], "__file__", None)
@@ -72,21 +72,21 @@ def authors_module(cls: type) -> str:
 def class_to_send(cls: type, recorded_module: str) -> type:
     """Return what to send for ``cls`` to an existing object, whose ``About.module`` is ``recorded_module``.
 
-    An object that has an installed package's class by value, as all have that 1.0.0rc2 created, goes on getting that
-    class by value. With the empty subclass, an unchanged class would be a new version, and an edited class would not.
+    An object that stores an installed package's class by value, as do all that 1.0.0rc2 created, keeps receiving it by
+    value. With the empty subclass, an unchanged class would count as a new version, and an edited class would not.
     """
     has_by_value = _MARK in vars(cls) and package_of(recorded_module) == package_of(cls.__module__)
     return cls.__bases__[0] if has_by_value else cls
 
 
 def library_modules(cls: type) -> list[str]:
-    """Return the modules of the library that define the bases of an ``empty_subclass``. Python's own do not count."""
+    """Return the library's modules that define the bases of an ``empty_subclass``, excluding the standard library."""
     packages = {package_of(cls.__module__)} - sys.stdlib_module_names
     return sorted({base.__module__ for base in cls.__mro__ if package_of(base.__module__) in packages})
 
 
 def with_package_hash(cls: type, location: str) -> str:
-    """Return the location of a class. That of an ``empty_subclass`` ends in a hash of its package."""
+    """Return a class's source ``location``. For an ``empty_subclass``, append a hash of the library's package."""
     package = package_of(cls.__module__)
     if _MARK not in vars(cls) or package in sys.stdlib_module_names:
         return location

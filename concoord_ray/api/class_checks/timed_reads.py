@@ -1,14 +1,15 @@
-"""Find the ``@readonly`` methods that must not run twice, or be stopped half-way.
+"""Find, by static analysis, the ``@readonly`` methods that must not be aborted and re-executed.
 
-A read that asks for the time usually finds an old one in the log, and then runs again (``replication.reads``). Nobody
-notices that, unless the read saves a checkpoint. Nor can it be stopped half-way, since it may hold a lock by then. So a
-read waits first if it calls a clock, or if it saves something: a library may ask for the time, as gzip does.
+Reads bypass the log, but the time comes from the log. So a read that calls a clock usually finds a stale time, and is
+re-executed once the time is fresh (``replication.reads``). That is invisible unless the read has side effects, such as
+saving a checkpoint. Nor can it be aborted half-way, since it may hold a lock. So a read is flagged to wait for a fresh
+time first if it calls a clock, or if it saves something: a library may read the clock, as gzip does.
 
-The search goes by names alone, and so follows ``self.store.save()`` without knowing the class of ``store``. A wrong
-guess makes a read as slow as a command. A miss runs it twice, after which that executor lets the method wait too.
+The analysis matches names only, so it follows ``self.store.save()`` without knowing the class of ``store``. A false
+positive makes a read as slow as a write. A false negative runs it twice, after which that executor flags the method.
 
-A read that saves, or that changes a value all the same, as by filling a memo, is not stopped by a first hash either
-(``runtime.hash_numbers``). There a wrong guess costs a search of the object's state.
+A read that saves, or that mutates a value, as by filling a memo, is also not aborted when it hashes an object for the
+first time (``runtime.hash_numbers``). There a false positive costs a search of the object's state.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ _DISPLAYS = frozenset({"BUILD_CONST_KEY_MAP", "BUILD_LIST", "BUILD_MAP", "BUILD_
 
 
 def timed_reads(cls: type, methods: Mapping[str, int]) -> dict[str, int]:
-    """Return the flags of a user's reads, with ``NEEDS_TIME``, ``MAY_SAVE`` and ``MAY_CHANGE`` where they apply."""
+    """Return the flags of each read-only method, plus ``NEEDS_TIME``, ``MAY_SAVE`` and ``MAY_CHANGE`` as needed."""
     reads = [name for name, flags in methods.items() if flags & MethodFlag.READONLY]
     if not reads or is_shipped(cls):
         return {}
@@ -54,7 +55,7 @@ def timed_reads(cls: type, methods: Mapping[str, int]) -> dict[str, int]:
 
 
 def _flags_of(cls: type, method: str, functions: set[FunctionType]) -> MethodFlag:
-    """Return the flags for what a method does, and all ``functions`` that it may reach."""
+    """Return whether a method, or any of ``functions`` that it reaches, reads a clock, saves or mutates, as flags."""
     flags = MethodFlag.PLAIN
     reached = list(functions.intersection(functions_in(find_definition(cls.__mro__, method)[1])))
     for function in reached:  # The loop appends to it.
@@ -72,11 +73,11 @@ def _flags_of(cls: type, method: str, functions: set[FunctionType]) -> MethodFla
 
 
 def _changes_in(code: CodeType) -> Iterator[bool]:
-    """Yield for each change in some bytecode whether it may be of anything but a container that this code has made.
+    """For each mutation in ``code``, yield False if its target is a container that ``code`` created, else True.
 
-    This follows the stack, without taking jumps. An attribute, an item or a result counts as the value it came from.
+    This simulates the stack, ignoring jumps. An attribute, item or call result counts as the value that it came from.
     """
-    is_new = [False] * (len(code.co_code) + code.co_stacksize)  # The stack, so deep that it cannot run empty.
+    is_new = [False] * (len(code.co_code) + code.co_stacksize)  # The stack, padded so that it cannot underflow.
     variables: dict[str, bool] = {}
     last_op = ""
     for step in dis.get_instructions(code):
@@ -84,7 +85,7 @@ def _changes_in(code: CodeType) -> Iterator[bool]:
         if op in ("STORE_ATTR", "DELETE_ATTR"):
             yield True
         elif op in ("STORE_SUBSCR", "DELETE_SUBSCR"):
-            yield not is_new[-3 if last_op in ("SWAP", "ROT_THREE") else -2]  # Those come of ``+=``.
+            yield not is_new[-3 if last_op in ("SWAP", "ROT_THREE") else -2]  # ``+=`` emits these opcodes.
         elif op in ("LOAD_ATTR", "LOAD_METHOD", "LOAD_GLOBAL") and _CHANGING.fullmatch(step.argval):
             yield op == "LOAD_GLOBAL" or not is_new[-1]
         last_op = op

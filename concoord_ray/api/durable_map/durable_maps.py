@@ -1,4 +1,13 @@
-"""``durable_map``: the caller's side. ``map_object`` has the replicated class, and ``map_workers`` runs the items."""
+"""The client side of ``durable_map``, a resumable batch job driven by a replicated object (``map_object``).
+
+Each call starts a new *run* of the job, by upgrading the object to a subclass whose class attributes hold the call's
+settings. The object knows an item by a *key*, the hash of the item's *label* (the item itself, or the user's key for
+it). The client polls three append-only streams of records: results, *claims* (items submitted by any client) and
+failures. It submits its unclaimed items in *chunks*, one per Ray call, which run as tasks or on a *pool* of actors.
+
+A *signature* (a function's name and hashes of its bound arguments) detects a changed function between runs, and a
+*digest* stored with each result detects a changed item.
+"""
 
 from __future__ import annotations
 
@@ -45,18 +54,18 @@ Key = TypeVar("Key", bound=Hashable)
 _CLASS_NAME = "DurableMap"
 #: How often a caller fetches the outcomes so far.
 _POLL_S = 0.5
-#: One call brings or fetches at most this many bytes of records, or a quarter of a frame if that is less.
+#: One call sends or fetches at most this many bytes of records, or a quarter of a frame if that is less.
 _PAGE_BYTES = 1 << 20
-#: An offset and a digest take less than this in a pickle.
+#: An upper bound on the pickled size of one offset and digest.
 _ACCEPTED_BYTES = 40
 #: One call adds at most this many chunks, since it may start them all.
 _CHUNKS_PER_PAGE = 2000
-#: The options for what a task or an actor holds while it runs, and all by which it may wait for ever in Ray's queue.
+#: The options for resources that a task or actor holds, and all options that may keep it in Ray's queue forever.
 _HELD_RESOURCES = ("num_cpus", "num_gpus", "memory", "resources")
 _RESOURCES = (*_HELD_RESOURCES, "accelerator_type", "label_selector")
-#: The options that ``map_workers`` obeys itself, or that are about the user's function and not about its chunks.
+#: The options that ``map_workers`` implements itself, or that apply to the user's function and not to its chunks.
 _NOT_FOR_CHUNKS = ("retry_exceptions", "num_returns", "max_concurrency", "concurrency_groups")
-#: Advice lists keys in full only if that takes at most so many characters.
+#: Advice lists all keys only if they fit in this many characters.
 _LISTED_CHARACTERS = 10_000
 #: Ray's default for ``max_retries``.
 _CRASH_RETRIES = 3
@@ -186,7 +195,7 @@ def _failure_text(name: str, failures: dict[Any, str], n_items: int) -> str:
 
 
 def _raise_pool_failure(name: str, traceback: str, pickled_error: bytes) -> NoReturn:
-    """Raise a constructor's own exception, or else a ConcoordError with its traceback."""
+    """Raise the exception of a pool actor's constructor, or if it cannot be unpickled, a ConcoordError."""
     explanation = ConcoordError(
         f"No actor of {name!r} could start. The results so far are kept, so mend the cause, and run it again. The last "
         f"actor's error:\n\n{traceback}"
@@ -198,7 +207,7 @@ def _raise_pool_failure(name: str, traceback: str, pickled_error: bytes) -> NoRe
     raise error from explanation
 
 
-# The object.
+# Configuring the replicated object.
 
 
 def _limit_settings(max_in_flight: int | None) -> dict[str, Any]:
@@ -220,7 +229,7 @@ def _count_local_cpus() -> int:
 def _settings_for(
     function: Any, item_classes: dict[str, type], timeout: float | None
 ) -> tuple[dict[str, Any], BoundData]:
-    """Return the class attributes by which a ``MapOfChunks`` runs this function, and the data of its arguments."""
+    """Wrap ``function`` as a Ray task or actor class. Return the run's class attributes, and its argument hashes."""
     is_partial = type(function) is functools.partial
     inner = function.func if is_partial else function
     options: dict[str, Any] = {}
@@ -236,7 +245,7 @@ def _settings_for(
     chosen = {key: value for key, value in options.items() if key not in _NOT_FOR_CHUNKS and value is not None}
     crash_retries = chosen.get("max_task_retries" if is_pool else "max_retries", _CRASH_RETRIES)
     if is_pool:
-        # Ray would retry on the same actor, even if its node is gone. The map gives the chunk to another.
+        # Ray would retry on the same actor, even if its node is gone. The map reassigns the chunk instead.
         chosen["max_task_retries"] = 0
         # Otherwise the loss of a cluster would bring a warning for each actor.
         chosen["max_restarts"] = -1
@@ -247,7 +256,7 @@ def _settings_for(
     name, hashes = signature_of(plain)
     data = BoundData(plain)
     settings = {
-        # The id makes it another version, even if the function differs only in data that a version does not cover.
+        # The id forces a new class version even if the function differs only in data, which versions do not cover.
         # Maps with equal ids share their class, which takes 90 kB of each snapshot.
         "settings_id": hashlib.sha256(cloudpickle.dumps(inputs)).hexdigest(),
         "task": ray.remote(**chosen)(wrapped) if chosen else ray.remote(wrapped),
@@ -267,6 +276,7 @@ def _has_call(cls: type) -> bool:
 
 
 def _check_callable(function: Any, *, is_pool: bool) -> None:
+    """Raise TypeError unless ``function``, or for a pool its ``__call__``, is a synchronous, non-generator callable."""
     if is_pool and not _has_call(function):
         raise TypeError(f"durable_map calls the instances of {function.__name__}. Give it a __call__(self, item).")
     if not callable(function):
@@ -282,7 +292,7 @@ def _check_callable(function: Any, *, is_pool: bool) -> None:
 
 @functools.cache
 def _object_module() -> Any:
-    """Load ``map_object`` as a user's module, so that its class is sent by value, checked and upgraded like any."""
+    """Load ``map_object`` as a user module, so that its class is sent by value, checked and upgraded as usual."""
     spec: Any = importlib.util.spec_from_file_location(MAP_MODULE, Path(__file__).with_name("map_object.py"))
     module = sys.modules[MAP_MODULE] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
@@ -290,9 +300,9 @@ def _object_module() -> Any:
 
 
 def _begin_run(name: str, settings: dict[str, Any], data: BoundData, *, redo: bytes | bool, has_items: bool) -> Any:
-    """Begin a run with these settings and this job's environment, and return the handle of its object.
+    """Create the map's object, or start a new run in the existing object by upgrading it. Return the handle.
 
-    If the last run has left no hashes of its data, those arguments are added to ``data.uncompared``.
+    If the previous run stored no hashes of its bound data, those arguments are added to ``data.uncompared``.
     """
     attributes = {**settings, "__module__": MAP_MODULE}
     cls: Any = replicated(type(_CLASS_NAME, (_object_module().MapOfChunks,), attributes))
@@ -309,7 +319,7 @@ def _begin_run(name: str, settings: dict[str, Any], data: BoundData, *, redo: by
     info = handle.concoord_info()
     if (info.about.module, info.class_name) != (MAP_MODULE, _CLASS_NAME):
         raise ObjectExists(f"The name {name!r} is that of a {info.class_name}. Give durable_map another name.")
-    if not has_items:  # Its function is not checked, so it must not get the items of others.
+    if not has_items:  # Skip the upgrade: this function is not checked, so it must not run other callers' items.
         handle.begin(redo=redo)
         return handle
     if data.hashes and _known_data(handle) is None:
@@ -333,7 +343,7 @@ def _known_data(handle: Any) -> Any:
 
 
 class _RunStatus(NamedTuple):
-    """The news that the object gives its callers, besides the records."""
+    """The status that the object's ``read`` returns along with the records."""
 
     run: int = 0
     signature: Any = None
@@ -345,7 +355,7 @@ class _RunStatus(NamedTuple):
 
 
 class _MapCaller:
-    """All that one caller has read of the object, as far as it concerns its own items."""
+    """One client's view of the map: the results and failures of its own items, as far as it has read them."""
 
     def __init__(
         self,
@@ -357,7 +367,7 @@ class _MapCaller:
         *,
         accepts_changes: bool,
     ) -> None:
-        """With ``accepts_changes``, results count as this caller's even if their function or item was another."""
+        """With ``accepts_changes``, reuse results even if the function or the item has changed."""
         self._name = name
         self._handle = handle
         self._items = items
@@ -365,28 +375,29 @@ class _MapCaller:
         self._chunksize = chunksize
         self._page_bytes: int = settings["page_bytes"]
         self._accepts_changes = accepts_changes
-        #: Unless this is None, the caller takes no results of a function that has another.
+        #: The signature that the object's function must have for its results to be used. None accepts any function.
         self._signature = settings["signature"] if items.labels and not accepts_changes else None
         self._data_signature = settings["data_signature"]
         self._status = _RunStatus()
         self._start_over()
 
     def _start_over(self) -> None:
+        """Reset what this client has read. The streams must be reread from the start whenever a new run begins."""
         self._results: dict[bytes, Any] = {}
         self._tracebacks: dict[bytes, str] = {}
         self._unreadable: dict[bytes, Exception] = {}
-        #: For the object's results, claims and failures: how many bytes it has read, and those of an unfinished record.
+        #: For the streams of results, claims and failures: the read offset, and the bytes of an incomplete record.
         self._starts = [0, 0, 0]
         self._unparsed = [bytearray(), bytearray(), bytearray()]
         #: The keys of the items that have neither a result nor a claim.
         self._unclaimed = dict.fromkeys(self._labels)
-        #: The keys of the items that this caller has added. Their results cannot be those of other items.
+        #: The keys of the items that this client has submitted. Their results cannot be stale.
         self._added: set[bytes] = set()
-        #: The keys, the digests and the end's offset of each record of results that is yet to be compared.
+        #: The keys, digests and end offset of each result record that has yet to be checked for changed items.
         self._uncompared: list[tuple[list[bytes], list[bytes], int]] = []
 
     def finish(self, uncompared_arguments: set[str]) -> dict[Any, Any]:
-        """Have the items run that lack a result, and return or raise what ``durable_map`` does."""
+        """Submit the items without a result, and poll until all finish. Return the results, or raise ItemsFailed."""
         self._read()
         resumes = len(self._unclaimed) < len(self._labels)
         if resumes and uncompared_arguments and not self._accepts_changes:
@@ -414,7 +425,7 @@ class _MapCaller:
                 if self._add_unclaimed():
                     self._handle.wait(_POLL_S)
                 self._read()
-        self._warn_of_changed_items()  # Only now, so that the start need not wait for it.
+        self._warn_of_changed_items()  # Deferred to the end, so that hashing the items does not delay the start.
         if self._status.n_bad_ends:
             logger.warning(
                 "%d of the actors of %r have failed while they ended, or were killed after %d s. Output that they had "
@@ -440,7 +451,7 @@ class _MapCaller:
         )
 
     def _read(self) -> None:
-        """Read all that is new."""
+        """Fetch all new records, page by page, and update this client's results, failures and unclaimed items."""
         is_all = False
         while not is_all:
             pages, status = self._handle.read(self._status.run, self._starts)
@@ -467,7 +478,7 @@ class _MapCaller:
     def _note_status(self, status: _RunStatus) -> None:
         self._check_same(status.signature, self._signature)
         if status.run != self._status.run:
-            # The status has no room for this, since the last release's callers refuse a field that they do not know.
+            # This needs a separate call: the previous release's clients reject unknown fields in the status.
             self._check_same(_known_data(self._handle), self._data_signature)
             self._start_over()
         self._status = status
@@ -480,7 +491,7 @@ class _MapCaller:
             )
 
     def _parse(self, which: int, page: bytes) -> list[tuple[list[bytes], bytes, int]]:
-        """Return the keys and the data of each record that a page completes, and the offset at which it ends."""
+        """Consume a page of one stream. Return the keys, data and end offset of each record that it completes."""
         self._starts[which] += len(page)
         unparsed = self._unparsed[which]
         unparsed += page
@@ -489,7 +500,7 @@ class _MapCaller:
         return [(split_keys(keys), data, self._starts[which] - len(unparsed)) for keys, data in records]
 
     def _own(self, keys: list[bytes], load: Callable[[], list[Any]]) -> dict[bytes, Any]:
-        """Return the values for those of these keys that are this caller's. Others' values are not even loaded."""
+        """Return a record's values for this client's keys. A record with none of those keys is not unpickled."""
         if self._labels.keys().isdisjoint(keys):
             return {}
         return {key: value for key, value in zip(keys, load(), strict=True) if key in self._labels}
@@ -514,6 +525,7 @@ class _MapCaller:
                         yield key, offset, digest_of(item)
 
     def _warn_of_changed_items(self) -> None:
+        """Warn of reused results whose items have changed since, although their keys are the same."""
         if keys := {key: None for key, _, _ in self._changed_items()}:
             changed = self._items.labelled(keys)
             logger.warning(
@@ -532,7 +544,7 @@ class _MapCaller:
             self._handle.accept(self._status.run, page)
 
     def _add_unclaimed(self) -> bool:
-        """Add the items that nobody has claimed. Return False if another caller has got ahead, and must be read."""
+        """Submit the unclaimed items. Return False if another client's claims or run must be read first."""
         for keys, chunks in self._pages_to_add():
             joined = b"".join(keys)
             if not self._handle.add(self._status.run, self._starts[1], joined, b"".join(chunks), len(chunks)):
@@ -544,7 +556,7 @@ class _MapCaller:
         return True
 
     def _pages_to_add(self) -> Iterator[tuple[list[bytes], list[bytes]]]:
-        """Yield unclaimed keys, with the records of their chunks. Only a single chunk may be larger than a page."""
+        """Yield pages of unclaimed keys with their chunks' records. A page exceeds the limit only for a lone chunk."""
         unclaimed = list(self._unclaimed)
         chunks: list[bytes] = []
         first = size_bytes = 0
@@ -570,6 +582,6 @@ class _MapCaller:
 
 
 def _load_tracebacks(data: bytes, count: int) -> list[str]:
-    """Return the tracebacks that a worker has made, or so many times the text of an error of Ray's."""
+    """Decode a failure record: a worker's tracebacks, or one Ray error message repeated for all ``count`` items."""
     text = data.removeprefix(_object_module().OF_RAY)
     return [text.decode()] * count if len(text) < len(data) else map_workers.load_tracebacks(data)

@@ -1,4 +1,10 @@
-"""The hashes by which a later run of a ``durable_map`` knows the same items, and the same function."""
+"""Stable hashes with which a later run of a ``durable_map`` job recognizes the same items and the same function.
+
+An item's *label* is the item itself or the user's key for it, and the label's hash is its *key*. Its *digest* hashes
+its contents, to detect changes. A value is *plain* if it can be compared across processes: numbers, strings,
+containers, dataclasses and so on. *Data* means the arrays, models and other mappings among a function's bound
+arguments.
+"""
 
 from __future__ import annotations
 
@@ -34,15 +40,15 @@ from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFi
 from concoord_ray.runtime.pickling.sampled_walk import hash_tokens
 from concoord_ray.runtime.pickling.value_parts import strong_hash_of
 
-#: A hasher remembers all that it has read, so it serves only so many items.
+#: A hasher retains every value that it has seen, so it is replaced after this many items.
 _ITEMS_PER_HASHER = 1000
-#: The plain values that are compared by their texts.
+#: The plain types that are compared by their ``str``.
 _KNOWN_BY_TEXT = (str, Number, PurePath, UUID, range, dt.date, dt.time, dt.timedelta)
-#: Stands for a value such as a client, which may differ between two runs that mean the same.
+#: A placeholder for a value such as a client, which may differ between two equivalent runs.
 _NOT_PLAIN = "<not plain>"
 #: The modules whose mappings, such as ``os.environ``, differ in each process.
 _OF_PROCESS = ("os", "multiprocessing.managers")
-#: A digest has a hash of the item's value, and then one of its pickle. Zeros stand for a hash that the item lacks.
+#: A digest is a hash of the item's value followed by a hash of its pickle. Zeros mark a missing hash.
 _HASH_BYTES = DIGEST_BYTES // 2
 _NO_HASH = bytes(_HASH_BYTES)
 #: Later versions of ``marshal`` also write which values are shared or interned, and equal items may differ in that.
@@ -51,18 +57,18 @@ _NEED_NO_CONVERSION = frozenset({int, str, bytes, type(None)})
 
 
 class MapItems:
-    """The different items of one call.
+    """The distinct items of one ``durable_map`` call.
 
     An item's **label** is its key in the call's result: the item itself, or what the user's ``key`` returns for it.
     The label's hash is its key in the replicated object. With a ``key``, an item may change and keep its label. So its
-    **digest**, a hash of the whole item, goes to the worker, and is kept with its result.
+    **digest**, a hash of the whole item, is sent to the worker, and stored with its result.
     """
 
     def __init__(self, items: Iterable[Any], label_of: Callable[[Any], Any] | None) -> None:
         self.label_of = label_of
         self.by_label = _by_label(list(items), label_of)
         self._of_script = classes_of_script()
-        #: The script's classes that the items have, by their names.
+        #: The classes from ``__main__`` that the items use, by name.
         self.classes: dict[str, type] = {}
         for cls in set(map(type, self.by_label.values())):
             self._note_class(cls)
@@ -75,6 +81,7 @@ class MapItems:
         return qualified_name(cls)
 
     def _hash_labels(self) -> dict[bytes, Any]:
+        """Return the labels by their keys. Raises TypeError if a label has no stable hash, or two labels collide."""
         labels: dict[bytes, Any] = {}
         hasher = ExactHasher(self._note_class, normalize=_as_compared)
         for index, label in enumerate(self.by_label, 1):
@@ -96,11 +103,11 @@ class MapItems:
         return labels
 
     def _is_listed_twice(self, first: Any, second: Any) -> bool:
-        """Return whether two labels with one hash are those of the same item. A dict tells them apart by a NaN."""
+        """Return whether two labels with one hash belong to equal items. A NaN makes them distinct dict keys."""
         return _are_equal(self.by_label[first], self.by_label[second])
 
     def keys_to_redo(self, redo: Iterable[Any] | None) -> bytes:
-        """Return the joined keys of some of the items. ``redo`` has those items, or their labels."""
+        """Return the concatenated keys of the items in ``redo``, which may list items or their labels."""
         if redo is None:
             return b""
         if isinstance(redo, (str, bytes)) or not isinstance(redo, Iterable):
@@ -109,7 +116,7 @@ class MapItems:
         return b"".join([key for key, label in self.labels.items() if label in chosen])
 
     def _labels_named_by(self, entry: Any) -> list[Any]:
-        """Return the labels for an entry of ``redo``: two, if it is one item and the label of another."""
+        """Resolve an entry of ``redo``, which may be an item or a label, to labels. It has two if it is both."""
         try:
             labels = [entry] if entry in self.by_label else []
         except TypeError:  # It is not hashable.
@@ -119,10 +126,10 @@ class MapItems:
             try:
                 label = self.label_of(entry)
                 item = self.by_label[label]
-            except Exception as error:  # The user's ``key`` may raise anything for what is no item.
+            except Exception as error:  # The user's ``key`` may raise anything if the entry is not an item.
                 cause = error
             else:
-                # A label is no item merely because ``key`` accepts it: ``row[0]`` also takes the label "ab" to "a".
+                # ``key`` may accept a label that is not an item: ``row[0]`` also maps the label "ab" to "a".
                 if not labels or _are_equal(item, entry):
                     labels.append(label)
         if not labels:
@@ -138,6 +145,7 @@ class MapItems:
 
 
 def _by_label(items: list[Any], label_of: Callable[[Any], Any] | None) -> dict[Any, Any]:
+    """Index the items by label, dropping duplicates. Raise if a label is unhashable, or shared by unequal items."""
     by_label: dict[Any, Any] = {}
     for item in items:
         label = item if label_of is None else label_of(item)
@@ -158,16 +166,16 @@ def _by_label(items: list[Any], label_of: Callable[[Any], Any] | None) -> dict[A
 
 def _are_equal(first: Any, second: Any) -> bool:
     """Return whether two items are equal. In plain items NaN equals NaN, as in the empty cells of a table."""
-    with contextlib.suppress(ValueError, RuntimeError):  # Arrays and tensors do not say.
+    with contextlib.suppress(ValueError, RuntimeError):  # Comparing arrays or tensors gives no single bool.
         if first is second or first == second:
             return True
     return type(first) is type(second) and _hash_of_value(first) == _hash_of_value(second) != _NO_HASH
 
 
 def digest_of(item: Any) -> bytes:
-    """Return the bytes by which ``has_changed`` knows an item in a later run."""
+    """Return the digest with which ``has_changed`` checks an item in a later run."""
     of_value = _hash_of_value(item)
-    if of_value == _NO_HASH:  # It is not pickled: an array may be large, and Ray would keep a ref's value for ever.
+    if of_value == _NO_HASH:  # Do not pickle it: an array may be large, and Ray would pin a ref's value forever.
         return _hash_of_plain_parts(item) + _NO_HASH
     return of_value + _hash_of_pickle(item)
 
@@ -176,7 +184,7 @@ def has_changed(item: Any, digest: bytes) -> bool:
     """Return whether an item differs from the one with this digest. Only their plain parts count."""
     of_value = digest[:_HASH_BYTES]
     of_pickle = digest[_HASH_BYTES:]
-    # Most items are unchanged, and their pickles show that many times as fast. But equal items' pickles may differ.
+    # Fast path: most items are unchanged, and pickles are much faster to compare. But equal items' pickles may differ.
     if of_value == _NO_HASH or (of_pickle != _NO_HASH and of_pickle == _hash_of_pickle(item)):
         return False
     if (present := _hash_of_value(item)) == _NO_HASH:
@@ -192,7 +200,7 @@ def _hash_of_pickle(item: Any) -> bytes:
 
 
 def _hash_of_value(item: Any) -> bytes:
-    """Return a hash that equal plain items share, or none if any part of the item is not plain."""
+    """Return a hash that equal plain items share, or ``_NO_HASH`` if any part of the item is not plain."""
     try:
         return strong_hash_of(_as_bytes(item))[:_HASH_BYTES]
     except (NoFingerprint, RecursionError):  # A value that contains itself is not plain either.
@@ -209,9 +217,9 @@ def _hash_of_plain_parts(item: Any) -> bytes:
 
 
 def _plain_parts(value: Any) -> Any:
-    """Return a value without the parts that are not plain. In a list, ``_NOT_PLAIN`` keeps the place of each."""
+    """Return a value without its non-plain parts. In a list, ``_NOT_PLAIN`` stands in for each such part."""
     if _is_a(value, "pandas", "Series"):
-        value = {str(label): part for label, part in value.items()}  # Texts sort several times as fast as dates.
+        value = {str(label): part for label, part in value.items()}  # Strings sort several times as fast as dates.
     elif _is_a(value, "numpy", "bool_"):  # Another run may have Python's bool here.
         value = bool(value)
     plain = _as_plain(value)
@@ -224,7 +232,7 @@ def _plain_parts(value: Any) -> Any:
 
 
 def _is_a(value: Any, module: str, class_name: str) -> bool:
-    """Return whether a value has a class of a library, without importing that."""
+    """Return whether a value is an instance of a library's class, without importing the library."""
     return issubclass(type(value), getattr(sys.modules.get(module), class_name, ()))
 
 
@@ -237,9 +245,9 @@ def _as_bytes(value: Any) -> bytes:
 
 
 def _in_one_form(value: Any) -> Any:
-    """Return the same builtin value for all plain values that are equal. Raises NoFingerprint for any other value.
+    """Return a canonical form, the same for all equal plain values. Raises NoFingerprint for a non-plain value.
 
-    An ``ExactHasher`` takes many times as long, which would hold up a run with a million rows.
+    An ``ExactHasher`` is many times slower, which would delay a run with a million rows.
     """
     kind = type(value)
     if kind in _NEED_NO_CONVERSION:
@@ -262,7 +270,7 @@ def _in_one_form(value: Any) -> Any:
 
 
 def _as_compared(value: Any) -> Any:
-    """Return one form for the numbers and texts that are equal, such as 1, 1.0 and NumPy's 1."""
+    """Normalize numbers and strings, so that equal values such as 1, 1.0 and NumPy's 1 hash alike."""
     kind = type(value)
     if kind is int or kind is str or kind is tuple:
         return value
@@ -275,7 +283,7 @@ def _as_compared(value: Any) -> Any:
 
 
 def _unbound(function: Any) -> tuple[Any, dict[str, Any]]:
-    """Return what a ``functools.partial`` calls, and the arguments that it has bound, by the parameters' names."""
+    """Unwrap nested ``functools.partial``s. Return the inner function, and the bound arguments by parameter name."""
     args: tuple[Any, ...] = ()
     keywords: dict[str, Any] = {}
     while isinstance(function, functools.partial):
@@ -304,10 +312,11 @@ class BoundData:
     """Hashes of the arrays, models and mappings in a function's bound arguments: their **data**, for short."""
 
     def __init__(self, function: Any) -> None:
+        """Hash the data in each bound argument, and record which arguments cannot be fully compared between runs."""
         function, arguments = _unbound(function)
         #: A hash of each argument that has data, by the parameter's name.
         self.hashes: dict[str, bytes] = {}
-        #: The names of those with a part that neither this hash nor the signature covers.
+        #: The names of the arguments with a part that neither this hash nor the signature covers.
         self.uncompared: set[str] = {"self"} if _has_state(function) else set()
         self._with_data: set[str] = set()
         for name, value in arguments.items():
@@ -321,7 +330,7 @@ class BoundData:
                 self.hashes[name] = hashed
 
     def _as_builtin(self, name: str, part: Any) -> Any:
-        """Return the value to hash for a part of the argument ``name``, and note what kind of part it is."""
+        """Return the value to hash for a part of the argument ``name``. Record if it is data, or is not comparable."""
         builtin = _as_plain(part)
         if builtin is _NOT_PLAIN and (builtin := _as_data(part)) is not _NOT_PLAIN:
             self._with_data.add(name)
@@ -337,7 +346,7 @@ def _is_service(value: Any) -> bool:
 
 
 def _is_more_than(value: Any, builtin: Any) -> bool:
-    """Return whether a value can change while the builtin one that stands for it stays the same."""
+    """Return whether reducing ``value`` to its hashed form ``builtin`` loses information, so changes may be missed."""
     if value is builtin:
         return False
     if _is_a(value, "omegaconf", "Container"):  # It is not resolved, since "${now:%H}" would differ in each run.
@@ -360,7 +369,7 @@ def _has_state(function: Any) -> bool:
 
 
 def _as_data(value: Any) -> Any:
-    """Return a builtin value that is the same in every process for one that is not plain; or else ``_NOT_PLAIN``."""
+    """Convert an array, model or mapping to a form that hashes alike in every process; else return ``_NOT_PLAIN``."""
     if _is_a(value, "numpy", "dtype") or _is_a(value, "torch", "dtype") or _is_a(value, "torch", "device"):
         return str(value)
     if _is_a(value, "numpy", "ndarray") and value.dtype == object:  # Its items may be anything.
@@ -378,8 +387,8 @@ def _as_data(value: Any) -> Any:
     if type(value) is MappingProxyType:
         return dict(value)
     if isinstance(value, Mapping) and type(value).__module__ not in _OF_PROCESS:
-        # Its items are not asked for: they may be the files of a store, to which the function writes.
-        # Nor do attributes count that cannot hold items, such as the time at which a configuration was loaded.
+        # Do not read its items: they may be the files of a store to which the function writes. Also ignore
+        # attributes that cannot hold items, such as the time at which a configuration was loaded.
         attributes = getattr(value, "__dict__", {})
         return {name: part for name, part in attributes.items() if isinstance(part, (Mapping, list))} or _NOT_PLAIN
     return _NOT_PLAIN
@@ -394,8 +403,11 @@ def _name_of(function: Any) -> str:
 
 
 def _as_plain(value: Any) -> Any:
-    """Return a builtin value to compare in place of an argument, or of a part of one. No module's name is in it."""
-    if is_proxy(value):  # It passes for its class, such as dict, but its contents change while the map runs.
+    """Convert one level of a value to a comparable Python builtin without module names, or return ``_NOT_PLAIN``.
+
+    Module names are omitted, so that hashes still match if the code moves, as from a script to a module.
+    """
+    if is_proxy(value):  # A proxy passes ``isinstance`` checks, but its contents change while the map runs.
         return _NOT_PLAIN
     if isinstance(value, Enum):
         return [value.name, value.value]

@@ -1,15 +1,18 @@
-"""The replicated object behind ``durable_map``: an ordinary class, which uses only what any user's class can.
+"""The replicated object behind ``durable_map``, a resumable batch job. It uses only the public API.
 
-It knows an item only by a **key** of 16 bytes, and never unpickles an item or a result. It keeps them as **records** in
-a few byte arrays, since an upgrade copies the state and replicas compare it, and a million values would make both slow.
-A record has the keys of some items, and a pickle for them. The callers (``durable_maps``) work out what is left to do.
-Callers of the last release upgrade it to their own class, so each class must work with the other's state.
-The state machine reads ``progress.n_waiting``, to tell whether a map still needs its dispatcher.
+It schedules *chunks* of items, one Ray call each, as tasks or on a pool of actors. An *attempt* is a chunk in flight,
+and is *void* if the user has asked to redo its items. A pool's actor is *unplaced* until Ray has started its process.
 
-Each call of ``durable_map`` begins a **run**. That upgrades the object to a subclass with the run's settings, and
-forgets the failures and the chunks that wait. Every caller that is still there then reads all anew, and adds those of
-its items that have no result and are not **claimed**. An item is claimed from ``add`` to the end of the run, and into
-the next if it is running. ``add`` refuses a caller that has not read all claims, so no item is added twice.
+The object knows an item only by a 16-byte **key**, and never unpickles items or results. It stores **records** (keys
+plus one pickle) in a few byte arrays, since upgrades copy the state and replicas compare it, and a million values would
+make both slow. The clients (``durable_maps``) work out what is left to do. Clients of the previous release upgrade the
+object to their own class, so each class must work with the other's state. The state machine reads
+``progress.n_waiting`` to tell whether a map still needs its dispatcher, the actor that submits its Ray calls.
+
+Each call of ``durable_map`` starts a **run**, which upgrades the object to a subclass with the run's settings, and
+discards failures and queued chunks. Every remaining client then rereads all records, and adds its items that have no
+result and are not **claimed**. An item is claimed from ``add`` to the end of the run, and into the next run if it is
+still running. ``add`` rejects a client that has not read all claims, so no item is added twice.
 """
 
 from __future__ import annotations
@@ -28,27 +31,27 @@ from ray import cancel, kill
 import concoord_ray as concoord
 
 KEY_BYTES = 16
-#: In a record of results, this replaces the key of one that is forgotten.
+#: In a record of results, this tombstone replaces the key of a discarded result.
 _NO_KEY = bytes(KEY_BYTES)
 #: The start of a record: the sizes of its keys and of its data.
 _HEADER = "<QQ"
 _HEADER_BYTES = struct.calcsize(_HEADER)
-#: The start of the data of a failure that Ray has reported. One text follows, and not a worker's tracebacks.
+#: The prefix of a failure record's data if Ray reported the error. One message follows, not a worker's tracebacks.
 OF_RAY = b"Ray: "
 _SHOWN_FAILURES = 3
-#: The pause after the first failure of an item, or of a constructor. It doubles with each further one.
+#: The backoff after the first failure of an item or a constructor. It doubles with each further failure.
 _BACKOFF_S = 1.0
 _MOST_BACKOFF_S = 60.0
-#: A pool that has no actor gives up when so many in a row have failed to start.
+#: An empty pool fails the run after this many consecutive actors have failed to start.
 _MOST_FAILED_STARTS = 3
-#: An actor is killed if it takes longer to end. Ray gives its actors as long.
+#: The grace period for an actor's shutdown, after which it is killed. Ray uses the same period.
 ENDING_S = 30.0
-#: The pause between two counts of the cluster's CPUs.
+#: The interval at which the cluster's CPUs are counted.
 _RECOUNT_S = 2.0
-#: For an autoscaler to see, one request for every so many CPUs waits in Ray, and at least so many requests do.
+#: To show demand to an autoscaler, keep one extra request queued in Ray per this many CPUs, with this minimum.
 _CPUS_PER_SPARE = 4
 _FEWEST_SPARES = 4
-#: An object may have only so many unfinished calls, and a pool needs two for each chunk in flight.
+#: An object's pending calls are limited, and a pool needs two for each chunk in flight.
 _MOST_IN_FLIGHT = 50_000
 
 #: The name of a function, and a hash of each of its plain bound arguments, by the parameter's name.
@@ -84,7 +87,7 @@ def take_record(records: bytearray) -> tuple[bytes, bytes] | None:
 
 
 def split_keys(keys: bytes) -> list[bytes]:
-    """Return the single keys of a record."""
+    """Split a record's concatenated keys."""
     return [keys[start : start + KEY_BYTES] for start in range(0, len(keys), KEY_BYTES)]
 
 
@@ -93,14 +96,14 @@ def _backoff_s(n_earlier_failures: int) -> float:
 
 
 class _Chunk(NamedTuple):
-    """The items for one call of Ray."""
+    """The items for one Ray call."""
 
     keys: bytes
     #: The pickled list of the items.
     items: bytes
     #: The positions of the items that are to run, or None for all.
     chosen: list[int] | None = None
-    #: How often these have failed, and how many actors have died with them since.
+    #: How often these items have failed, and how many actors have died running them since the last failure.
     n_failures: int = 0
     n_deaths: int = 0
 
@@ -119,7 +122,7 @@ class _Chunk(NamedTuple):
 
 
 class _Attempt(NamedTuple):
-    """A chunk that is in flight, with the settings that it has got."""
+    """A chunk in flight, with the settings that it was started with."""
 
     chunk: _Chunk
     ref: Any
@@ -157,22 +160,22 @@ class _MapProgress:
 
 
 class _ActorPool:
-    """The actors that have no chunk. Each is placed by Ray, loads the user's instance, is idle, and at last ends."""
+    """The actors that are not running a chunk. Each is unplaced, then loads the user's instance, idles, and exits."""
 
     def __init__(self, on_change: Callable[[], None]) -> None:
         self._on_change = on_change
-        #: With the ref and the future of the call that tells when the actor has a process.
+        #: Actors without a process yet, each with the ref and the future of its ``ready`` call.
         self._unplaced: dict[Any, tuple[Any, Any]] = {}
         self._loading: dict[Any, None] = {}
         self.idle: list[Any] = []
-        #: With the timer that kills the actor.
+        #: Actors that are shutting down, each with the timer that kills it.
         self.ending: dict[Any, Any] = {}
-        #: The number of actors that were constructed, and have not ended in order when they were asked to.
+        #: The number of constructed actors that failed to shut down cleanly.
         self.n_bad_ends = 0
-        #: How many actors in a row have failed to start, and the last one's traceback and pickled exception.
+        #: The number of consecutive start failures, and the last failure's traceback and pickled exception.
         self._n_failures = 0
         self.last_failure = "", b""
-        #: The timer until which no actor is created.
+        #: The backoff timer. No actor is created while it is set.
         self._pause: Any = None
 
     def __len__(self) -> int:
@@ -180,8 +183,8 @@ class _ActorPool:
 
     @property
     def is_hopeless(self) -> bool:
-        """Whether actors keep failing to start, and none is left that may do better."""
-        # Ray may be starting the process of an unplaced actor, or may never find room for it.
+        """Whether actors keep failing to start, and no remaining actor could still succeed."""
+        # Ray may be starting an unplaced actor, or may never find capacity for it. So wait only during the backoff.
         awaits_process = bool(self._unplaced) and self._pause is not None
         has_actors = bool(self._loading or self.idle or self.ending)
         return self._n_failures >= _MOST_FAILED_STARTS and not has_actors and not awaits_process
@@ -198,11 +201,11 @@ class _ActorPool:
             self._unplaced[actor] = ref, outcome
 
     def shrink(self, size: int) -> None:
-        """End the actors beyond this size, and first those that are furthest from running a chunk."""
+        """Stop the actors beyond ``size``, starting with those that are furthest from being able to run a chunk."""
         while len(self) > size:
             if self._unplaced:  # It has run none of the user's code.
                 actor, (ref, outcome) = self._unplaced.popitem()
-                # To read the call's error, the replicas would import Ray, which holds up other objects for a moment.
+                # Cancel the future: to unpickle its error, the replicas would import Ray, which stalls other objects.
                 outcome.cancel()
                 cancel(ref)
                 kill(actor)
@@ -227,6 +230,7 @@ class _ActorPool:
         actor.load.remote().future().add_done_callback(partial(self._note_loaded, actor, self._n_failures))
 
     def _note_loaded(self, actor: Any, n_failures_before: int, outcome: Any) -> None:
+        """Handle the outcome of an actor's ``load`` call: mark the actor idle, or record a failed start."""
         error = outcome.exception()
         if actor not in self._loading:
             return
@@ -243,7 +247,7 @@ class _ActorPool:
 
     def _note_early_death(self, actor: Any, n_failures_before: int, error: BaseException) -> None:
         kill(actor)
-        if self._n_failures == n_failures_before:  # Those that die together count once, as when their node is lost.
+        if self._n_failures == n_failures_before:  # Actors that die together, as in a node failure, count once.
             self._note_failure(f"{type(error).__name__}: {error}", b"")
 
     def _note_failure(self, traceback: str, pickled_error: bytes) -> None:
@@ -253,7 +257,7 @@ class _ActorPool:
         self.last_failure = traceback, pickled_error
 
     def forget_failures(self) -> None:
-        """Begin to count anew, since the next actor has a better chance."""
+        """Reset the failure count and the backoff, since the next actor has a better chance to start."""
         self._n_failures = 0
         self._cancel_pause()
 
@@ -267,10 +271,10 @@ class _ActorPool:
         self._on_change()
 
     def note_death(self, actor: Any) -> None:
-        """Give up an actor that has died with a chunk."""
-        kill(actor)  # Ray may take a minute to miss its node, and may then have no room to restart it.
-        self.forget_failures()  # It may have had the memory that the others lacked.
-        while self.idle:  # They may have died with it, so each has to answer before it gets the chunk.
+        """Discard an actor that died while running a chunk."""
+        kill(actor)  # Ray may take a minute to detect a lost node, and may then lack the capacity to restart it.
+        self.forget_failures()  # The dead actor may have held the memory that other actors needed to start.
+        while self.idle:  # Idle actors may have died too, so check each before giving it the chunk.
             self._load(self.idle.pop())
 
     def end(self, actor: Any, *, is_constructed: bool = True) -> None:
@@ -291,22 +295,22 @@ class _ActorPool:
 
 
 class MapOfChunks:
-    """Runs chunks by a task or on a pool of actors, and keeps their outcomes."""
+    """Runs chunks as tasks or on a pool of actors, and stores their outcomes."""
 
-    # Each run sets these in its subclass, so that they change in one step with the environment.
+    # Each run sets these attributes in its subclass, so that they change atomically with the job's environment.
 
-    #: A task that runs a chunk, or the class of actors that do (``map_workers``).
+    #: The Ray task or actor class that runs a chunk (``map_workers``).
     task: Any = None
     is_pool = False
     signature: Signature = "", {}
-    #: The same with the hashes of arrays, models and mappings, which a map saved by 1.0.0rc1 or 0.9.0 lacks.
+    #: The signature of bound arrays, models and mappings. A map saved by 1.0.0rc1 or 0.9.0 lacks it.
     data_signature: Signature = "", {}
-    #: The resources that it asks Ray for, as text; and whether it holds any, so that Ray limits how many run.
+    #: The resources that ``task`` requests, as text; and whether it holds any, so that Ray limits its concurrency.
     resources = ""
     holds_resources = False
-    #: How often a chunk runs again if its process dies, or -1 for always. Ray does that for tasks, and we for a pool.
+    #: How often a chunk is retried if its process dies, or -1 for always. Ray retries tasks, and we retry for a pool.
     crash_retries = 0
-    #: None follows the cluster's CPUs. There were ``first_n_cpus`` when the run began, and a task counts them again.
+    #: None follows the cluster's CPU count: ``first_n_cpus`` at the start of the run, then the task ``count_cpus``.
     max_in_flight: int | None = None
     first_n_cpus = 0
     count_cpus: Any = None
@@ -315,31 +319,31 @@ class MapOfChunks:
     #: One call fetches at most this many bytes of records.
     page_bytes = 0
 
-    #: A run, and its ``data_signature``. A run of 1.0.0rc1 leaves this as it is, so it may be out of date.
+    #: A run, and its ``data_signature``. A run started by 1.0.0rc1 does not update this, so it may be stale.
     _data_of_run: tuple[int, Signature | None] = 0, None
 
     def __init__(self) -> None:
         self.progress = _MapProgress(0, 0)
         self._run = 0
-        #: That of the function which the results are taken to be from.
+        #: The signature of the function that the results are attributed to.
         self._signature = self.signature
         self._data_of_run = self._run, self.data_signature
         #: The records that callers read: of results, of claims, which have no data, and of failures.
         self._results = bytearray()
         self._claims = bytearray()
         self._failures = bytearray()
-        #: The chunks that wait: those that are to run again, and after them the records of those that were added.
+        #: The queue: first the chunks to retry, then the records of newly added chunks.
         self._repeats: deque[_Chunk] = deque()
         self._added = bytearray()
         self._n_added = 0
-        #: The number of chunks that wait for a retry.
+        #: The number of chunks that are backing off before a retry.
         self._n_delayed = 0
         self._running: dict[int, _Attempt] = {}
         self._n_attempts = 0
-        #: The numbers of the running attempts whose items are to be done again, so that their outcomes do not count.
+        #: The numbers of the running attempts whose items must be redone, so that their outcomes are ignored.
         self._void: set[int] = set()
         self._pool = _ActorPool(self._go_on)
-        #: The pool's last failure, if the run has ended with that.
+        #: The pool's last failure, if it has ended the run.
         self._pool_failure: tuple[str, bytes] | None = None
         self._n_cpus = self.first_n_cpus
         self._is_recounting = False
@@ -351,9 +355,9 @@ class MapOfChunks:
     # For callers.
 
     def begin(self, *, redo: bytes | bool) -> None:
-        """Begin a run. ``redo`` has the keys of the results to forget, or is as in ``durable_map``.
+        """Start a run. ``redo`` holds the keys of the results to discard, or is a bool as in ``durable_map``.
 
-        A run with new settings calls this as its upgrade's ``migrate``. So nothing has changed if it raises.
+        Raises ObjectExists if the function has changed. This runs as the upgrade's ``migrate``, so an error undoes it.
         """
         if redo:
             self._forget(None if redo is True else set(split_keys(redo)))
@@ -389,10 +393,10 @@ class MapOfChunks:
 
     @concoord.readonly
     def read(self, run: int, starts: list[int]) -> tuple[list[bytes], dict[str, Any]]:
-        """Return one page of results, claims and failures; and the fields of a ``durable_maps._RunStatus``.
+        """Return one page of results, claims and failures from the offsets ``starts``, and the run's status fields.
 
-        Claims get only the room that results leave. So a caller that has read all claims has missed no result of an
-        earlier run, and ``add`` refuses one that has stopped reading too soon because it expects larger pages.
+        Claims get only the space that results leave. So a client that has read all claims has missed no result of an
+        earlier run, and ``add`` rejects a client that stopped reading too soon because it expected larger pages.
         """
         if run != self._run:
             starts = [0, 0, 0]
@@ -414,25 +418,28 @@ class MapOfChunks:
 
     @concoord.readonly
     def known_data(self) -> Signature | None:
-        """Return the ``data_signature`` that the results are taken to be from, or None if that is unknown."""
+        """Return the ``data_signature`` that the results are attributed to, or None if it is unknown."""
         run, signature = self._data_of_run
         return signature if run == self._run else None
 
     def accept(self, run: int, digests: dict[int, bytes]) -> None:
-        """Overwrite the digests of changed items, at these offsets in the results. Those hold only within one run."""
-        if run == self._run and max(digests) < len(self._results):  # A restore may have taken back some results.
+        """Overwrite the digests of changed items at these offsets in the results, which are valid for one run."""
+        if run == self._run and max(digests) < len(self._results):  # A restore may have rolled back some results.
             for offset, digest in digests.items():
                 self._results[offset : offset + len(digest)] = digest
 
     async def wait(self, timeout_s: float) -> None:
-        """Return when no chunk and no actor is left, or after this time."""
+        """Wait until no chunks and no exiting actors remain, or until the timeout."""
         with contextlib.suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self._is_over.wait(), timeout_s)
 
     # From one run to the next.
 
     def _forget(self, keys: set[bytes] | None) -> None:
-        """Forget the results with these keys, or all, and also those that are being computed."""
+        """Discard the results with these keys, or all results if None, and void the attempts that compute them.
+
+        This implements ``redo``. A record's results share one pickle, so a discarded key is replaced by a tombstone.
+        """
         for number, attempt in self._running.items():
             if keys is None or not keys.isdisjoint(split_keys(attempt.chunk.chosen_keys)):
                 self._void.add(number)
@@ -453,18 +460,18 @@ class MapOfChunks:
         self._n_added = self._n_delayed = self.progress.n_waiting = 0
 
     def _wind_up_last_run(self) -> None:
-        """End its spare actors. Its chunks go on, unless they are void, or the new settings suggest that they hang."""
+        """Stop the previous run's spare actors, and abort its attempts that are void or may be stuck."""
         self._pool.shrink(0)
         self._pool.forget_failures()
         self._pool.n_bad_ends = 0
         for number, attempt in self._running.items():
-            # The cluster may never have had the old resources.
+            # If the resources have changed, the attempt may be stuck on a request that the cluster cannot satisfy.
             is_unwanted = number in self._void or attempt.resources != self.resources
             if is_unwanted and attempt.actor is not None:
                 self._pool.end(attempt.actor)
             elif is_unwanted:
                 self._abort(number)
-            elif self.timeout_s is not None:  # It may have none of its own, or may be waiting for a node.
+            elif self.timeout_s is not None:  # The attempt may have no timeout of its own, or be waiting for a node.
                 concoord.call_later(min(self.timeout_s * len(attempt.chunk.positions), 1e9), self._abort, number)
         self._go_on()
 
@@ -479,12 +486,12 @@ class MapOfChunks:
 
     @property
     def _room(self) -> int:
-        """How many more chunks may be in flight."""
+        """The remaining capacity: how many more chunks may be in flight."""
         if self.max_in_flight is not None:
             limit = self.max_in_flight
         elif self.holds_resources:
             limit = self._n_cpus + max(_FEWEST_SPARES, self._n_cpus // _CPUS_PER_SPARE)
-        else:  # Ray would let no spare request wait.
+        else:  # Ray never queues a request that holds no resources, so extra requests would all run.
             limit = max(1, self._n_cpus)
         return max(0, min(limit, _MOST_IN_FLIGHT) - len(self._running))
 
@@ -496,7 +503,7 @@ class MapOfChunks:
 
     def _note_count(self, outcome: Any) -> None:
         self._is_recounting = False
-        if outcome.exception() is None:  # Otherwise the last count serves until the next.
+        if outcome.exception() is None:  # On an error, keep the previous count.
             self._n_cpus = outcome.result()
         self._go_on()
 
@@ -515,8 +522,8 @@ class MapOfChunks:
         return _Chunk(*record)
 
     def _go_on(self) -> None:
-        """Start as many chunks and actors as are allowed, and end the actors that are needed no more."""
-        # A void attempt has to end first, or it might overwrite the output of its successor.
+        """Run the scheduler: start as many chunks and actors as allowed, stop unneeded actors, and wake ``wait``."""
+        # A void attempt must finish first, or it might overwrite the output of its replacement.
         while self._n_waiting and self._room and not self._void and (self._pool.idle or not self.is_pool):
             self._start(self._take_chunk(), self._pool.idle.pop() if self.is_pool else None)
         if self.is_pool:
@@ -543,6 +550,7 @@ class MapOfChunks:
         return 1 if self.crash_retries and len(chunk.positions) > 1 else self.crash_retries
 
     def _start(self, chunk: _Chunk, actor: Any) -> None:
+        """Submit a chunk to ``actor``, or as a task if that is None, and register ``_finish`` for its outcome."""
         n_items = len(chunk.positions)
         callee = self.task if actor is None else actor.run
         if actor is None and n_items > 1:
@@ -562,6 +570,7 @@ class MapOfChunks:
         ref.future().add_done_callback(partial(self._finish, self._n_attempts))
 
     def _finish(self, number: int, outcome: Any) -> None:
+        """Handle a finished attempt: recycle its actor, store its results or retry it, and schedule more chunks."""
         attempt = self._running.pop(number)
         chunk = attempt.chunk
         self.progress.n_running -= len(chunk.positions)
@@ -597,14 +606,14 @@ class MapOfChunks:
             self.progress.note_end(n_done, 0, [])
 
     def _take_error(self, attempt: _Attempt, error: BaseException) -> None:
-        """Handle an error of Ray's, which does not say which item is at fault."""
+        """Handle a Ray error, which does not identify the faulty item: retry each item alone, or fail the chunk."""
         chunk = attempt.chunk
         if len(chunk.positions) > 1 and attempt.run == self._run:
             for position in reversed(chunk.positions):
                 self._repeat(chunk.only([position]))
             return
         text = f"{type(error).__name__}: {error}"
-        if isinstance(error, concoord.ResultTooLarge):  # Its own advice is for the author of a method.
+        if isinstance(error, concoord.ResultTooLarge):  # Replace its message, which addresses a method's author.
             text = "ResultTooLarge: It has over half of max_frame_bytes. Write it to storage, and return its path."
         elif attempt.timeout_s is not None:
             text += "\nAn item's process is also ended if the item does not stop at its timeout."
@@ -615,8 +624,8 @@ class MapOfChunks:
         self.progress.n_waiting += len(chunk.positions)
 
     def _fail(self, chunk: _Chunk, run: int, tracebacks: bytes | str, summaries: list[str]) -> None:
-        """Give failed items another attempt, or record their failure."""
-        if run != self._run:  # The present code may have the fix.
+        """Retry failed items with exponential backoff, or record their failure once the retries are used up."""
+        if run != self._run:  # They failed in an earlier run, and the current code may have the fix.
             self._repeat(chunk._replace(n_failures=0, n_deaths=0))
         elif chunk.n_failures < self.retries:
             self._n_delayed += 1

@@ -1,4 +1,4 @@
-"""Show the progress of a ``durable_map``: as a bar on a terminal, and elsewhere as a line now and then."""
+"""Show the progress of a ``durable_map``: as a bar on a terminal, and otherwise as occasional log lines."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ import sys
 from time import monotonic  # A test of a local ensemble may put mocks into the module.
 
 _BAR_CHARACTERS = 20
-#: The pause after the first line in a log. It doubles with each further one.
+#: The interval after the first log line. It doubles with each further line.
 _FIRST_PAUSE_S = 5.0
 _LONGEST_PAUSE_S = 60.0
 
 
 class ProgressDisplay:
-    """A context manager that writes to ``sys.stderr``. Its end shows the last counts."""
+    """A context manager that writes progress to ``sys.stderr``, and shows the final counts on exit."""
 
     def __init__(self, name: str, n_items: int, n_reused: int) -> None:
-        """So many of the items were done before this run. They do not count for the rate."""
+        """``n_reused`` items were finished by earlier runs, and do not count towards the rate."""
         self._name = name
         self._n_items = n_items
         self._n_reused = n_reused
@@ -40,7 +40,7 @@ class ProgressDisplay:
             print(file=sys.stderr)  # noqa: T201
 
     def show(self, n_done: int, n_failed: int, n_older_chunks: int) -> None:
-        """Show the counts, unless a log has just got a line."""
+        """Redraw the progress bar. Without a terminal, print a line instead, rate-limited with exponential backoff."""
         text = self._text(n_done, n_failed, n_older_chunks)
         if self._is_terminal:
             bar = "#" * (_BAR_CHARACTERS * (n_done + n_failed) // max(1, self._n_items))
@@ -55,6 +55,7 @@ class ProgressDisplay:
             self._pause_s = min(2 * self._pause_s, _LONGEST_PAUSE_S)
 
     def _text(self, n_done: int, n_failed: int, n_older_chunks: int) -> str:
+        """Format the counts, the throughput of this run, and the estimated time left."""
         parts = [f"{n_done:,} of {self._n_items:,} done", f"{self._n_reused:,} reused"]
         if n_failed:
             parts.append(f"{n_failed:,} failed")

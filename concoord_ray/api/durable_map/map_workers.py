@@ -1,7 +1,8 @@
-"""The task and the actors that run the chunks of a ``durable_map``.
+"""The Ray task and actors that run a ``durable_map``'s *chunks*: batches of items for the user's function.
 
-They take and return pickles, so that neither the replicas nor the dispatcher load the user's code or data. This module
-goes to the workers by value: their environment need not have this package, and a stored task needs no later release.
+They take and return pickles, so that neither the replicas nor the dispatcher (the actor that submits the calls) load
+user code or data. This module is sent to workers by value, so they need not have this package, and a stored task does
+not depend on later releases. A *digest* is an item's hash, stored with its result to detect a changed item later.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ from ray import cloudpickle
 _cloudpickle: Any = cloudpickle
 _cloudpickle.register_pickle_by_value(sys.modules[__name__])
 
-#: An item that has not stopped this long after its timeout ends with its process.
+#: If an item is still running this long after its timeout, its process exits.
 _GRACE_S = 5.0
-#: A longer traceback is cut to its end.
+#: Only the end of a longer traceback is kept.
 _TRACEBACK_CHARACTERS = 8000
 _SCRIPT = "__main__"
 #: The size of an item's digest (``map_hashes``), and the last byte of a pickle with digests. No pickle ends like that.
@@ -39,7 +40,7 @@ _HAS_DIGESTS = b"#"
 
 
 class _ChunkPickler(_cloudpickle.Pickler):  # type: ignore[misc]
-    """Pickles some classes of the script by name, so that the next run reads its own class, and not an old copy."""
+    """Pickles some classes of ``__main__`` by name, so that the next run loads its own class, not an old copy."""
 
     def __init__(self, file: io.BytesIO, names: Collection[str]) -> None:
         super().__init__(file)
@@ -57,7 +58,7 @@ class _ChunkPickler(_cloudpickle.Pickler):  # type: ignore[misc]
 
 
 class _ItemUnpickler(pickle.Unpickler):
-    """Finds those classes in a worker, which has no script."""
+    """Resolves the classes that ``_ChunkPickler`` pickled by name, in a worker, which lacks the user's ``__main__``."""
 
     def __init__(self, data: bytes, classes: dict[str, type]) -> None:
         super().__init__(io.BytesIO(data))
@@ -81,14 +82,14 @@ def with_digests(pickled: bytes, digests: list[bytes]) -> bytes:
 
 
 def digests_in(data: bytes, count: int) -> list[bytes]:
-    """Return the digests that follow a pickle of so many values, if it has any."""
+    """Return the digests that follow a pickle of ``count`` values, if there are any."""
     if not data.endswith(_HAS_DIGESTS):
         return []
     return [data[start : start + DIGEST_BYTES] for start in digest_offsets(len(data), count)]
 
 
 def digest_offsets(end: int, count: int) -> range:
-    """Return where each of so many digests starts, in data that end at this offset."""
+    """Return the start offsets of ``count`` digests, in data that ends at the offset ``end``."""
     end -= len(_HAS_DIGESTS)
     return range(end - count * DIGEST_BYTES, end, DIGEST_BYTES)
 
@@ -115,7 +116,7 @@ class ChunkRunner:
     def __init__(
         self, function: Any, item_classes: dict[str, type], timeout_s: float | None, options: dict[str, Any]
     ) -> None:
-        """``item_classes`` are the script's classes that the items have, and ``options`` are those of a Ray task."""
+        """``item_classes`` are the classes from ``__main__`` that the items use. ``options`` are Ray task options."""
         #: The function and those classes, or their pickle.
         self._code: Any = function, {f"{_SCRIPT}:{name}": cls for name, cls in item_classes.items()}
         self._result_names = frozenset(classes_of_script())
@@ -125,7 +126,7 @@ class ChunkRunner:
         self._max_retries = options.get("max_retries")
 
     def pack(self) -> bytes:
-        """Pickle the code now, and return that. A worker that cannot load it then fails its items, with the reason."""
+        """Pickle the code now, and return it. A worker that cannot load it then fails its items with the reason."""
         packed: bytes = _cloudpickle.dumps(self._code)
         self._code = packed
         return packed
@@ -137,16 +138,16 @@ class ChunkRunner:
         return self._code
 
     def dump_error(self, error: BaseException) -> bytes:
-        """Pickle a list with a constructor's exception. Return no bytes if its traceback has to do."""
+        """Pickle a list with a constructor's exception. Return ``b""`` if the traceback alone must suffice."""
         try:
             return dump_values([error], self._result_names) if isinstance(error, Exception) else b""
         except Exception:  # Pickling runs user code, which may raise anything.
             return b""
 
     def run(self, data: bytes, positions: list[int] | None, count: int, instance: Any = None) -> tuple[Any, ...]:
-        """Run the items at these positions, or all ``count``. An actor gives its ``instance`` of the user's class.
+        """Run a chunk's items at ``positions``, or all ``count``. An actor passes its ``instance`` of the user's class.
 
-        Returns the pickled results; the positions that have failed, with their tracebacks; and a few summaries.
+        Returns the pickled results, the failed positions, their compressed tracebacks, and a few error summaries.
         """
         chosen = range(count) if positions is None else positions
         results: dict[int, Any] = {}
@@ -162,7 +163,7 @@ class ChunkRunner:
             for position in chosen:
                 try:
                     results[position] = self._apply(function, items[position], retried)
-                except KeyboardInterrupt:  # Ray cancels a task so.
+                except KeyboardInterrupt:  # This is how Ray cancels a task.
                     raise
                 except BaseException:
                     failures[position] = _traceback_text()
@@ -176,7 +177,7 @@ class ChunkRunner:
         return pickled, failed, zlib.compress(pickle.dumps([failures[each] for each in failed])), summaries
 
     def _apply(self, function: Any, item: Any, retried: Any) -> Any:
-        """Return one item's result. Ray sees no exception, so this obeys the ``retry_exceptions`` of a task."""
+        """Return one item's result. Ray never sees an item's exception, so implement ``retry_exceptions`` here."""
         retries = 3 if self._max_retries is None else self._max_retries
         while True:
             try:
@@ -187,7 +188,7 @@ class ChunkRunner:
                 retries -= 1
 
     def _dump_results(self, results: dict[int, Any], failures: dict[int, str]) -> bytes:
-        """Pickle the results. One that cannot be pickled becomes a failure."""
+        """Pickle the results. A result that cannot be pickled is added to ``failures`` instead."""
         try:
             return dump_values(list(results.values()), self._result_names)
         except Exception:  # Pickling runs user code, which may raise anything.
@@ -200,7 +201,7 @@ class ChunkRunner:
 
 
 def _traceback_text() -> str:
-    return sys.intern(traceback.format_exc()[-_TRACEBACK_CHARACTERS:])  # Equal ones are then pickled only once.
+    return sys.intern(traceback.format_exc()[-_TRACEBACK_CHARACTERS:])  # Interning lets pickle deduplicate them.
 
 
 def _summary(item: list[Any] | None, text: str) -> str:
@@ -209,7 +210,7 @@ def _summary(item: list[Any] | None, text: str) -> str:
 
 
 def _call_within(timeout_s: float, function: Any, item: Any) -> Any:
-    """Return ``function(item)``, or raise TimeoutError. Only the worker knows when an item has started."""
+    """Return ``function(item)``, or raise TimeoutError. The worker enforces this, as only it knows the start time."""
     too_late = TimeoutError(f"The item has run for more than its timeout of {timeout_s:g} s.")
     if threading.current_thread() is not threading.main_thread():
         return _call_on_thread(timeout_s, partial(function, item), too_late)
@@ -220,10 +221,10 @@ def _call_within(timeout_s: float, function: Any, item: Any) -> Any:
         nonlocal is_late
         if is_running:
             is_late = True
-            raise KeyboardInterrupt  # It passes ``except Exception``, and also ends a ``ray.get``.
+            raise KeyboardInterrupt  # It bypasses ``except Exception``, and also interrupts ``ray.get``.
 
     former = signal.signal(signal.SIGALRM, interrupt)
-    # A library's C code may never look at signals.
+    # A library's C code may never check for signals, so exit the process as a last resort.
     faulthandler.dump_traceback_later(timeout_s + _GRACE_S, exit=True, file=2)
     try:
         try:
@@ -245,7 +246,7 @@ def _call_within(timeout_s: float, function: Any, item: Any) -> Any:
 
 
 def _call_on_thread(timeout_s: float, function: Callable[[], Any], too_late: TimeoutError) -> Any:
-    """Do the same in a local ensemble, whose tasks get no signals. An item that is late runs on."""
+    """Enforce the timeout in a local test ensemble, whose tasks get no signals. A late item keeps running."""
     outcome: Future[Any] = Future()
 
     def run() -> None:
@@ -277,13 +278,13 @@ def task_for(runner: ChunkRunner, name: str) -> Any:
 
 
 def class_for(runner: ChunkRunner, name: str) -> Any:
-    """Return a plain class with this name whose instances run chunks."""
+    """Return an undecorated actor class with this name, which wraps an instance of the user's class and runs chunks."""
 
     class PoolActor:
         instance: Any = None
 
         def ready(self) -> None:
-            """Return once Ray has found room for the actor."""
+            """Return once Ray has scheduled and started the actor."""
 
         def load(self) -> tuple[str, bytes] | None:
             """Construct the instance, unless it exists. If that fails, return the traceback and the pickled error."""
@@ -292,7 +293,7 @@ def class_for(runner: ChunkRunner, name: str) -> Any:
                     cls, _, _ = runner.unpack()
                     self.instance = cls()
             except BaseException as error:  # User code may raise anything.
-                traceback.print_exc()  # If other actors do the work, nobody raises it.
+                traceback.print_exc()  # If other actors start successfully, this error is never raised.
                 return _traceback_text(), runner.dump_error(error)
             return None
 
@@ -302,7 +303,7 @@ def class_for(runner: ChunkRunner, name: str) -> Any:
             return runner.run(data, positions, count, self.instance)
 
         def close(self) -> None:
-            """Dispose of the instance. Ray would do that only after it has reported the actor's end."""
+            """Dispose of the instance now. Ray would do so only after it has reported the actor's exit."""
             try:
                 if hasattr(self.instance, "__ray_shutdown__"):
                     self.instance.__ray_shutdown__()
@@ -310,7 +311,7 @@ def class_for(runner: ChunkRunner, name: str) -> Any:
                 traceback.print_exc()
                 raise
             finally:
-                # Garbage may refer to the instance. If both went in one collection, a file could lose its buffer.
+                # Garbage may refer to the instance. If both were collected together, a file could lose its buffer.
                 gc.collect()
                 self.instance = None
                 gc.collect()

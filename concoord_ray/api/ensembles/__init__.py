@@ -1,4 +1,4 @@
-"""The life of an ensemble, as its callers see it.
+"""The client side of an ensemble's lifecycle.
 
-``ensemble`` has ``init`` (its steps are in ``starting``), ``status`` (gathered by ``health``) and ``shutdown``.
+``ensemble`` defines ``init`` (implemented in ``starting``), ``status`` (gathered by ``health``) and ``shutdown``.
 """

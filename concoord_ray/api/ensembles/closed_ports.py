@@ -1,4 +1,4 @@
-"""Find running members whose ports cannot be reached, as behind a firewall, from the reports of those who dial them."""
+"""Diagnose firewalls: find members that are running but unreachable over TCP, from reports of connection attempts."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from concoord_ray.protocol.net.connection import HANDSHAKE_TIMEOUT_S
 from concoord_ray.roles.messaging.member_directory import MemberReport
 
 _LOOK_AGAIN_S = 0.1
-#: The port of a running member counts as closed when it has not answered for this long.
+#: A running member's port counts as closed once it has been unreachable for this long.
 _CLOSED_AFTER_S = 4.0
-#: If the port is open after all, a further attempt has succeeded within this time.
+#: If the port is in fact open, a retry succeeds within this time.
 _NEXT_ATTEMPT_S = 2.0
 
 
 def find_closed_ports(plan: Plan) -> list[str]:
     """Return warnings about running members that other members, or this process, cannot connect to.
 
-    Attempts to connect that are under way are waited for, which takes some seconds only if a port is closed. So is the
-    attempt after a failed one, since the process that dialed may have been paused, or the member just restarted.
+    Polls until pending connection attempts finish, which takes seconds only if a port is closed. After a failure it
+    also waits for one retry, since the dialing process may have been paused, or the member may have just restarted.
     """
     until_s = time.monotonic() + 2 * HANDSHAKE_TIMEOUT_S
     while True:
@@ -40,16 +40,16 @@ def find_closed_ports(plan: Plan) -> list[str]:
 
 
 class Unreached(NamedTuple):
-    """A running member whose port has not answered a process that dials it."""
+    """A pending attempt to connect to a running member."""
 
-    #: The process that dials, in words.
+    #: A description of the dialing process.
     dialer: str
     target: MemberReport
     for_s: float
 
 
 def find_unreached(plan: Plan, reports: Collection[MemberReport]) -> Iterator[Unreached]:
-    """Yield the attempts of the members, and of this process, that wait for the port of a member in ``reports``."""
+    """Yield the pending attempts, by the members and by this process, to connect to a member in ``reports``."""
     running = {(report.member, report.address): report for report in reports}
     dialers = [(_node_text(report), report.unreached) for report in reports]
     for connection in connections():
@@ -67,7 +67,7 @@ def _node_text(report: MemberReport) -> str:
 
 
 def closed_port_warnings(unreached: Iterable[Unreached]) -> list[str]:
-    """Return a warning for each node that has running members whose ports have long not answered."""
+    """Return one warning per node whose running members have been unreachable for at least ``_CLOSED_AFTER_S``."""
     ports: dict[str, set[str]] = defaultdict(set)
     dialers: dict[str, set[str]] = defaultdict(set)
     for dialer, target, for_s in unreached:

@@ -1,7 +1,10 @@
 """The functions for a whole ensemble: ``init``, ``take_over``, ``status``, ``flush`` and ``shutdown``.
 
-Each works in three places: in a test's ``testing.local()`` (``stand_in``), through Ray Client (``find_relay``), and on
-the cluster itself. The steps of a start on the cluster are in ``ensembles.starting``.
+Each works in three environments: in a test's ``testing.local()`` (``stand_in``), through Ray Client, where a *relay*
+runs the function on the cluster (``find_relay``), and on the cluster itself (``ensembles.starting``).
+
+A *run* is an ensemble from one start to its stop, and its ``Plan`` holds its identity and settings. Clusters may share
+an *archive* in object storage. One cluster owns it and runs the ensemble, and the others are its *guests*.
 """
 
 from __future__ import annotations
@@ -64,7 +67,7 @@ class Ensemble:
     """
 
     def __init__(self, plan: Plan) -> None:  # noqa: DOC101, DOC103
-        # Not the plan itself: it has the secret, and a user's class or argument may carry this object into the log.
+        # Do not store the plan: it contains the secret, and user code may carry this object into the log.
         self._name = plan.name
         self._id = plan.ensemble
         self._config = plan.config
@@ -98,7 +101,7 @@ class Ensemble:
             ConfigurationError: If this ensemble is no longer running, even if another now has its name.
         """
         current = status(self.name)
-        # The id of this object's own run can change too: a guest goes on to a new ensemble if the owner is lost.
+        # The id can change without a shutdown: a guest cluster starts a new ensemble if the archive's owner is lost.
         if current.id != self.id and self._own_plan() is None:
             raise shut_down_error(self.name)
         return current
@@ -142,13 +145,13 @@ class Ensemble:
             _shut_down(plan, force=force, timeout_s=timeout_s)
 
     def _own_plan(self) -> Plan | None:
-        """Return the plan of this object's run, or of the one that has succeeded it; None after a shutdown."""
+        """Return the plan of this reference's run, or of its successor after a restart; None after a shutdown."""
         plan = current_plan(self.name)
         return plan if plan is not None and plan.first_run_id == self._run_id else None
 
 
 def current_plan(name: str) -> Plan | None:
-    """Return the plan of the run that has this name now, on Ray or in ``testing.local()``."""
+    """Return the plan of the run that currently has this name, on Ray or in ``testing.local()``; None if none."""
     if (local := stand_in()) is not None:
         return local.running[name].plan if name in local.running else None
     return gcs.find_plan(name) if find_relay() or ray.is_initialized() else None
@@ -285,7 +288,7 @@ def start_or_attach(
 ) -> Ensemble:
     """Implement ``init``. An existing ensemble must agree with ``settings``; ``defaults`` apply only to a new one.
 
-    ``needs_state`` forbids an empty ensemble. It is for a process on the cluster that has just seen data on the disks.
+    ``needs_state`` forbids starting an empty ensemble. It is set by a process that has just seen data on the disks.
     """
     given = with_environment(settings)
     config = config_of(**{**defaults, **given})
@@ -296,7 +299,7 @@ def start_or_attach(
         _start_ray()
     if _has_terminal() and current_plan(name) is None:
         sys.stderr.write(f"concoord: starting the ensemble {name!r}. This takes some seconds.\n")
-    if (relay := find_relay()) is not None:  # There the cluster's variables count too, and paths are the cluster's.
+    if (relay := find_relay()) is not None:  # Resolve paths and environment variables on the cluster too.
         given |= {setting: value for setting, value in settings.items() if value is not None}
         started = relay.run(start_or_attach, name, given, defaults, timeout_s, desired)
         connection_to(name, started.id).client.wait_until_open(timeout_s)
@@ -306,14 +309,14 @@ def start_or_attach(
 
 
 def _start_ray() -> None:
-    """Call ``ray.init``, which is silent until it is done."""
+    """Call ``ray.init``. Print a message first, because it is silent until it finishes."""
     if _has_terminal():
         sys.stderr.write("concoord: starting Ray, or connecting to it.\n")
     ray.init()
 
 
 def _has_terminal() -> bool:
-    """Return whether somebody watches this process's standard error. A program may have put anything in its place."""
+    """Return whether standard error is a terminal. A program may have replaced ``sys.stderr`` with any object."""
     isatty = getattr(sys.stderr, "isatty", None)
     return isatty is not None and bool(isatty())
 
@@ -359,7 +362,7 @@ def shutdown(
 
 
 def _shut_down(plan: Plan, *, force: bool, timeout_s: float) -> None:
-    """Stop the run with this plan, wherever it runs."""
+    """Implement ``shutdown`` for one run: in a local test ensemble, through Ray Client, or on the cluster."""
     if (local := stand_in()) is not None:
         local.stop(plan.name)
         return
@@ -429,18 +432,18 @@ def status(ensemble: str | None = None, *, name: str | None = None) -> EnsembleS
     """
     check_has_members("status()")
     name = ensemble_or_name(ensemble, name)
-    # Without a plan, the connection raises an error that says why there is none, unless one has just begun.
+    # Without a plan, ``connection_to`` raises an error that explains why, unless a run has just started.
     return gather_status(current_plan(name) or connection_to(name).plan)
 
 
 def attach_or_init(ensemble: str) -> EnsembleConnection:
-    """Return this process's ``EnsembleConnection`` (its client and the ensemble's description) for the named ensemble.
+    """Return this process's connection to the named ensemble, starting the ensemble implicitly on first use.
 
-    If there is no such ensemble, start it with the settings in the ``CONCOORD_*`` environment variables.
+    An implicit start uses the ``CONCOORD_*`` variables. It is refused if an empty ensemble would hide saved state.
     """
     connection = find_connection(ensemble)
     if connection is None and not ray.is_initialized():
-        _start_ray()  # The cluster that this connects to may have the ensemble.
+        _start_ray()  # This may connect to a cluster that already runs the ensemble.
         connection = find_connection(ensemble)
     if connection is None:
         try:
@@ -452,7 +455,7 @@ def attach_or_init(ensemble: str) -> EnsembleConnection:
                 return connection_to(ensemble)
             raise
         if has_ray():
-            # A worker knows only runs of this cluster, whose own note is never out of date.
+            # A worker has seen only this cluster's runs, for which the record in the GCS is always current.
             saved_in = {} if is_worker() else last_saved_in.get(ensemble, {})
             in_cluster(check_hides_no_state, ensemble, with_environment({}), saved_in)
         init(ensemble)
@@ -461,13 +464,13 @@ def attach_or_init(ensemble: str) -> EnsembleConnection:
 
 
 def has_ray() -> bool:
-    """Return whether this process may call Ray. A test's local ensemble has none, and a forked child must not."""
+    """Return whether this process may call Ray: not in a local test ensemble, and not in a forked child."""
     return stand_in() is None and not is_forked()
 
 
 @contextmanager
 def advising_take_over(connection: EnsembleConnection) -> Iterator[None]:
-    """Add advice to an ImportError of the block, if the members that lack the library are another cluster's."""
+    """Add advice to use ``take_over`` to an ImportError, if the replicas that lack the library run elsewhere."""
     try:
         yield
     except ImportError as error:
@@ -483,7 +486,7 @@ def advising_take_over(connection: EnsembleConnection) -> Iterator[None]:
 
 
 def current_run(plan: Plan) -> Run:
-    """Return the run that has this cluster's members now. A connection has the plan of the run in which it began."""
+    """Return the current run of ``plan``'s ensemble. A connection's plan is stale after a restart or hand-over."""
     if (run := gcs.find_current(plan)) is None:
         raise shut_down_error(plan.name)
     return run

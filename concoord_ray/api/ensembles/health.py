@@ -1,4 +1,8 @@
-"""Gather an ensemble's status from its members' reports. ``ensembles.status_warnings`` words its warnings and notes."""
+"""Build an ``EnsembleStatus`` from the members' reports. ``ensembles.status_warnings`` writes its texts.
+
+A *view* is a membership configuration. A *guest* is a cluster that stands by while another cluster, the owner of their
+shared archive, runs the ensemble. A *gateway* is a per-node actor that supplies ObjectRefs to callers.
+"""
 
 from __future__ import annotations
 
@@ -34,11 +38,11 @@ from concoord_ray.roles.messaging.member_directory import MemberReport, gateway_
 from concoord_ray.roles.telemetry.limit_warnings import limit_warnings
 
 _LOOK_AGAIN_S = 0.1
-#: How long the status waits for the members' answers while some are starved of CPU.
+#: How long ``status`` waits for the members' reports while some members are starved of CPU.
 _STARVED_TIMEOUT_S = 10.0
-#: How much longer the status waits for a silent replica, if no other says that it leads.
+#: How much longer ``status`` waits for a silent replica if no other replica reports being the leader.
 _LATE_LEADER_S = 4.0
-#: How long the status of a guest waits for the other cluster's directory.
+#: How long a guest's ``status`` waits for the owner cluster's directory of members.
 _DIRECTORY_TIMEOUT_S = 3.0
 
 
@@ -131,7 +135,7 @@ class EnsembleStatus:
     #: alive, slow methods, why the archive lags, clock jumps, a leader's slow network link, members that are starved of
     #: CPU, and features that do not work with this version of Ray.
     notes: tuple[str, ...] = ()
-    #: How busy the leader's executor has been lately, and the methods that took most of its time.
+    #: How busy the leader's executor has been recently, and the methods that took most of its time.
     load: ExecutorLoad = ExecutorLoad()  # noqa: RUF009  # It is frozen.
     #: The age in seconds of the oldest acknowledged call that is not in the archive yet, or 0 if there is none. None if
     #: there is no archive or no leader.
@@ -169,9 +173,9 @@ class EnsembleStatus:
 
 
 def gather_status(plan: Plan) -> EnsembleStatus:
-    """Ask all members at once, and return what they report; wait about a second for those that do not answer.
+    """Query all members in parallel, with a timeout of about a second, and combine their reports into a status.
 
-    While members are starved of CPU the wait is longer, or they would seem dead. So is the wait for a leader.
+    The wait is longer if members are starved of CPU, or if a silent replica may be the leader: they would seem dead.
     """
     if (relay := find_relay()) is not None:
         return relay.run(gather_status, plan)
@@ -194,7 +198,7 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     if status.leader is not None and status.has_quorum:
         notes = outgoing_notes(plan, has_unserved_jobs=any(report.unserved_jobs for report in reports.values()))
         status = dataclasses.replace(status, notes=(*status.notes, *notes))
-    run = gcs.find_run(plan)  # It may have taken over meanwhile.
+    run = gcs.find_run(plan)  # Read it again: this cluster may have taken over meanwhile.
     if run is not None and run.is_guest:
         status = _status_of_guest(run, status)
     last_notes = (*run_notes(run), *restart_notes(plan.name), *starved, *notes_on_versions())
@@ -203,7 +207,10 @@ def gather_status(plan: Plan) -> EnsembleStatus:
 
 
 def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:
-    """Return the status of the owner's members, from their directory. ``own`` is the status of the guest's members."""
+    """Return a guest's status, which describes the owner's members. ``local`` describes the guest's own members.
+
+    The guest's own members are idle standbys, so they appear only in a warning if some are down.
+    """
     plan = run.plan
     messenger = connection_to(plan.name, plan.ensemble, plan.clients_id).client.tracker.messenger
     until_s = time.monotonic() + _DIRECTORY_TIMEOUT_S
@@ -223,16 +230,16 @@ def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:
 def _status_of(
     plan: Plan, observed: Observed, faults: dict[named_actors.Key, str], gateways: list[named_actors.Key]
 ) -> EnsembleStatus:
-    """Return the status that follows from the members' reports, and from the faults of those that cannot report."""
+    """Build the status from the members' reports, and from the ``faults`` of the members that cannot report."""
     reports = observed.reports.values()
     view = _newest_view(plan, observed)
     members = _member_statuses(observed, faults, view)
     replicas = _with_role(members, Role.REPLICA)
-    # The leader speaks for the replicated state. Without one, the replica that has applied the most does.
+    # Describe the replicated state from the leader's report, or without a leader, from the most advanced replica's.
     furthest = max(reports, key=lambda report: (report.is_leader, report.applied_slot), default=None)
     load = (furthest and furthest.load) or ExecutorLoad()
     archive = archive_requests.best_report(reports)
-    has_ended = archive is not None and archive.is_ending  # Then its leader serves no calls.
+    has_ended = archive is not None and archive.is_ending  # The leader of an ending run serves no calls.
     near_limits = limit_warnings(reports, plan.config) + (() if furthest is None else furthest.state_warnings)
     drifting = () if furthest is None else tuple(warning.text for warning in furthest.divergences)
     tolerance = observed.tolerance()
@@ -275,7 +282,7 @@ def _newest_view(plan: Plan, observed: Observed) -> View | None:
 
 def _member_statuses(observed: Observed, faults: dict[named_actors.Key, str], view: View | None) -> list[MemberStatus]:
     """Return the status of each acceptor, replica and registry of the layout."""
-    # All replicas have the same objects. So the latest attempt at a snapshot tells what none of them can save.
+    # All replicas hold the same objects, so an object that failed the latest snapshot attempt is a fault of them all.
     latest_attempt = max(observed.reports.values(), key=lambda report: report.tried_slot, default=None)
     unsaved = None if latest_attempt is None else latest_attempt.unsaved or None
     statuses = []
@@ -328,7 +335,7 @@ def _member_status(
         pid=report.pid,
         address=report.address,
         alive=True,
-        # An acceptor that has restarted without its data has the same index, and is not the one in the view.
+        # An acceptor that restarted without its data keeps its index, but its new incarnation is not in the view.
         in_view=is_index_in_view and incarnation_in_view in (None, report.member.incarnation),
         applied_slot=report.applied_slot if role is Role.REPLICA else None,
         is_leader=report.is_leader,
@@ -353,7 +360,7 @@ def await_answer(client: Client, timeout_s: float) -> None:
     """Wait until a leader with a majority answers a read. Raises QuorumLost."""
     try:
         client.call(Lookup(""), readonly=True, timeout_s=timeout_s)
-    except (NoSuchObject, SessionExpired):  # These are answers: no object has this name.
+    except (NoSuchObject, SessionExpired):  # These are replies from the leader. No object has the empty name.
         if client.is_gone:
             raise
     except CallTimeout as error:

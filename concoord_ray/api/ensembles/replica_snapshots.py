@@ -26,16 +26,16 @@ def live_replicas(status: EnsembleStatus) -> list[MemberStatus]:
 def replicas_to_ask(status: EnsembleStatus) -> list[MemberStatus]:
     """Return the live replicas in the order in which to ask them for a snapshot.
 
-    The leader comes last, since it has other work. But if an object differs between the replicas, its state counts.
+    The leader comes last, since it is the busiest. But if replicas have diverged, its state is authoritative.
     """
     return sorted(live_replicas(status), key=lambda replica: replica.is_leader, reverse=bool(status.drifting))
 
 
 def snapshot_of_any(plan: Plan, replicas: Sequence[tuple[int, int]], until_s: float) -> tuple[int, bytes]:
-    """Return the index and state of the first replica that answers.
+    """Ask the replicas for a snapshot one by one, and return the index and snapshot of the first that succeeds.
 
-    ``replicas`` are pairs of an index and a slot; that replica's state must include every slot below that slot. Each
-    replica gets a share of the remaining time. Raises CallTimeout, or SnapshotFailed if the state cannot be saved.
+    ``replicas`` holds (index, slot) pairs: that replica's snapshot must include all slots below ``slot``. Each replica
+    gets a share of the remaining time. Raises CallTimeout, or SnapshotFailed if the state cannot be saved.
     """
     refusals = []
     for position, (index, slot) in enumerate(replicas):

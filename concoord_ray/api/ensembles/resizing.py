@@ -1,7 +1,7 @@
 """Change the number of an ensemble's acceptors and replicas.
 
-A resize records a request in Ray's GCS, and then waits for the reconciler. So it continues even if the process that
-asked for it dies.
+A resize records the desired size in the *layout*, the GCS record that assigns members to nodes. It then waits for the
+reconciler actor to apply the change, so the resize continues even if the requesting process dies.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _LOOK_AGAIN_S = 0.1
 def resize(
     plan: Plan, replicas: int | None, acceptors: int | None, timeout_s: float, *, node: str = ""
 ) -> EnsembleStatus:
-    """Implement ``Ensemble.resize`` for one run. New members start on ``node`` if that node is suitable."""
+    """Request a new size, and wait until it is reached. New members start on ``node`` if that node is suitable."""
     until_s = time.monotonic() + timeout_s
     _check_count(replicas)
     _check_count(acceptors)
@@ -39,7 +39,7 @@ def resize(
     gcs.check_is_owner(plan.name, "resize()")
     connection = connection_to(plan.name, plan.ensemble, plan.clients_id)
     at_least = Size(acceptors or 1, replicas or 1)
-    if max(at_least) > max(size):  # An acceptor and a replica share a node, so only the larger number needs more.
+    if max(at_least) > max(size):  # An acceptor and a replica share a node, so the larger count sets the node count.
         await_nodes(plan.name, plan.config, at_least, until_s)
     await_answer(connection.client, plan.config.quorum_timeout_s)  # Fail before anything has changed.
     _record_request(plan, replicas, acceptors, node)
@@ -62,7 +62,7 @@ def _check_count(count: int | None) -> None:
 
 
 def _record_request(plan: Plan, replicas: int | None, acceptors: int | None, node: str) -> None:
-    """Write the wanted size to the GCS, by compare-and-swap. An omitted number keeps that of a pending request."""
+    """Write the desired size to the GCS by compare-and-swap. An omitted count keeps a pending request's value."""
     while True:
         layout = _layout_to_resize(plan)
         earlier = layout.request or PendingResize()
@@ -72,7 +72,7 @@ def _record_request(plan: Plan, replicas: int | None, acceptors: int | None, nod
 
 
 def _layout_to_resize(plan: Plan) -> Layout:
-    """Return the run's present layout. Raises ConfigurationError if the run has ended."""
+    """Return the run's current layout. Raises ConfigurationError if the run has ended."""
     layout = gcs.find_layout(plan)
     if not gcs.is_active(plan):
         raise shut_down_error(plan.name)
@@ -80,7 +80,7 @@ def _layout_to_resize(plan: Plan) -> Layout:
 
 
 def has_former_members(plan: Plan) -> bool:
-    """Return whether actors still run that the layout no longer has."""
+    """Return whether any actors that were removed from the layout are still running."""
     return not set(named_actors.running_members(plan)) <= set(gcs.members_of(plan))
 
 

@@ -1,9 +1,12 @@
-"""Start an ensemble on Ray, or attach to the one that runs: the steps of ``init``.
+"""Implement ``init``: start an ensemble on Ray, or attach to the running one.
 
-``init`` is idempotent, and several processes may call it at once. They agree on one ``Plan`` (the ensemble's id, secret
-and settings) through ``records.gcs``, actors are created only if they do not exist, and one put-if-absent decides
-the first view. So exactly one ensemble results, even if some of these processes die half-way. If the start is abandoned
-meanwhile, each process stops the actors that it has started.
+``init`` is idempotent, and several processes may call it at once. They agree on one *run* (a start-to-stop lifetime of
+the ensemble) and its ``Plan`` (id, secret and settings) by compare-and-swap in Ray's GCS. Actors are created only if
+absent, and one put-if-absent decides the first view. So exactly one ensemble results, even if some of the processes die
+half-way. If the start is abandoned, each process stops the actors that it started.
+
+Clusters may share an *archive* in object storage. One cluster owns it and runs the ensemble, and the others are its
+*guests*. ``DesiredState`` is the role that the user wants for this cluster. A *release* is a version of this package.
 """
 
 from __future__ import annotations
@@ -44,16 +47,16 @@ from concoord_ray.storage.archive.ownership import DesiredState
 logger = logging.getLogger(__name__)
 
 _LOOK_AGAIN_S = 0.1
-#: After waiting this long for a leader, ``init`` logs why there is none.
+#: After waiting this long for a leader, ``init`` logs why there is no leader.
 _LEADERLESS_S = 10.0
-#: A start on first use waits this long for a run that is being stopped, as ``init`` does by default.
+#: An implicit start waits this long for a stopping run to end. It equals the default timeout of ``init``.
 _END_TIMEOUT_S = 120.0
 
 
 def check_hides_no_state(name: str, given: Mapping[str, Any], saved_in: dict[str, str]) -> None:
-    """Raise ConfigurationError if a start on first use would put an empty ensemble in place of one that has state.
+    """Raise ConfigurationError if an implicit start on first use would hide saved state behind an empty ensemble.
 
-    ``given`` has the settings from the caller's environment. ``saved_in`` is what the caller knows of the last run.
+    ``given`` holds the settings from the caller's environment, and ``saved_in`` where its last run saved its state.
     """
     given = with_environment(given)  # Through Ray Client, the cluster's variables count too.
     if "archive" in given:
@@ -82,17 +85,17 @@ def start_and_await_leader(
     *,
     needs_state: bool,
 ) -> Plan:
-    """Start the ensemble unless it is running, and return its ``Plan`` once its leader answers.
+    """Start the ensemble unless it is running, wait for its leader, run the post-start checks, and return its plan.
 
-    ``config`` is for a new ensemble; an existing one must agree with the ``given`` settings. ``desired`` is this
-    cluster's part if several share an archive, or None if the user has not chosen one. With ``needs_state``, a
-    start that finds no saved state raises ConfigurationError, and begins no empty ensemble.
+    ``config`` applies to a new ensemble; an existing ensemble must agree with the ``given`` settings. ``desired`` is
+    None if the user has not chosen a role. With ``needs_state``, raise ConfigurationError instead of starting an empty
+    ensemble if no saved state is found.
     """
     is_start = gcs.find_plan(name) is None
     if is_start:
         refuse_untested_python()
     plan = _await_serving_run(name, config, given, desired, until_s, needs_state=needs_state)
-    # The process that began the start may be slow or dead, or may have given up while the log was replayed.
+    # Report that earlier clusters' jobs have ended. The process that began the start may have died or timed out first.
     if plan.config.storage and not plan.config.archive and not has_starter(name):
         report_former_clusters(plan)
     if desired is DesiredState.OWN and (run := gcs.find_run(plan)) is not None and run.way_back:
@@ -118,7 +121,7 @@ def _await_serving_run(
     *,
     needs_state: bool,
 ) -> Plan:
-    """Start or find a run, and wait for its leader. Begin again if the run ends before it has answered."""
+    """Start or find a run, and wait for its leader. Start over if the run is replaced before the leader replies."""
     while True:
         plan = _start(name, config, given, desired, until_s, needs_state=needs_state)
         if plan is None:
@@ -126,7 +129,7 @@ def _await_serving_run(
         try:
             _await_leader(plan, until_s)
         except (NoSuchObject, QuorumLost, SessionExpired):
-            # If the archive's owner was lost meanwhile, this cluster has gone on to a new ensemble: wait for that one.
+            # If the archive's owner was lost meanwhile, this cluster has started a new ensemble. Wait for it instead.
             has_moved_on = gcs.find_current(plan) is not None and gcs.find_for_clients(plan) is None
             if not has_moved_on:
                 raise
@@ -135,12 +138,12 @@ def _await_serving_run(
 
 
 class _Claim(NamedTuple):
-    """The run that has an ensemble's name in the GCS, as one caller of ``init`` has found or recorded it."""
+    """The run that is recorded under an ensemble's name in the GCS, as found or created by one ``init`` call."""
 
     run: Run
-    #: Whether this process has recorded the run. Only that process gives the run up if its start fails.
+    #: Whether this process recorded the run. Only that process abandons the run if the start fails.
     is_ours: bool
-    #: Set if the run begins with data that the last release has left on the disks.
+    #: Set if the run starts from data that the previous release left on the disks.
     update: UpdateFromDisks | None = None
 
 
@@ -155,7 +158,7 @@ def _start(
 ) -> Plan | None:
     """Start the ensemble unless it is running, and return its ``Plan`` once all of its actors run.
 
-    Return None if the caller has to look again: the run was stopped meanwhile, or another release is still starting it.
+    Return None if the caller must retry: the run was stopped meanwhile, or another release is still starting it.
     """
     by_default = DesiredState.CALL if read_switch("takeover") is False else None
     claim = None
@@ -184,7 +187,7 @@ def _claim_name(
     *,
     needs_state: bool,
 ) -> _Claim | None:
-    """Find the run that has the name, or else record a new one. Return None if another process was faster."""
+    """Find the run recorded under ``name``, or else record a new run. Return None if another process won the race."""
     record = _await_end(name, until_s)
     if record.run is not None:
         check_agreement(record.run, given)
@@ -195,14 +198,14 @@ def _claim_name(
         return None
     is_empty = run.plan.is_first and run.view is None
     if needs_state and is_empty:
-        if gcs.find_plan(name) is not None:  # Another process's start has ended the search for data.
+        if gcs.find_plan(name) is not None:  # A concurrent start has cut the search for data short.
             return None
         raise ConfigurationError(
             f"The nodes with the data of {name!r} have left the cluster during its start, so nothing was started. "
             f"Start Ray on them again, and then repeat the command."
         )
     update = None
-    if run.release != RELEASE:  # It was found on the disks.
+    if run.release != RELEASE:  # The data on the disks was written by another release.
         update = UpdateFromDisks(run.plan, until_s)
         run = update.run
     _check_has_archive(run, desired)
@@ -213,7 +216,7 @@ def _claim_name(
 
 
 def _check_has_archive(run: Run, desired: DesiredState | None) -> None:
-    """Raise ConfigurationError if the user asks for a part that a cluster can have only with an archive."""
+    """Raise ConfigurationError if the user asks for a role that needs an archive, and the run has no archive."""
     if desired in (DesiredState.CALL, DesiredState.OWN) and run.ownership is None:
         request = "take_over()" if desired is DesiredState.OWN else "takeover=False"
         raise ConfigurationError(
@@ -222,7 +225,7 @@ def _check_has_archive(run: Run, desired: DesiredState | None) -> None:
 
 
 def _start_members(claim: _Claim, until_s: float) -> None:
-    """Start the members of a run without an archive. If that fails and the run is ours, remove it again."""
+    """Start the members of a run without an archive. On failure, remove the run if this process recorded it."""
     plan = claim.run.plan
     try:
         if claim.update is None:
@@ -248,6 +251,7 @@ def _await_end(name: str, until_s: float) -> NameRecord:
 
 
 def _still_stopping_error(name: str, plan: Plan | None) -> ConfigurationError:
+    """Return the error for a timeout while the previous run is stopping, with advice on finishing the stop."""
     if plan is not None and plan.rescued is not None:
         return ConfigurationError(
             f"The ensemble {name!r} is being stopped for a recovery, which has not finished. Its state is in "
@@ -263,16 +267,16 @@ def _still_stopping_error(name: str, plan: Plan | None) -> ConfigurationError:
 def _first_run(
     name: str, config: Config, given: Mapping[str, Any], desired: DesiredState, until_s: float
 ) -> Run | None:
-    """Return the run to start, or None if another process has started one meanwhile.
+    """Return the run to start, with its initial state, or None if another process has started a run meanwhile.
 
-    Without an archive, its state comes from the nodes' disks, or else it is empty.
+    The state comes from the archive if there is one, or else from the nodes' disks, or else it is empty.
     """
     if config.archive:
         return first_run(name, config, given, desired, until_s)
     if (run := find_stopped(name, config, until_s)) is None:
         return Run(Plan(name, uuid.uuid4().hex, run_plan.new_secret(), config, next_generation(time.time())))
     run = for_restart(run, given)
-    if run.plan.config.archive:  # The disks remember their archive, which may be ahead of them.
+    if run.plan.config.archive:  # The data on the disks names an archive, which may hold newer state.
         return first_run(name, run.plan.config, given, desired, until_s)
     if run.has_ended:
         raise ConfigurationError(
@@ -284,7 +288,7 @@ def _first_run(
 
 
 def _attach_to_other_release(run: Run, desired: DesiredState | None, until_s: float) -> Plan | None:
-    """Like ``_start``, for a run that only the processes of its own release may start or change."""
+    """Attach to a run that only processes of its own release may start or change. None means: still starting."""
     would_take_archive = desired is DesiredState.OWN and run.is_guest
     would_start_members = desired is DesiredState.STAND_BY and not run.has_members
     if would_take_archive or would_start_members:
@@ -298,7 +302,7 @@ def _attach_to_other_release(run: Run, desired: DesiredState | None, until_s: fl
 
 
 def _await_leader(plan: Plan, until_s: float) -> None:
-    """Wait until the leader answers a new request; an open session is not enough. Log the reason for a long wait."""
+    """Wait until the leader serves a new request. Fail early on disk faults or closed ports, and log a long wait."""
     client = connection_to(plan.name, plan.ensemble, plan.clients_id).client
     logged = ""
     faults: dict[named_actors.Key, str] = {}
@@ -312,7 +316,7 @@ def _await_leader(plan: Plan, until_s: float) -> None:
             members = [] if gcs.is_guest(plan) else gcs.members_of(plan)
             faults |= member_requests.describe(
                 plan, members
-            ).faults  # A member with a full disk fails anew after each start.
+            ).faults  # Accumulate the faults: a member with a full disk fails again after each restart.
             check_disks(plan, members, faults)
             if closed := find_closed_ports(plan):
                 raise ConfigurationError(f"The ensemble {plan.name!r} does not answer: {' '.join(closed)}") from None

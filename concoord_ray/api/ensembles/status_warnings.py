@@ -1,7 +1,7 @@
-"""Word the warnings and the notes of an ensemble's status.
+"""Write the texts for ``EnsembleStatus.warnings`` and ``EnsembleStatus.notes`` (the *notices*).
 
-A warning makes ``EnsembleStatus.is_ready`` false, unless it is about a limit or a drifting object. A note never does.
-The texts about placement are in ``placement.placement_warnings``, and those about limits in
+A warning makes ``EnsembleStatus.is_ready`` false, unless it is about a limit or a divergent object. A notice never
+does. The texts about placement are in ``placement.placement_warnings``, and those about limits in
 ``telemetry.limit_warnings``.
 """
 
@@ -48,7 +48,7 @@ def member_warnings(observed: Observed) -> list[str]:
 def member_notes(
     observed: Observed, furthest: MemberReport | None, load: ExecutorLoad, archive: ArchiveReport | None
 ) -> tuple[str, ...]:
-    """Return the notes that follow from the members' reports. ``furthest`` is the leader's, if there is one."""
+    """Return the notices derived from the members' reports. ``furthest`` is the leader's report, if there is one."""
     reports = observed.reports.values()
     return (
         *placement_warnings.notes_of(observed),
@@ -63,11 +63,11 @@ def member_notes(
 
 
 def run_notes(run: Run | None) -> list[str]:
-    """Return the notes in a run's record: what holds up its hand-over, and where the last release's state is kept."""
+    """Return the notices in a run's GCS record: what blocks its hand-over, and where its rollback snapshot is."""
     if run is None:
         return []
     notes = []
-    # A guest's status names its obstacle already, and a wait for the archive's writer has its own note.
+    # A guest's status already names its blocker, and a wait for the archive's writer has a separate notice.
     if run.obstacle and not run.is_guest and run.waits_for != Reason.WRITER:
         notes.append(run.obstacle)
     if run.way_back:
@@ -76,8 +76,8 @@ def run_notes(run: Run | None) -> list[str]:
 
 
 def restart_notes(name: str) -> list[str]:
-    """Return a note if a restart has lost its process, and has members beside those that serve."""
-    # The record is read again, since a restart may have ended in order between the first two looks.
+    """Return a notice if the process that requested a restart has died, leaving a second set of members."""
+    # Read the record again, since a restart may have finished normally between the first two checks.
     if not gcs.find_beside(name) or named_actors.find_actor(restarter_name(name)) or not gcs.find_beside(name):
         return []
     text = (
@@ -112,7 +112,7 @@ def _release_warnings(reports: Iterable[MemberReport]) -> list[str]:
 
 
 def _slow_method_notes(load: ExecutorLoad) -> list[str]:
-    """Return a note, with advice, for each slow method that takes a notable share of the executor's time."""
+    """Return a notice, with advice, for each slow method that takes a notable share of the executor's time."""
     slow = [timing for timing in load.methods if timing.longest_s and timing.share >= _NOTED_SHARE]
     return [
         f"{timing.method} is slow, up to {timing.longest_s:.2f} s a call. {advice_on(timing.method)}" for timing in slow
@@ -120,7 +120,7 @@ def _slow_method_notes(load: ExecutorLoad) -> list[str]:
 
 
 def _archive_notes(report: ArchiveReport | None) -> list[str]:
-    """Return the texts for ``EnsembleStatus.notes`` about an archive that is behind or failing, or a run that ends.
+    """Return the notices about an archive that is lagging or failing, or about a run that is handing over.
 
     They are not warnings, because a warning fails readiness probes, and trouble with the bucket must not stop calls.
     """
@@ -135,7 +135,7 @@ def _archive_notes(report: ArchiveReport | None) -> list[str]:
 
 
 def clock_notes(reports: Iterable[MemberReport]) -> list[str]:
-    """Return a note for each replica that has lately seen wall time jump while it led."""
+    """Return a notice for each replica that recently saw the wall clock jump while it was the leader."""
     return [
         f"The leader's clock has jumped {'; then '.join(report.clock_jumps)}. concoord.now() has followed it, and "
         f"timers and ttls are not affected. Check that the nodes' clocks are synchronized."
@@ -145,7 +145,7 @@ def clock_notes(reports: Iterable[MemberReport]) -> list[str]:
 
 
 def _slow_link_notes(reports: Iterable[MemberReport]) -> list[str]:
-    """Return a note for each present or former leader whose link is slow."""
+    """Return a notice for each current or previous leader whose network link is slow."""
     return [
         f"Replica {report.member.index} on node {report.node_id:.8} ({report.address.host}) has a slow link: "
         f"{report.slow_link}. "
@@ -156,7 +156,7 @@ def _slow_link_notes(reports: Iterable[MemberReport]) -> list[str]:
 
 
 def starvation_notes(run: Run, nodes: Collection[str]) -> list[str]:
-    """Return a note for each live node on which members are starved of CPU, with the remedy."""
+    """Return a notice for each live node on which members are starved of CPU, with the remedy."""
     layout = run.layout or Layout.first(run.plan.config)
     names: dict[gcs.Starved, list[str]] = {}
     for role, index, starved in sorted(run.starved, key=lambda entry: entry[:2]):
@@ -177,15 +177,15 @@ def starvation_notes(run: Run, nodes: Collection[str]) -> list[str]:
 
 
 def notes_on_versions() -> list[str]:
-    """Return texts that say what no longer holds with this cluster's Ray, and whether it or Python is untested.
+    """Return notices about untested versions of Python or Ray, and about features that fail with this Ray.
 
-    In the status they are not warnings, because a warning fails readiness probes, and no waiting would end them.
+    They are not warnings, because a warning fails readiness probes, and these conditions never clear by themselves.
     """
     return [*untested_python(), *untested_release(), *gcs_notes.find_losses()]
 
 
 def untested_python() -> list[str]:
-    """Return a text for the user if this Python is newer than the tested ones, or another build; and else none."""
+    """Return a list with one message if this Python is too new or is a special build, and otherwise an empty list."""
     is_special_build = any(map(sysconfig.get_config_var, ("Py_GIL_DISABLED", "Py_DEBUG")))
     if sys.implementation.name == "cpython" and not is_special_build and sys.version_info[:2] <= NEWEST_TESTED_PYTHON:
         return []

@@ -1,9 +1,9 @@
-"""Start an ensemble that the last release has left on the nodes' disks.
+"""Start an ensemble from the data that the previous release of this package left on the nodes' disks.
 
-Its acceptors' votes are a log that this release must not execute (``protocol.older_saved_state``). So the members do
-not open those directories. A new run begins with the last snapshot, in directories of its own, and the old ones stay as
-they are, as the way back. The run keeps the ensemble's id and secret, so handles and sessions go on as after any
-shutdown.
+This release must not replay the old release's log (``protocol.older_saved_state``), so the members do not open the old
+directories. A new *run* (one start-to-stop lifetime of the ensemble) bootstraps from the last snapshot in new
+directories, and the old directories stay untouched for a rollback. The run keeps the ensemble's id and secret, so
+handles and sessions continue as after any shutdown.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from concoord_ray.protocol.fencing_tokens import next_generation
 
 
 class UpdateFromDisks:
-    """The start of one ensemble from the last release's data."""
+    """Starts one ensemble from the previous release's data."""
 
     def __init__(self, old: Plan, until_s: float) -> None:
-        """Read the snapshot, and plan the ``run``. This changes nothing. Raises OtherVersion if it does not suffice."""
+        """Read the last snapshot and plan ``run``, without side effects. Raises OtherVersion if the log is needed."""
         self._last_snapshot = find_last_snapshot(old)
         check_kept_calls(self._last_snapshot.saved, self._last_snapshot.origin)
         state = open_snapshot(self._last_snapshot.saved).state
@@ -50,7 +50,7 @@ class UpdateFromDisks:
         self.run = Run(plan)
 
     def build(self, until_s: float) -> None:
-        """Start the members of the ``run``, which has the ensemble's name by now."""
+        """Start the members of ``run``, which must already be recorded under the ensemble's name."""
         plan = self.run.plan
         state = members.build(plan, until_s, self._last_snapshot.saved)
         record_way_back(plan, self._last_snapshot.origin)

@@ -1,6 +1,6 @@
-"""The life of an object, as its callers see it.
+"""The client side of an object's lifecycle.
 
-``decorator`` checks its class. ``creation`` sends the class (``class_encoding``), and returns a handle. ``lookup``
-finds the object again by its name, ``upgrading`` gives it another class, and ``deletion`` ends it.
-``proxies`` makes its handle look like the object itself.
+``decorator`` checks the class. ``creation`` sends the class (``class_encoding``), and returns a handle. ``lookup``
+finds an object by name, ``upgrading`` replaces its class, and ``deletion`` deletes it. ``proxies`` makes a handle look
+like the object itself.
 """

@@ -1,4 +1,8 @@
-"""Encode a class for an ensemble: its pickle, the flags of its methods, and its version and origin (``About``)."""
+"""Serialize a class for an ensemble: its pickle, the flags of its methods, and its version and origin (``About``).
+
+User classes are normally pickled by value, and built-in classes such as ``Lock`` by name. Async functions also carry
+their source text, which the replicas need to make suspended calls part of a snapshot.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,7 @@ class DescribedClass(NamedTuple):
     methods: dict[str, int]
     about: About
     uses_asyncio: bool
-    #: Whether its code has a ``.remote``.
+    #: Whether the class's code mentions ``.remote``.
     may_call_ray: bool
 
 
@@ -50,7 +54,7 @@ _last_encoded: WeakKeyDictionary[type, DescribedClass] = WeakKeyDictionary()
 
 
 class _RefusedMethods(OnClass):
-    """The attribute in which a class keeps why handles may not call some methods. Ray takes it along to workers."""
+    """A class attribute that records why handles may not call some methods. Ray copies it to workers."""
 
     NAME = "_concoord_refused"
 
@@ -60,7 +64,7 @@ class _RefusedMethods(OnClass):
 
 
 def keep_from_handles(cls: type, reasons: dict[str, str]) -> None:
-    """Record which methods of a class only callers may run, each with the reason."""
+    """Record which methods of a class cannot be called through a handle, each with the reason."""
     if reasons != _refused_methods(cls):
         setattr(cls, _RefusedMethods.NAME, _RefusedMethods(cls, reasons))
         _last_encoded.pop(cls, None)
@@ -83,7 +87,10 @@ def encode_for_ensemble(cls: type) -> DescribedClass:
 
 
 def _describe(cls: type, pickled: bytes) -> DescribedClass:
-    """Work out the methods and the version of a class that is new, or whose pickle has changed."""
+    """Compute the method flags, version and metadata of a class that is new, or whose pickle has changed.
+
+    The result is cached, and sent with each creation or upgrade. Raises NotDeterministic for unsupported async code.
+    """
     refused = _refused_methods(cls)
     methods = {
         name: with_num_returns(flags, option_of_method(cls, name, "num_returns"))
@@ -99,13 +106,13 @@ def _describe(cls: type, pickled: bytes) -> DescribedClass:
         # Even a plain method may start a task.
         methods = {name: flags | int(MethodFlag.ON_LOOP) for name, flags in methods.items()}
     if goes_by_value(cls):
-        attach_sources(cls)  # The decorator has not seen a helper below the class, or what ``%autoreload`` has made.
+        attach_sources(cls)  # The decorator missed helpers defined after the class, and code from ``%autoreload``.
         read_again(cls)
         pickled = encode_class(cls)
         class_id = version_of(cls).id
     else:  # The pickle has only the class's name.
         class_id = hashlib.blake2b(pickled + encode_message(methods), digest_size=16).digest()
-    if is_shipped(cls):  # A handle looks up the docstrings of this package's own classes locally.
+    if is_shipped(cls):  # A handle looks up the docstrings of built-in classes locally.
         about = About(class_id, help={} if issubclass(cls, Typed) else method_help(cls, methods))
     else:
         location = _location_of(cls)
@@ -132,9 +139,9 @@ def may_call_ray(cls: type) -> bool:
 
 
 def attach_sources(cls: type) -> None:
-    """Attach their text to a class's async functions and generators. Raises NotDeterministic if a file has another.
+    """Attach source text to a class's async functions and generators. Raises NotDeterministic if it was edited.
 
-    From then on the files may be edited, and Ray may take the class to a node that lacks them.
+    Afterwards the source files may safely be edited, and Ray may send the class to a node that lacks them.
     """
     functions = sent_functions(cls)
     if not any(has_async_code(function.__code__) for function in functions):
@@ -171,7 +178,7 @@ def _source_digest(cls: type) -> bytes:
 
 
 def imports_unchanged(about: About, cls: type) -> bool:
-    """Return whether an object imports the user's own, unedited class, as one of 1.0.0rc3 under ``python -m`` does."""
+    """Return whether an object imports an unedited user class as a library, as 1.0.0rc3 did under ``python -m``."""
     if about.module != LIBRARY or authors_module(cls) == LIBRARY:
         return False
     return about.source == _digest_of(map(_source_text, map(sys.modules.get, library_modules(cls))))

@@ -1,4 +1,8 @@
-"""Warn that an object will not run as its creator expects: with other code, other arguments or other libraries."""
+"""Warn that an object will not run as its creator expects: with other code, other arguments or other libraries.
+
+``About`` describes a version of a class. Its module is ``LIBRARY`` if the class belongs to an installed package, which
+the replicas import instead of receiving it by value. A *family* has one object per key.
+"""
 
 from __future__ import annotations
 
@@ -55,10 +59,10 @@ _compared: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
 
 def warn_of_edit(cls: type, own: About, info: ObjectInfo, ensemble: str) -> None:
-    """Warn, once for each class, if an existing object runs another version of the class than ``own`` describes."""
+    """Warn, once per class, if the existing object ``info`` runs a different class version than ``local`` does."""
     if info.about.class_id == own.class_id or cls in _warned or is_shipped(cls):
         return
-    if info.about.module == own.module == LIBRARY and info.class_name == cls.__name__:  # It has no code of the user's.
+    if info.about.module == own.module == LIBRARY and info.class_name == cls.__name__:  # It contains no user code.
         return
     _warned.add(cls)
     theirs, ours = (
@@ -66,7 +70,7 @@ def warn_of_edit(cls: type, own: About, info: ObjectInfo, ensemble: str) -> None
         for about in (info.about, own)
     )
     origin = f"{cls.__module__}.{cls.__qualname__}"
-    # Without it, the advice would upgrade a namesake in the default ensemble.
+    # Without this keyword, the advice would upgrade a same-named object in the default ensemble.
     keyword = "" if ensemble == or_default() else f", ensemble={ensemble!r}"
     text = (
         f"The object called {info.name!r} exists, and was created from another version of {origin} ({theirs}) "
@@ -77,11 +81,11 @@ def warn_of_edit(cls: type, own: About, info: ObjectInfo, ensemble: str) -> None
 
 
 def warn_of_unsent_edit(cls: type, own: About, info: ObjectInfo, ensemble: str) -> None:
-    """Warn if an upgrade cannot give an object the source that ``own`` describes, since the replicas import it."""
+    """Warn if a library class's source has changed locally: the replicas import it, so an upgrade cannot send it."""
     sources = own.source, info.about.source
-    packages = [about.place.partition(PACKAGE_HASH)[2] for about in (own, info.about)]  # 1.0.0rc3 has recorded none.
+    packages = [about.place.partition(PACKAGE_HASH)[2] for about in (own, info.about)]  # Empty for 1.0.0rc3.
     has_other_source = any(ours and theirs and ours != theirs for ours, theirs in (sources, packages))
-    # A package is sent after all if it has a decorated class of its own.
+    # A package that contains a decorated class is sent by value after all.
     if has_other_source and info.about.module == own.module == LIBRARY and not goes_by_value(cls.__base__):
         text = (
             f"The installed package of {cls.__module__}.{cls.__qualname__} has changed, but an upgrade does not send "
@@ -95,7 +99,7 @@ def warn_of_unsent_edit(cls: type, own: About, info: ObjectInfo, ensemble: str) 
 
 
 def warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:
-    """Warn if an existing object was created with other arguments than those in ``texts``."""
+    """Warn if ``get_if_exists`` found an object whose constructor arguments differ from ``texts``, the caller's."""
     existing = {IDLE_TTL: "None", **info.given}
     arguments = {name: text for name, text in texts.items() if not is_field(name)}
     differing = [name for name, text in arguments.items() if texts_differ(existing.get(name, text), text)]

@@ -1,4 +1,8 @@
-"""Create objects and families of a decorated class: ``.remote()``, ``.aio()``, ``.keyed()`` and ``.options()``."""
+"""Create objects and families of a decorated class: ``.remote()``, ``.aio()``, ``.keyed()`` and ``.options()``.
+
+A *family* has one object per key, and may be sharded across ensembles. An unnamed object is reference counted. An
+object that may call Ray needs a *dispatcher*, the actor that submits its tasks (``api.outgoing_calls``).
+"""
 
 from __future__ import annotations
 
@@ -71,7 +75,7 @@ class ReplicatedClass(Generic[P, H_co]):
     def __init__(self, cls: type[Any], /, **options: Any) -> None:  # noqa: DOC101, DOC103
         has_groups = bool(options.get("concurrency_groups")) and any_has(method_flags(cls), MethodFlag.SUSPENDS)
         warning = check_class_options(cls, options, Options.__annotations__, has_groups=has_groups)
-        if warning and executing() is None:  # Otherwise an executor is importing the module, and has nobody to tell.
+        if warning and executing() is None:  # An executor that imports the module has no user to warn.
             warn_caller(warning, UserWarning)
         self._cls = cls
         #: The options that were given.
@@ -198,10 +202,13 @@ class ReplicatedClass(Generic[P, H_co]):
             raise TypeError(cannot_create(self._cls))
 
     def _create(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_family: bool) -> H_co:
-        """Create an object or a family, or find the existing one, and return its handle."""
+        """Create an object or a family, or find the existing one, and return its handle.
+
+        A creation at import time is also recorded, so that test fixtures can repeat it in each test's empty ensemble.
+        """
         self._refuse_in_method()
         ensembles = ensembles_in(self.chosen.get("ensemble"))
-        # A family in several ensembles starts them later, and only if none of them has it complete.
+        # A sharded family starts its ensembles later, and only if no ensemble knows all of its shards.
         connection = attach_or_init(ensembles[0]) if len(ensembles) == 1 else None
         args, kwargs = resolve_refs(args, kwargs)
         texts = self._argument_texts(args, kwargs)
@@ -219,14 +226,14 @@ class ReplicatedClass(Generic[P, H_co]):
         return cast("H_co", handle)
 
     def _create_in(self, connection: EnsembleConnection, creation: Create, texts: dict[str, str]) -> Handle[Any]:
-        """Send ``creation`` to one ensemble, and return the handle of its object."""
+        """Send the ``Create`` command to one ensemble, start a dispatcher if needed, and return the handle."""
         warn_of_libraries(connection, self._cls)
         connection.client.tracker.tasks.note_caller(creation.owner)
         try:
             with advising_take_over(connection):
                 info: ObjectInfo = connection.client.call(_prepare_for(connection, creation))
         except RecursionError as error:
-            # A ``__getattr__`` that wraps another object does this when it is unpickled, as in a bar of tqdm's.
+            # Unpickling a wrapper with a delegating ``__getattr__``, such as a tqdm bar, recurses forever.
             if (explained := unloadable_variable(self._cls)) is None:
                 raise
             raise explained from error
@@ -235,13 +242,13 @@ class ReplicatedClass(Generic[P, H_co]):
         return self._make_handle(connection, creation, info, texts)
 
     def _may_call_ray(self, arguments: bytes) -> bool:
-        """Return whether a new object with these encoded arguments may call Ray. A shipped one only stores a task."""
+        """Return whether a new object with these encoded arguments may call Ray. Built-ins only store tasks."""
         return may_call_ray(self._cls) or (mentions_tasks(arguments) and not is_shipped(self._cls))
 
     def _make_handle(
         self, connection: EnsembleConnection, creation: Create, info: ObjectInfo, texts: dict[str, str]
     ) -> Handle[Any]:
-        """Return a handle for the ensemble's answer ``info``. Warn if that is an existing object, and differs."""
+        """Return a handle for the reply ``info``. Warn if an existing object has other code or other arguments."""
         sent = class_to_send(self._cls, info.about.module)
         about = creation.about if sent is self._cls else encode_for_ensemble(sent).about
         if not imports_unchanged(info.about, self._cls):
@@ -249,7 +256,7 @@ class ReplicatedClass(Generic[P, H_co]):
         warn_of_other_arguments(info, texts)
         warn_of_other_limit(creation, info)
         counted_ref = None
-        if info.name is None:  # An object without a name is deleted when nothing keeps it.
+        if info.name is None:  # An unnamed object is deleted once it is unreferenced.
             if self.chosen.get("lifetime") == "detached":
                 connection.client.call(Keep(OWN, Keeping.FOR_GOOD, (HandleRef(info.object_id),)), flags=GIVES_BACK)
             else:
@@ -337,7 +344,7 @@ class ClassWithOptions(NamedTuple):
 
 
 def find_options(cls: Any) -> ClassWithOptions | None:
-    """Take apart a decorated class or the result of its ``.options()``. Return None for anything else."""
+    """Return the class and options of a decorated class or of its ``.options()``; None for anything else."""
     if isinstance(getattr(cls, "__dict__", {}).get("options"), OnClass):
         cls = cls.options()
     if not isinstance(cls, ReplicatedClass):
@@ -355,7 +362,7 @@ def _checked_idle_ttl(ttl: Any) -> float | None:
 
 
 def _prepare_for(connection: EnsembleConnection, creation: Create) -> Create:
-    """Return ``creation`` as it is sent to one ensemble, and see to it that this learns of the creator's end."""
+    """Adapt ``creation`` to one ensemble. If the object ends with its creator, have the creator's exit reported."""
     watch_end(connection.client, creation.ends_with or "")
     return msgspec.structs.replace(creation, is_only_cluster=not connection.plan.config.archive)
 

@@ -69,7 +69,7 @@ class _Attribute(OnClass):
 
     @staticmethod
     def inherited_options(subclass: type) -> dict[str, Any]:
-        """Return the ``max_concurrency`` of the nearest decorated base, whose methods rely on it in a subclass too."""
+        """Return the nearest decorated base's ``max_concurrency``, which its inherited methods still rely on."""
         for base in subclass.__mro__[1:]:
             if isinstance(attribute := vars(base).get("options"), _Attribute):
                 limit = concurrency_limit(base, attribute._options)
@@ -92,7 +92,8 @@ class _Constructor(OnClass):
         super().__init__(cls, "__init__")
 
     def __get__(self, instance: Any, owner: type) -> Any:
-        # The call ``super().__init__()`` of a subclass comes here too. Only the instance's own class may refuse.
+        """Return the original ``__init__``, but raise TypeError where ``Counter()`` would silently be unreplicated."""
+        # A subclass's ``super().__init__()`` also ends up here. Only the instance's own class may refuse the call.
         is_construction = instance is not None and vars(type(instance)).get("__init__") is self
         if is_construction and not _may_construct(owner):
             raise TypeError(
@@ -101,8 +102,7 @@ class _Constructor(OnClass):
             )
         init = self.of_class(instance, owner)
         if isinstance(instance, owner) and _has_only_new(owner):
-            # ``__new__`` has used the arguments. ``object.__init__`` would refuse them, now that the class has an
-            # ``__init__``.
+            # ``__new__`` has consumed the arguments. ``object.__init__`` would reject them, since we override it.
             return lambda *_, **__: None
         return init
 
@@ -117,8 +117,8 @@ def _has_only_new(cls: type) -> bool:
 def _may_construct(cls: type) -> bool:
     """Return whether ``cls(...)`` may create an ordinary, unreplicated object at this point of the call stack.
 
-    That is allowed in an executor, through ``cls.__wrapped__(...)``, inside a method of any replicated class, and
-    where an instance is copied.
+    This is allowed in an executor (a replica's process for user code), through ``cls.__wrapped__(...)``, inside a
+    method of any replicated class, and when an instance is being copied.
     """
     if executing() is not None or _makes_copy(sys._getframe(2), cls):
         return True
@@ -126,7 +126,7 @@ def _may_construct(cls: type) -> bool:
     while frame is not None:
         receiver = _class_of_receiver(frame)
         is_in_replicated_method = _is_replicated(receiver) and _is_method(frame, receiver)
-        # A static method has no receiver, so it is recognized only if it is one of ``cls`` itself.
+        # A static method has no receiver, so it is recognized only if it belongs to ``cls`` itself.
         if receiver is LocalClass or is_in_replicated_method or _is_method(frame, cls):
             return True
         frame = frame.f_back
@@ -232,6 +232,7 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
     caller = module_name_in(sys._getframe(1).f_globals)
 
     def decorate(decorated: Any) -> Any:
+        """Check the class, and add ``remote`` and the other attributes to it, or to a subclass of a library class."""
         if isinstance(decorated, ray.actor.ActorClass):
             raise ConfigurationError("@concoord.replicated takes the place of @ray.remote: remove that line.")
         if not isinstance(decorated, type):
@@ -255,16 +256,16 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
 
 
 def check_class(cls: type, determinism: Determinism, max_concurrency: int = 0) -> None:
-    """Raise an error for a class that cannot be replicated, and warn of doubtful code.
+    """Raise an error for a class that cannot be replicated, and warn of code that may be nondeterministic.
 
-    A class method such as ``find()`` may be meant for callers. If no other method uses it, its faults do not count
-    against the class, and only its calls through a handle are refused.
+    A class method or static method such as ``find()`` may be meant to run in the client. If no other method uses it,
+    its violations do not reject the class: only calls to it through a handle are refused.
     """
     methods = with_queueing(method_flags(cls), max_concurrency)
     unused = unused_class_methods(cls, methods)
     refused = {name: reason for name in unused if (reason := _why_refused(cls, name, methods[name], determinism))}
     methods = {name: flags for name, flags in methods.items() if name not in refused}
-    # A library's method cannot be renamed. A proxy reaches it, and ``handle.name`` warns.
+    # The user cannot rename a library's method ``name``, so allow it. A proxy can call it, and ``handle.name`` warns.
     is_name_of_library = "name" in methods and not is_users_base(cls, find_definition(cls.__mro__, "name")[0] or cls)
     check_names(cls, {name: flags for name, flags in methods.items() if name != "name" or not is_name_of_library})
     check_methods(cls, methods, partial(is_users_base, cls))
@@ -274,7 +275,7 @@ def check_class(cls: type, determinism: Determinism, max_concurrency: int = 0) -
 
 
 def _why_refused(cls: type, name: str, flags: int, determinism: Determinism) -> str:
-    """Return why replicas cannot execute one method, or "" if they can."""
+    """Return why replicas cannot execute the method ``name``, or "" if they can."""
     try:
         check_names(cls, {name: flags})
         check_methods(cls, (name,), partial(is_users_base, cls))
@@ -293,7 +294,7 @@ def _functions_of(cls: type, methods: Iterable[str]) -> list[FunctionType]:
 
 
 def _check_async(cls: type, determinism: Determinism, skipped: list[FunctionType]) -> None:
-    """Attach their source to a class's async functions, and raise NotDeterministic for an await that cannot work."""
+    """Attach source text to a class's async functions, and raise NotDeterministic for an unsupported await."""
     async_code = async_functions(cls, lambda function: goes_by_value(function) and function not in skipped)
     if not async_code:
         return

@@ -1,4 +1,4 @@
-"""Delete an object or a family: ``delete``."""
+"""Implement ``delete``, for an object or a *family* (one object per key, possibly sharded across ensembles)."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def delete(
 
 
 def _forced_call(handle: Handle[Any]) -> str:
-    """Return the line that deletes an object by force. The replicas cannot write it: they lack the ensemble's name."""
+    """Return advice on how to force the deletion. The replicas cannot write it: they lack the ensemble's name."""
     info = handle.concoord_info()
     ensemble = handle.concoord_ensemble_name()
     target = info.name or info.object_id
@@ -78,6 +78,7 @@ def _forced_call(handle: Handle[Any]) -> str:
 
 
 def _delete(handle: Handle[Any], *, force: bool, may_be_gone: bool) -> None:
+    """Delete an object, or all shards of a family. With ``may_be_gone``, a missing object is not an error."""
     info = handle.concoord_info()
     if info.is_family and handle.concoord_ensemble_name() in info.ensembles:
         _delete_shards(handle.concoord_look_up(), handle.concoord_ensemble_name(), force=force)
@@ -86,31 +87,31 @@ def _delete(handle: Handle[Any], *, force: bool, may_be_gone: bool) -> None:
         return
     try:
         deletion = Delete(object_id, force, site=own_site())
-        # It waits for no queued call, and so neither for one that has yet to get its arguments and join the queue.
+        # A deletion overtakes queued calls, so do not order it behind earlier calls that await their arguments either.
         about = None if queues_in_order(info.methods) else info
         handle.concoord_connection().client.call(deletion, about=about)
     except NoSuchObject:
-        if not (info.key_text or may_be_gone):  # A key's object may have gone meanwhile.
+        if not (info.key_text or may_be_gone):  # A key's object may have been deleted meanwhile.
             raise
 
 
 def _delete_shards(family: ObjectInfo, own_ensemble: str, *, force: bool) -> None:
-    """Delete a family in several ensembles, in three rounds, so that an interrupted deletion can be repeated."""
+    """Delete a sharded family in three phases (check, close, free the name), so that a retry is always safe."""
 
     def delete_shard(ensemble: str, *, is_trial: bool = False, keeps_name: bool = False) -> None:
-        """Only check with ``is_trial``; close the shard with ``keeps_name``; with neither, free its name."""
+        """Run one phase on one shard: check it (dry run), close it (``keeps_name``), or else free its name."""
         with contextlib.suppress(NoSuchObject):  # It was never created there, or an earlier attempt has deleted it.
             connection, shard = ask(ensemble, Lookup(family.name or ""))
             is_same_family = shard.ensembles == family.ensembles
-            # In the last round, a shard that is not closed has been created since, and stays.
+            # In the last phase, skip a shard that is not closed: it has been created since.
             if is_same_family and (is_trial or keeps_name or shard.is_closed):
                 deletion = Delete(shard.object_id, force, is_trial=is_trial, keeps_name=keeps_name, site=own_site())
                 connection.client.call(deletion)
 
     action = f"delete() of {family.name!r}"
-    # Find out whether a shard would refuse, before any has changed.
+    # Check whether any shard would refuse, before changing anything.
     in_each(f"{action} has changed nothing: its check", family.ensembles, partial(delete_shard, is_trial=True))
     # Close every shard, which deletes the objects of its keys. The name stays taken.
     in_each(action, family.ensembles, partial(delete_shard, keeps_name=True))
-    # Free the name. The handle's own ensemble goes last, so that a repeat still finds the family there.
+    # Free the name. The handle's own ensemble goes last, so that a retry still finds the family there.
     in_each(action, family.ensembles, delete_shard, last=own_ensemble)

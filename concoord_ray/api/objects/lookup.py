@@ -81,7 +81,7 @@ def get(name: str, cls: Any = None, *, namespace: str | None = None, ensemble: s
         ray.init()
     try:
         handle = _look_up(name, ensembles)
-    except NoEnsemble as error:  # A program that creates its object if it is missing asks before any ensemble runs.
+    except NoEnsemble as error:  # A get-or-create program may look up its object before any ensemble runs.
         raise UnknownEnsemble(f"No object is called {name!r}. {error}") from None
     info = handle.concoord_info()
     if cls is not None and cls.__name__ != info.class_name and method_flags(cls).keys() - info.methods.keys():
@@ -91,13 +91,13 @@ def get(name: str, cls: Any = None, *, namespace: str | None = None, ensemble: s
 
 def _look_up(name: str, ensembles: tuple[str, ...]) -> Handle[Any]:
     connection, info = ask_any(ensembles, Lookup(name))
-    if not info.shards:  # The creator of a family in several ensembles may have died before it linked the shards.
+    if not info.shards:  # The creator of a sharded family may have died before it linked the shards.
         info = link_shards(info)
     return Handle(connection.plan.name, connection.plan.ensemble, info)
 
 
 def handle_of(target: Any, ensemble: str | None, namespace: str | None = None) -> Handle[Any]:
-    """Return the handle of an object that is given by name, id or handle, in order to delete or manage it."""
+    """Resolve the name, id or handle that the user passed to ``delete``, ``upgrade`` or ``resume`` to a handle."""
     if sandboxed_call() is not None:
         raise TypeError(
             "A replicated method cannot delete, upgrade or resume an object. Do that in a function with @ray.remote, "
@@ -112,7 +112,7 @@ def handle_of(target: Any, ensemble: str | None, namespace: str | None = None) -
 
 
 def present_id(handle: Handle[Any]) -> int | None:
-    """Return the id of a handle's object. For a key, ask the ensemble, and return None if the key has no object now."""
+    """Return the id of a handle's object. For a family's key, look it up, and return None if it has no object."""
     info = handle.concoord_info()
     client = handle.concoord_connection().client
     if not info.key_text:
@@ -157,7 +157,7 @@ def list_details(ensemble: str | None = None) -> list[ListedObject]:
 
 
 def reader_of(ensemble: str | None) -> Callable[[Command], Any]:
-    """Return a function that sends a read to an ensemble, and returns the answer."""
+    """Return a function that sends a read to an ensemble, and returns the reply."""
     return lambda command: ask(or_default(ensemble), command)[1]
 
 

@@ -87,5 +87,5 @@ def _is_plain_method(cls: type, name: str) -> bool:
     method = getattr(cls, name, None)
     if name in ("__aenter__", "__aexit__", "__anext__") or not inspect.isroutine(method):
         return False
-    # A decorator's plain wrapper passes on the coroutine of the async function that it wraps.
+    # A decorator's synchronous wrapper returns the coroutine of the async function that it wraps.
     return not inspect.iscoroutinefunction(inspect.unwrap(method, stop=inspect.iscoroutinefunction))

@@ -1,7 +1,8 @@
-"""Keep a family that spreads over several ensembles complete, and keep its list of ensembles fixed.
+"""Create and validate sharded families. A *family* has one object per key, and one *shard* in each of its ensembles.
 
-Each ensemble has one **shard** of the family. A key's home follows from the list of ensembles, so with two different
-lists one key could have two objects. The family's handle is ``SpreadHandle`` in ``caller.handle``.
+A key's shard is computed from the list of ensembles, so the list must never change: with two different lists, one key
+could have two objects. A family is *complete* once every shard knows the ids of all shards. The GCS also records each
+list (a ``Spread``). The family's handle is ``SpreadHandle`` in ``caller.handle``.
 """
 
 from __future__ import annotations
@@ -35,11 +36,11 @@ _LOOK_FOR_SHARD_S = 2.0
 
 
 def create_spread_family(creation: Create, create_in: Callable[[EnsembleConnection], Handle[Any]]) -> Handle[Any]:
-    """Find a family by asking one of its ensembles, or else create it in all. ``create_in`` sends ``creation`` to one.
+    """Find a complete family through one ensemble, or else create all shards. ``create_in`` creates one shard.
 
-    Racing processes go through the ensembles in the same order, so one of two different lists fails at the first
-    ensemble that is in both, and before it can call a key. Ensembles that have the name already come first, so
-    that an attempt which one of them refuses leaves nothing in the others.
+    Racing processes visit the ensembles in the same order, so of two different lists, one fails at the first shared
+    ensemble, before its process can call a key. Ensembles that already have the name come first, so that a refused
+    attempt leaves no shards behind in the other ensembles.
     """
     name = creation.name or ""
     if (knowing := _find_complete(name, creation.ensembles)) is not None:
@@ -64,7 +65,7 @@ def _lacks_name(name: str, connection: EnsembleConnection) -> bool:
 
 
 def _find_complete(name: str, ensembles: tuple[str, ...]) -> str | None:
-    """Return an ensemble that knows all shards of a family, or refuses this list. None if shards may be missing."""
+    """Return the name of an ensemble that knows all shards or will reject this list; None if shards may be missing."""
     try:
         connection, info = ask_any(ensembles, Lookup(name))
     except (ConfigurationError, NoSuchObject):
@@ -77,20 +78,20 @@ def _find_complete(name: str, ensembles: tuple[str, ...]) -> str | None:
 
 
 def _has_lost_shard(ensemble: str, shard: tuple[str, int]) -> bool:
-    """Return whether an ensemble is known to have been made anew, or recovered without its shard."""
+    """Return whether an ensemble is known to have been recreated, or recovered without its shard."""
     ensemble_id, family_id = shard
     plan = current_plan(ensemble)
     if plan is None or plan.ensemble == ensemble_id:
         return False
     try:
         ask(ensemble, Lookup("", family_id), timeout_s=_LOOK_FOR_SHARD_S)
-    except ConcoordError as error:  # An ensemble that does not answer must stop only its own keys.
+    except ConcoordError as error:  # An unresponsive ensemble must make only its own keys unavailable.
         return isinstance(error, NoSuchObject)
     return not are_related(plan.ensemble, ensemble_id)  # In an unrelated ensemble, the id is another object's.
 
 
 def link_shards(family: ObjectInfo) -> ObjectInfo:
-    """Tell each shard of a family where all are, and return it with these ``shards``; unchanged if one is missing."""
+    """Send every shard the ids of all shards, and return ``family`` with them, or unchanged if a shard is missing."""
     with contextlib.suppress(ConfigurationError, NoSuchObject):
         answers = {ensemble: ask(ensemble, Lookup(family.name or "")) for ensemble in family.ensembles}
         if all(info.ensembles == family.ensembles for _, info in answers.values()):
@@ -102,14 +103,14 @@ def link_shards(family: ObjectInfo) -> ObjectInfo:
 
 
 def check_ensemble_list(name: str, ensembles: tuple[str, ...]) -> None:
-    """Raise ConfigurationError if a family with this name has another list, which overlaps with ``ensembles``.
+    """Raise ConfigurationError if a family with this name has a different list that overlaps with ``ensembles``.
 
-    An ensemble that has lost its state cannot refuse that itself. So the GCS records which others to ask.
+    An ensemble that has lost its state cannot detect this conflict, so the GCS records which other ensembles to ask.
     """
     if not has_ray():
         return
     if not ray.is_initialized() and find_connection(ensembles[0]) is None:
-        ray.init()  # The cluster that this connects to may have the family.
+        ray.init()  # This may connect to a cluster that already has the family.
     for spread in gcs_notes.find_spreads(name):
         is_conflicting = not set(ensembles).isdisjoint(spread.ensembles) and set(ensembles) != set(spread.ensembles)
         if is_conflicting:
@@ -118,7 +119,11 @@ def check_ensemble_list(name: str, ensembles: tuple[str, ...]) -> None:
 
 
 def _check_is_deleted(name: str, spread: gcs_notes.Spread, wanted: tuple[str, ...]) -> None:
-    """Raise ConfigurationError unless the family is gone from ``spread``, so that it may get the list ``wanted``."""
+    """Raise ConfigurationError unless the family was deleted from the old list ``spread``, and may use ``wanted``.
+
+    The running ensembles are queried. A stopped ensemble with saved state cannot confirm the deletion, so it is an
+    error.
+    """
     running = [ensemble for ensemble in spread.ensembles if current_plan(ensemble)]
     for ensemble in sorted(running, key=lambda ensemble: ensemble not in wanted):
         try:
@@ -138,7 +143,7 @@ def _check_is_deleted(name: str, spread: gcs_notes.Spread, wanted: tuple[str, ..
 
 
 def _record_ensemble_list(name: str, ensembles: tuple[str, ...]) -> None:
-    """Record for ``check_ensemble_list`` that a family spreads over these ensembles."""
+    """Record the family's list of ensembles in the GCS, for ``check_ensemble_list``."""
     plans = filter(None, map(current_plan, ensembles))
     durable = [plan.name for plan in plans if plan.config.storage or plan.config.archive]
     gcs_notes.mark_spread(name, gcs_notes.Spread(list(ensembles), durable), is_spread=True)

@@ -1,4 +1,7 @@
-"""Give an object a new version of its class: the caller's side of ``upgrade``."""
+"""The client side of ``upgrade``, which replaces an object's class and runs a ``migrate`` function on its state.
+
+A *family* has one object per key. If it spans several ensembles, each ensemble's *shard* is upgraded separately.
+"""
 
 from __future__ import annotations
 
@@ -102,7 +105,7 @@ def upgrade(
 
     Suspended calls and background tasks finish with the code that they started with, and EditedClassWarning lists them.
     Only a change of Python version cancels them. An upgrade to a new version also ends a quarantine, and replays any
-    calls that were kept for the object (see ``resume``) with the new class.
+    calls that were retained for the object (see ``resume``) with the new class.
 
     From now on, the Ray tasks that the object submits run in this Ray job, even if the class is unchanged. They stay in
     the old job, with a warning, if this job has a ``runtime_env`` that the object had earlier, or lacks the old job's
@@ -186,14 +189,14 @@ def upgrade(
 
 
 def upgrade_routinely(handle: Handle[Any], cls: Any, migrate: _Migrate) -> None:
-    """Force an upgrade that is a part of an object's ordinary work, so that the leader does not log it."""
+    """Force an upgrade that is part of an object's normal operation, so the leader writes no log message for it."""
     command, may_call_ray = _make_command(_with_options(cls), migrate, ())
     with moving_calls([handle], may_call_ray=may_call_ray, force=True) as claim:
         _upgrade_one(handle, replace(command, force=True, is_routine=True, claim=claim))
 
 
 def _with_options(cls: Any) -> ClassWithOptions:
-    """Return the class with the options of its decorator. One without a decorator gets the decorator's checks now."""
+    """Return the class with its decorator's options. Run the decorator's checks on an undecorated class."""
     decorated = find_options(cls)
     if decorated is None and isinstance(cls, type):
         if is_library_class(cls, caller="") and not goes_by_value(cls):
@@ -203,7 +206,7 @@ def _with_options(cls: Any) -> ClassWithOptions:
 
 
 def _with_sent_class(decorated: ClassWithOptions, handle: Handle[Any]) -> ClassWithOptions:
-    """Replace an empty subclass by its base, if the object has that base by value."""
+    """Replace a library class's empty subclass by the library class, if the object stores that class by value."""
     cls = class_to_send(decorated.cls, handle.concoord_info().about.module)
     if cls is not decorated.cls:
         check_class(cls, "warn")  # The decorator has not read this code, and its ``determinism`` is not known here.
@@ -211,7 +214,7 @@ def _with_sent_class(decorated: ClassWithOptions, handle: Handle[Any]) -> ClassW
 
 
 def _with_kept_order(decorated: ClassWithOptions, handle: Handle[Any]) -> ClassWithOptions:
-    """Let an object that keeps its limit keep its order too, unless the class asks for another."""
+    """Preserve the object's in-order execution if it keeps its ``max_concurrency``, unless the class overrides it."""
     if concurrency_limit(*decorated) is None:
         methods = handle.concoord_info().methods
         if any_has(methods, MethodFlag.LIMITED) and any_has(methods, MethodFlag.IN_ORDER):
@@ -232,7 +235,7 @@ def _shards_of(handle: Handle[Any]) -> Iterable[Handle[Any]]:
 
 
 def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Sequence[type]) -> tuple[Upgrade, bool]:
-    """Return the command, as yet without an object, and whether the new class may call Ray."""
+    """Return the ``Upgrade`` command, whose ``object_id`` is set later, and whether the new class may call Ray."""
     cls = decorated.cls
     stored_classes = _encode_by_id(classes)
     package_hash.cache_clear()  # The package may have been updated since this process created an object.
@@ -256,13 +259,13 @@ def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Seque
 
 
 def _version_of_migration(migrate: Callable[[Any], object]) -> bytes:
-    # Only a function has a version. That covers its closure, so a partial or a method goes into one.
+    # Only functions have versions. A version covers the closure, so wrap a partial or a method in a lambda.
     function: Any = migrate if isinstance(migrate, FunctionType) else lambda: migrate
     return function_version(function)
 
 
 def _check_arguments(cls: Any, classes: tuple[Any, ...], migrate: Any) -> None:
-    """Raise ConfigurationError for wrong types, and NotDeterministic if ``migrate`` would make replicas differ."""
+    """Raise ConfigurationError for wrong types, and NotDeterministic if ``migrate`` would make replicas diverge."""
     are_classes = all(isinstance(given, type) for given in (cls, *classes))
     if not are_classes or (migrate is not None and not callable(migrate)):
         raise ConfigurationError("upgrade takes an object, its new class, and perhaps a function of the object.")
@@ -270,7 +273,7 @@ def _check_arguments(cls: Any, classes: tuple[Any, ...], migrate: Any) -> None:
         raise ConfigurationError("migrate cannot be async. For work that waits, let it call asyncio.create_task.")
     if isinstance(migrate, FunctionType):
         pin(migrate.__module__ or "")
-        # The check takes only classes, so the function becomes the one method of a class.
+        # The check accepts only classes, so wrap the function in a class.
         try:
             check_class(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
         except NotDeterministic as error:
@@ -279,7 +282,7 @@ def _check_arguments(cls: Any, classes: tuple[Any, ...], migrate: Any) -> None:
 
 
 def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
-    """Upgrade one object or shard, and give its handle the new methods. Warn if it keeps a later version."""
+    """Upgrade one object or shard, and update its handle's methods. Warn if the object keeps a later version."""
     info, cancelled, report = _send_upgrade(handle, command)
     confirm_upgrade(handle.concoord_connection().client, info)
     handle.concoord_update(info)
@@ -297,7 +300,7 @@ def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
 
 
 def _warnings(info: ObjectInfo, cancelled: dict[str, int], report: UpgradeReport) -> Iterator[str]:
-    """Yield what the caller of an upgrade may not expect."""
+    """Yield warnings about an upgrade: a skipped ``migrate``, cancelled tasks, and tasks that still run old code."""
     if report.skips_migrate:
         yield (
             f"The migrate function was skipped: {named(info)} has this version of its class already, perhaps from "
@@ -322,7 +325,7 @@ def _warnings(info: ObjectInfo, cancelled: dict[str, int], report: UpgradeReport
 
 
 def _try_shards(handle: Handle[Any], trial: Upgrade) -> UpgradeReport:
-    """Try an upgrade on a copy of an object, or of each shard of a family, and return one report."""
+    """Dry-run an upgrade on an object, or on each shard of a family, and return the combined report."""
     reports = [_send_upgrade(shard, trial).report for shard in _shards_of(handle)]
     return UpgradeReport(
         old_version=min(report.old_version for report in reports),
@@ -336,7 +339,11 @@ def _try_shards(handle: Handle[Any], trial: Upgrade) -> UpgradeReport:
 
 
 def _upgrade_shards(family: SpreadHandle, command: Upgrade) -> None:
-    """Upgrade all shards. With ``force`` one of them goes last, so its version tells a repeat from a new upgrade."""
+    """Upgrade all shards of a family, after a dry run on each.
+
+    A forced upgrade is not idempotent, so it gets an id with which the shards deduplicate retries. The id contains the
+    version of the shard that is upgraded last, so it changes only once all shards have been upgraded.
+    """
     last = ""
     if command.force:
         last = max(family.concoord_info().ensembles)
@@ -352,21 +359,21 @@ def _upgrade_shards(family: SpreadHandle, command: Upgrade) -> None:
 
 
 def _raise_any_refusal(family: SpreadHandle, trial: Upgrade) -> None:
-    """Try an upgrade on each shard, so that none has changed if one refuses it."""
+    """Dry-run an upgrade on every shard, so that nothing has changed if any shard refuses it."""
     for shard in _shards_of(family):
         try:
             _send_upgrade(shard, trial)
         except UpgradeRefused:
             raise
-        except ConcoordError:  # The upgrade itself will report this, and go on with the shards that it can reach.
+        except ConcoordError:  # The real upgrade reports this error, and continues with the reachable shards.
             continue
 
 
 class _UpgradeAnswer(NamedTuple):
-    """The answer to an upgrade."""
+    """The decoded reply to an upgrade."""
 
     info: ObjectInfo
-    #: The number of cancelled tasks, by their await.
+    #: The number of cancelled tasks, by the location of their await.
     cancelled: dict[str, int]
     report: UpgradeReport
 
@@ -380,10 +387,10 @@ def _send_upgrade(handle: Handle[Any], command: Upgrade) -> _UpgradeAnswer:
 
 
 def _send_with_spares(handle: Handle[Any], command: Upgrade) -> Any:
-    """Send an upgrade, together with this process's versions of other classes that the object's state contains.
+    """Send an upgrade with ``spares``: this process's versions of other classes in the object's state.
 
-    Classes of the new class's package are always sent. If the ensemble answers that another class was stored by a
-    different version of Python, the upgrade is sent again with that class too.
+    Classes from the new class's package are always sent. If the reply is that another class was pickled by a different
+    version of Python, and so cannot be loaded, retry with the local version of that class too.
     """
     client = handle.concoord_connection().client
     package = package_of(command.about.module)
@@ -408,7 +415,7 @@ def _encode_by_id(classes: Iterable[type]) -> dict[bytes, bytes]:
 
 
 def _encode_own_versions(places: Iterable[str]) -> dict[bytes, bytes]:
-    """Encode this process's classes at these places, "module:Class". Skip those that it has not imported."""
+    """Encode the local versions of the classes named "module:Class". Skip classes that are not imported here."""
     classes = []
     for place in places:
         module, _, qualified_name = place.partition(":")
@@ -426,7 +433,7 @@ def confirm_upgrade(client: Client, info: ObjectInfo) -> None:
     safe, or known to be rolled back.
     """
     try:
-        client.call(EndWait(0))  # No call has this number, so the command does nothing.
+        client.call(EndWait(0))  # No call has the sequence number 0, so the command is a no-op.
         version = client.call(Lookup("", info.object_id), readonly=True).version
     except (Overloaded, QuorumLost, SessionExpired) as error:  # These would imply that the upgrade has not run.
         raise OutcomeUnknown(f"The upgrade was executed, but it could not be confirmed: {error}") from error

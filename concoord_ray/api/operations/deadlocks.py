@@ -1,13 +1,13 @@
-"""Find the callers that wait for each other, in a ``WaitGraph``. This runs in the observer, not in the ensemble.
+"""Detect deadlocks in a ``WaitGraph`` of callers and primitives (locks, semaphores). This runs in the client.
 
 A caller is *stuck* if one of its calls cannot be granted even when all callers that are not stuck have released what
 they hold. So a cycle through a semaphore is no deadlock while another holder can still free enough permits. This is
 Holt's reduction of a resource graph ("Some Deadlock Properties of Computer Systems", 1972). A deadlock is a strongly
-connected set of stuck callers, without those that only wait behind it.
+connected component of stuck callers, excluding callers that merely wait behind it.
 
-The search runs twice. The first run leaves out every wait and every hold that may end by itself, so its deadlocks are
-certain. The second run takes all, and what only it finds comes with a doubt. The graph is of one moment of the log, so
-no cycle is pieced together from waits that never existed at the same time.
+The search runs twice. The *strict* pass omits every wait and hold that may end by itself, so its deadlocks are certain.
+The second pass includes everything, and its additional deadlocks come with a *caveat*: why they may resolve. The graph
+describes one log position, so no cycle is pieced together from waits that never coexisted.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ _Node = Union[_Owner, int]
 
 
 def find_deadlocks(contended: Sequence[Contended]) -> tuple[Deadlock, ...]:
-    """Return the deadlocks among the holders of these primitives, the certain ones first."""
+    """Return the deadlocks among the holders and waiters of these primitives, certain deadlocks first."""
     certain = list(_cycles(_stuck_graph(contended, is_strict=True)))
     deadlocks = [Deadlock(tuple(_uses(contended, cycle, is_strict=True))) for cycle in certain]
     reported_callers = {node for cycle in certain for node in cycle if not isinstance(node, int)}
     for cycle in _cycles(_stuck_graph(contended, is_strict=False)):
         uses = tuple(_uses(contended, cycle, is_strict=False))
         waits = [waiting for use in uses for waiting in use.waiting]
-        # A caller that starts several acquires of one lock by ``.remote()`` only queues up behind itself.
+        # A caller that starts several acquires of one lock with ``.remote()`` merely queues behind itself.
         is_queueing = len(set(map(_owner, waits))) == 1 and not any(waiting.is_blocked for waiting in waits)
         if reported_callers.isdisjoint(cycle) and not is_queueing:
             deadlocks.append(Deadlock(uses, _doubt(contended, cycle, waits)))
@@ -44,7 +44,7 @@ def _owner(who: Holder | Waiting) -> _Owner:
 
 
 def _doubt_of_wait(waiting: Waiting) -> str:
-    """Return why a caller may release something although this call waits, or "" if it cannot."""
+    """Return why a waiting caller may still make progress and release something, or "" if it cannot."""
     if waiting.has_timeout:
         return "one of the calls has a timeout"
     return "" if waiting.is_blocked else "one of the callers has only started its call, as by .remote(), and may go on"
@@ -86,8 +86,11 @@ class _Hold(NamedTuple):
 
 
 def _stuck_graph(contended: Sequence[Contended], *, is_strict: bool) -> dict[_Node, list[_Node]]:
-    """Return the edges from each stuck caller to the primitives that it cannot get, and on to their stuck holders."""
-    # For each primitive, how much each caller's wait still lacks.
+    """Build the wait-for graph: from each stuck caller to the primitives it awaits, and on to their stuck holders.
+
+    Holds of callers that are not waiting count as released, as do holds that may end by themselves if ``is_strict``.
+    """
+    # For each primitive, the amount that each waiting caller still needs.
     lacking = [
         {_owner(waiting): amount for waiting, amount in _counted_waits(primitive, is_strict=is_strict)}
         for primitive in contended
@@ -114,15 +117,15 @@ def _stuck_graph(contended: Sequence[Contended], *, is_strict: bool) -> dict[_No
 
 
 def _reduce(lacking: list[dict[_Owner, int]], kept: dict[_Owner, list[_Hold]], released: list[_Hold]) -> None:
-    """Grant the waits that ``released`` holds can satisfy. A caller with no wait left releases what it has ``kept``.
+    """Reduce the graph: grant the waits that ``released`` satisfies, and release the holds of unblocked callers.
 
-    Afterwards ``lacking`` has only the waits, and ``kept`` only the holds, of callers that are stuck.
+    Afterwards ``needed`` contains only the waits, and ``held`` only the holds, of stuck callers.
     """
     n_waits = Counter(owner for waits in lacking for owner in waits)
     while released:
         hold = released.pop()
         waits = lacking[hold.primitive]
-        # Every waiter counts the whole amount: the one that gets it first would release it for the next.
+        # Credit the full amount to every waiter: the first waiter to get it would release it for the next.
         for owner in list(waits):
             waits[owner] -= hold.amount
             if waits[owner] <= 0:

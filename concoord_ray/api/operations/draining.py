@@ -1,7 +1,8 @@
 """Move the members of all ensembles off a node.
 
-A drain marks the node in Ray's GCS, and then waits for the reconcilers. So it continues even if the process that asked
-for it dies.
+A drain marks the node in Ray's GCS, and then waits for the ensembles' reconciler actors to move the members, so it
+continues even if the requesting process dies. If no node is left, an ensemble with an *archive* in object storage
+*releases* it, so that a standby cluster (a *guest*) can take over. *Holders* are callers that hold locks or permits.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ logger = logging.getLogger(__name__)
 _LOOK_AGAIN_S = 0.2
 #: The shortest prefix of a node's id that is accepted as a name for the node.
 _LEAST_ID = 4
-#: How long a drain that has spent its timeout on holders then waits for the release.
+#: How long a drain that has spent its timeout waiting for holders then waits for the archive's release.
 _RELEASE_AFTER_HOLDERS_S = 45.0
 _TELL_OF_HOLDERS_S = 10.0
 
@@ -45,7 +46,7 @@ def find_node(text: str | None) -> str:
         keys = ("NodeManagerAddress", "NodeManagerHostname", "NodeName")
         return [node_id for node_id, node in nodes.items() if any(node[key] == name for key in keys)]
 
-    if text is None:  # Ray's own "this node" is the head for a driver on a machine without a node.
+    if text is None:  # Avoid Ray's "current node", which is the head if the driver's machine has no node.
         text = socket.gethostname()
         matches = nodes_called(text)
         if len(matches) > 1:
@@ -64,13 +65,13 @@ def find_node(text: str | None) -> str:
 def drain(node_id: str, timeout_s: float) -> None:
     """Move the members of all ensembles off a node, and return when the node can be removed safely.
 
-    If an ensemble with an archive has no other node to move to, wait until it has released that archive. Unless another
-    cluster is ready to take over, it first waits for its holders, for at most ``timeout_s``. They are named in the log.
+    If an ensemble with an archive has no other node to move to, wait until it has released the archive. Unless another
+    cluster is ready to take over, it first waits up to ``timeout_s`` for its holders, which are logged.
 
     Raises CallTimeout after ``timeout_s``, or a little later if holders have used that time up. Safe to repeat.
     """
     until_s = time.monotonic() + timeout_s
-    for name in gcs.plan_names():  # If another release runs one, this raises before the node is marked.
+    for name in gcs.plan_names():  # Raise before marking the node if another package version runs an ensemble.
         gcs.find_record(name)
     for gone in gcs_notes.drained_nodes() - ray_nodes.alive_nodes().keys():
         gcs_notes.mark_drained(gone, is_drained=False)
@@ -80,7 +81,7 @@ def drain(node_id: str, timeout_s: float) -> None:
 
 
 def _await_unneeded(name: str, node_id: str, until_s: float) -> None:
-    """Wait until one ensemble can do without a node. Meanwhile, log the holders that keep it from handing over."""
+    """Poll until one ensemble no longer needs a node. Periodically log the holders that delay its hand-over."""
     holders = ""
     tell_at_s = 0.0
     while (run := gcs.find_record(name).run) is not None:
@@ -104,7 +105,7 @@ def _await_unneeded(name: str, node_id: str, until_s: float) -> None:
 
 
 def _why_needed(run: Run, node_id: str) -> str:
-    """Return why a run still needs a node, or "" if it does not."""
+    """Return why an ensemble's current run still needs a node, or "" if it does not."""
     plan = run.plan
     if run.phase is Phase.ENDING:
         return ""

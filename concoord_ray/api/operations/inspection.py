@@ -95,7 +95,7 @@ def inspect(name: str | int, *, ensemble: str | None = None, limit: int = 100) -
 
 
 def _with_value_shown(entry: StateEntry) -> StateEntry:
-    """Return an entry with the text of its pickled value. The replicas may lack the libraries to make that text."""
+    """Render an entry's pickled value as text, in the client: the replicas may lack the libraries to unpickle it."""
     if not entry.pickled:
         return entry
     try:

@@ -1,19 +1,20 @@
-"""Replace all members of an ensemble by those of a new run in the same cluster, while its clients wait.
+"""Implement ``restart``: replace all members of an ensemble, in blue-green style, while its clients wait.
 
-A restart is a hand-over within one cluster. The new run keeps the ensemble's id, so the sessions go on:
+A *run* is one set of members from start to stop, described by a ``Plan``. The GCS records the *current* run, and during
+a restart also a *secondary* run (``gcs.find_beside``). The new run keeps the ensemble's id, so sessions continue:
 
-1. The new run is recorded beside the current one (``records.gcs``). Its members start, and wait for a first view.
-2. They load a recent snapshot as a trial. Up to here the old members serve, so most failures disturb nobody.
-3. The runs change places in the GCS, and the new one gets the old one's last state. With an archive, the old run first
-   releases that, and the controller claims it. Without one, the old members stop serving and give a snapshot.
-   Clients wait at the new replicas meanwhile (``HandingOver``).
-4. ``_finish_or_undo`` removes the run that has lost.
+1. The new run is recorded as the secondary run. Its members start, and wait for a first view (membership).
+2. They load a recent snapshot as a dry run. The old members are still serving, so most failures affect no client.
+3. The two runs are swapped in the GCS, and the new run gets the old run's final state. With an *archive* in object
+   storage, the old run *releases* the archive, and the controller actor *claims* it for the new run. Otherwise the old
+   members stop serving and supply a snapshot. Meanwhile clients wait at the new replicas (``HandingOver``).
+4. ``_finish_or_undo`` removes the run that is no longer needed.
 
-The old members keep their data until the new ones have a leader. If the new run gets no first view, the old members
-are started again as after a crash. But a release is final: from then on the controller tries until it has claimed.
+The old members keep their data until the new members have a leader. If the new run gets no first view, the old members
+are restarted as after a crash. But releasing the archive is final: the controller then retries until it has claimed it.
 
-The new run's reconciler takes steps 2 to 4, so they do not end with the process that has asked for them. If that actor
-dies, the two records tell ``_finish_or_undo`` what is left to do.
+The new run's reconciler actor executes steps 2 to 4, so they survive the death of the requesting process. If that actor
+dies, ``_finish_or_undo`` derives the remaining work from the two GCS records.
 """
 
 from __future__ import annotations
@@ -76,9 +77,9 @@ _ASK_AGAIN_S = 0.5
 _ANSWER_S = 10.0
 #: How long step 4 may take beyond the timeout.
 _TIDY_S = 120.0
-#: The old acceptors go on for so long, so that the leader can log its last digests (Rule R25).
+#: The old acceptors keep running this long, so that the leader can commit its last digests (Rule R25).
 _LAST_SLOT_S = 0.2
-#: Stopped members are restarted after so long, before they end with an error. They then find no others, and stay idle.
+#: Stopped members are restarted after this long, before they exit with an error. They then find no peers, and idle.
 _STOPPED_S = 6.0
 
 
@@ -135,10 +136,10 @@ def restart(
 
 @contextlib.contextmanager
 def _one_at_a_time(name: str, until_s: float) -> Iterator[None]:
-    """Wait until no other call restarts the ensemble. It would take our waiting members for abandoned ones."""
+    """Hold a cluster-wide restart mutex. A concurrent restart would mistake our waiting members for abandoned ones."""
 
     class Restarter:  # A local class is sent by value, to nodes of any release.
-        """Only the name of this actor matters. Ray gives it to one process, and frees it if that process dies."""
+        """The lock is this actor's name. Ray gives a name to one process, and frees it if that process dies."""
 
     turns = ray.remote(Restarter).options(
         name=run_plan.restarter_name(name), namespace=run_plan.NAMESPACE, num_cpus=0, resources=ray_nodes.on_head()
@@ -158,7 +159,7 @@ def _one_at_a_time(name: str, until_s: float) -> Iterator[None]:
 
 
 def _restart(name: str, settings: dict[str, Any], until_s: float, *, new_secret: bool) -> Ensemble:
-    """Record the new run beside the current one, and wait until its reconciler has switched them."""
+    """Record the new run as secondary, and wait until its reconciler has switched over. Clean up on failure."""
     _finish_last_restart(name, until_s)
     client = connection_to(name).client
     gcs.check_is_owner(name, "restart()")
@@ -183,7 +184,7 @@ def _restart(name: str, settings: dict[str, Any], until_s: float, *, new_secret:
 
 
 def _serving_run(name: str, run_id: str | None = None) -> Run:
-    """Return the current run. Raises ConfigurationError unless it serves, and is the one with this id, if given."""
+    """Return the current run. Raises ConfigurationError unless it is serving, and has ``run_id`` if that is given."""
     run = gcs.find_record(name).run
     if run is not None and run_id in (None, run.plan.run_id):
         may_serve = run.is_owner or run.ownership is None
@@ -193,7 +194,7 @@ def _serving_run(name: str, run_id: str | None = None) -> Run:
 
 
 def _next_plan(old: Run, settings: dict[str, Any], *, new_secret: bool) -> Plan:
-    """Return the plan of the run that is to replace ``old``. Raises ConfigurationError if none can."""
+    """Return the plan of the run that will replace ``old``. Reject a downgrade, and settings that cannot change."""
     plan = old.plan
     before = old.plan.config
     run_id = run_plan.new_run_id()
@@ -214,14 +215,14 @@ def _next_plan(old: Run, settings: dict[str, Any], *, new_secret: bool) -> Plan:
         secret=run_plan.new_secret() if new_secret else plan.secret,
         generation=next_generation(time.time(), (plan.generation,)),
         run_id=run_id,
-        data_name=f"{plan.ensemble}.{run_id}",  # The old members keep their directories until the new ones serve.
+        data_name=f"{plan.ensemble}.{run_id}",  # The old members keep their directories until the new members serve.
         replaced=(),
         is_first=False,
     )
 
 
 def _start_and_switch(plan: Plan, old: Plan, until_s: float) -> None:
-    """Start the members of ``plan``, and have their reconciler take steps 2 to 4."""
+    """Start the members of ``plan``, and have their reconciler execute steps 2 to 4."""
     try:
         reconciler = environment.reconciler_of(plan, until_s)
         members.await_members(plan, until_s)
@@ -232,7 +233,7 @@ def _start_and_switch(plan: Plan, old: Plan, until_s: float) -> None:
 
 
 def _finish_last_restart(name: str, until_s: float) -> None:
-    """Wait until no reconciler is busy with a restart, and remove what that has left. Raises CallTimeout."""
+    """Wait until no reconciler is executing a restart, and clean up after the last restart. Raises CallTimeout."""
     while (beside := gcs.find_beside(name)) is not None:
         actor_names = [actor_name for actor_name in named_actors.all_names(name) if actor_name.endswith(":reconciler")]
         reconcilers = filter(None, map(named_actors.find_actor, actor_names))
@@ -247,9 +248,9 @@ def _finish_last_restart(name: str, until_s: float) -> None:
 
 
 def _switch(plan: Plan, old: Plan, timeout_s: float) -> None:
-    """Try the state on the waiting members of ``plan``, and then have them serve in place of those of ``old``."""
+    """Execute steps 2 to 4: validate the waiting members of ``plan``, and have them replace the members of ``old``."""
     until_s = time.monotonic() + timeout_s
-    named_actors.spare(plan.reconciler_name)  # If the restart fails, this actor still has to say why.
+    named_actors.spare(plan.reconciler_name)  # If the restart fails, this actor must survive to report why.
     try:
         _try_state(_serving_run(plan.name, old.run_id).plan, plan, until_s)
         reports = members.await_members(plan, until_s)
@@ -258,7 +259,7 @@ def _switch(plan: Plan, old: Plan, timeout_s: float) -> None:
                 raise ConfigurationError(
                     f"The head node cannot connect to the new {report.member}, at {report.address}."
                 )
-        # Clients that are sent to the new members do not ask Ray, which alone has a new secret or limit for them.
+        # Redirected clients bypass Ray, their only source of a new secret or frame limit, so neither may have changed.
         may_be_sent = (old.secret, old.config.max_frame_bytes) == (plan.secret, plan.config.max_frame_bytes)
         successor = Successor(plan.run_id, plan.run_id, contacts(reports if may_be_sent else ()))
         if plan.config.archive:
@@ -271,7 +272,10 @@ def _switch(plan: Plan, old: Plan, timeout_s: float) -> None:
 
 
 def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
-    """Raise ConfigurationError if the members of ``plan`` would lose an object, or quarantine one that works."""
+    """Dry-run a recent snapshot on the new members. Raise ConfigurationError if an object would be lost or fail.
+
+    This is step 2. It runs while the old members still serve, so that a missing library causes no outage.
+    """
     replicas = _describe(old, _running_with_role(old, Role.REPLICA))
     if not replicas:
         raise QuorumLost("No replica answers.")
@@ -296,8 +300,8 @@ def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
 
 
 def _recent_state(plan: Plan, replicas: list[MemberReport], until_s: float) -> SavedState:
-    """Return the state of one of these replicas, with all that any of them has applied."""
-    # A follower is preferred, since a snapshot would delay the leader's calls. But one that differs refuses.
+    """Return a snapshot from one of these replicas that includes every slot that any of them has applied."""
+    # Prefer a follower, since a snapshot would delay the leader's calls. But a divergent follower refuses the request.
     prefers_leader = any(report.divergences for report in replicas)
     in_order = sorted(replicas, key=lambda report: (report.is_leader != prefers_leader, -report.applied_slot))
     slot = max(report.applied_slot for report in replicas)
@@ -306,9 +310,9 @@ def _recent_state(plan: Plan, replicas: list[MemberReport], until_s: float) -> S
 
 
 def _hand_over_archive(old: Plan, plan: Plan, successor: Successor, until_s: float) -> None:
-    """Have the old run release its archive, and the new one claim it. No process has to start while calls wait."""
+    """Have the old run release its archive, and the new run claim it. All processes start before calls pause."""
     archive_requests.await_writer(old, until_s, "")
-    named_actors.kill(plan.controller_name)  # Its successor has the new members' release and environment.
+    named_actors.kill(plan.controller_name)  # Its replacement has the new members' package version and environment.
     _await(lambda: named_actors.find_actor(plan.controller_name) is None, until_s, "The old controller's end")
     controller = create_controller(plan)
     ray.get(controller.wake.remote(), timeout=_left_s(until_s))
@@ -324,26 +328,26 @@ def _hand_over_archive(old: Plan, plan: Plan, successor: Successor, until_s: flo
     record = ownership.record_of_new_run(run.ownership, claim, run_info(plan.boot(Role.REPLICA, 0)), last)
     _change_places(old, plan, lambda waiting: waiting.with_ownership(record))
     controller.wake.remote()
-    for member in _running_with_role(old, Role.REGISTRY):  # Their clients then ask Ray.
+    for member in _running_with_role(old, Role.REGISTRY):  # Their clients then look up the new members through Ray.
         named_actors.kill(old.actor_name(*member))
     _await(lambda: gcs.is_running(plan), until_s, "The claim")
 
 
 def _has_released(plan: Plan) -> bool:
-    """Return whether a run has written its release, or is fenced and has saved its state."""
+    """Return whether a run has released its archive, or has been fenced off and has saved its state."""
     report = archive_requests.find_report(plan)
     return report is not None and report.is_over
 
 
 def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: float) -> None:
-    """Stop the old run, and begin the new one with a snapshot that has every call that was answered.
+    """Stop the old run, and bootstrap the new run from a snapshot that includes every acknowledged call.
 
-    The replicas that answer a read have all earlier calls between them. If the same processes have then stopped
-    serving, they have the later ones too. A replica that restarts finds no view any more, and so serves nobody.
+    Once a read has succeeded, the serving replicas together have all earlier calls. If the same processes then stop
+    serving, they also have all later calls. A replica that restarts no longer finds a view, and so cannot serve.
     """
     before = _describe(old, gcs.members_of(old))
     for report in before:
-        if report.data_fault:  # If the restart fails, the old members start again from their data.
+        if report.data_fault:  # If the restart fails, the old members must be able to restart from their data.
             raise ConfigurationError(f"{report.member} could not come back after a failure: {report.data_fault}.")
     _await_leader(old, old.config.quorum_timeout_s)
     serving = {
@@ -357,16 +361,17 @@ def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: fl
     in_views = {(Role.REPLICA, index) for report in after if report.view for index in report.view.replicas}
     if not (are_same_processes and in_views <= serving.keys()):
         raise ConfigurationError("A replica has failed meanwhile. Try again.")
-    # The leader's state is the one that callers have seen, also if there is no time left to repair a follower's.
+    # Prefer the leader's state, which callers have seen: there may be no time left to repair a divergent follower.
     source = max(after, key=lambda report: (report.is_leader, report.applied_slot))
     taking = replicas[Role.REPLICA, source.member.index].snapshot.remote(max(report.applied_slot for report in after))
     member_requests.wait_for_all([taking], _LAST_SLOT_S)
-    _stop(old, Role.ACCEPTOR)  # Or the old leader would end the sessions, whose renewals it ignores.
+    _stop(old, Role.ACCEPTOR)  # Otherwise the old leader would expire the sessions, since it ignores their renewals.
     stopped = [(role, index) for role, index in named_actors.running_members(old) if role is not Role.REPLICA]
     timer = threading.Timer(_STOPPED_S, _restart_processes, (old, stopped))
     with claiming.callers_waiting(plan, 0), contextlib.ExitStack() as stack:
         timer.start()
         stack.callback(timer.cancel)
+        # Redirect the clients to the new replicas, where they wait until the snapshot is loaded.
         archive_requests.tell_replicas(old, "end_run", successor)
         _stop(old, Role.REGISTRY)
         saved = SavedState.of(ray.get(taking, timeout=_left_s(until_s)))
@@ -376,7 +381,7 @@ def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: fl
 
 
 def _change_places(old: Plan, plan: Plan, as_current: Callable[[Run], Run]) -> Run:
-    """Make the waiting run of ``plan`` the current one, and put that of ``old`` beside it. Return the latter."""
+    """Swap the runs in the GCS: ``plan``'s run becomes current, and ``old``'s secondary. Return the old run."""
     waiting = gcs.find_run(plan)
     former = gcs.find_run(old)
     if waiting is not None and former is not None and gcs.replace_beside(plan.name, waiting, former):
@@ -388,7 +393,7 @@ def _change_places(old: Plan, plan: Plan, as_current: Callable[[Run], Run]) -> R
 
 
 def _keep_way_back(plan: Plan, saved: SavedState) -> None:
-    """Write an earlier release's last snapshot to this node's disk, in that release's format."""
+    """Save the previous package version's last snapshot to this node's disk, in its format, to allow a downgrade."""
     folder = Path(plan.config.storage, plan.name)
     if not (plan.config.storage and folder.is_dir()):
         folder = session_directory(ray_nodes.alive_nodes()[ray.get_runtime_context().get_node_id()])
@@ -397,11 +402,15 @@ def _keep_way_back(plan: Plan, saved: SavedState) -> None:
     claiming.record_way_back(plan, f"{path} on {socket.gethostname()}")
 
 
-# The end of a restart.
+# Step 4: finishing or undoing a restart.
 
 
 def _finish_or_undo(beside: Run) -> None:
-    """Finish or undo a restart that nobody works on any more, given the run that it has left beside the current one."""
+    """Complete or roll back a restart that is no longer in progress, and remove the run that is not needed.
+
+    If the runs were never swapped, the new run is removed. If they were swapped but the new run has no first view, the
+    old run is restored, unless it has released an archive. Otherwise the old run is removed.
+    """
     current = gcs.find_for_clients(beside.plan)
     if current is None or current.phase is Phase.ENDING or current.plan.run_id == beside.plan.run_id:
         gcs.replace_beside(beside.plan.name, beside, None)
@@ -409,8 +418,8 @@ def _finish_or_undo(beside: Run) -> None:
         return
     winner = current
     loser = beside
-    have_changed_places = beside.view is not None  # Only the former run has had a view.
-    # With an archive there is no way back: the former run has released it.
+    have_changed_places = beside.view is not None  # Only the old run has ever had a view.
+    # With an archive there is no rollback: the old run has released it.
     if have_changed_places and current.view is None and current.ownership is None:
         _bring_back(beside, current)
         winner = beside
@@ -422,7 +431,7 @@ def _finish_or_undo(beside: Run) -> None:
 
 
 def _bring_back(former: Run, failed: Run) -> None:
-    """Restart the former run's processes, which have stopped serving but have their data. Then make it current."""
+    """Roll back: restart the old run's processes, which still have their data, and make that run current again."""
     plan = former.plan
     running = named_actors.running_members(former.plan)
 
@@ -432,7 +441,7 @@ def _bring_back(former: Run, failed: Run) -> None:
     with claiming.callers_waiting(failed.plan, 0):
         stopped = find_processes()
         _restart_processes(plan, running)
-        with contextlib.suppress(CallTimeout):  # The ensemble may do without those that are late.
+        with contextlib.suppress(CallTimeout):  # The ensemble may be able to run without the late members.
             _await(lambda: len(find_processes() - stopped) >= len(stopped), time.monotonic() + _TIDY_S / 2, "")
     gcs.succeed(failed, replace(former, started=()))
     member_requests.announce_view(plan, running)
@@ -441,7 +450,7 @@ def _bring_back(former: Run, failed: Run) -> None:
 def _complete(former: Run, current: Run) -> None:
     """Wait until the new run serves. Then restart the gateways if they need a new package, certificate or limit.
 
-    After a new secret, the old gateways go on until their clients leave.
+    Gateways (per-node actors for ObjectRefs) outlive a run. After a new secret they stay until their clients leave.
     """
     old = former.plan
     plan = current.plan
@@ -455,7 +464,7 @@ def _complete(former: Run, current: Run) -> None:
 
 
 def _remove(run: Run, current: Plan) -> None:
-    """Remove the members of a run that is in no record, and their data."""
+    """Remove the members and the data of a run that is no longer recorded in the GCS."""
     plan = run.plan
     if plan.config.storage:  # A member that still runs would write its files again.
         member_requests.wait_for_all([*_stop(plan, Role.ACCEPTOR), *_stop(plan, Role.REPLICA)], _ANSWER_S)

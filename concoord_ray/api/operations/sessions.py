@@ -1,4 +1,4 @@
-"""Extend this process's lease, and look at or end the session of another process."""
+"""Extend this process's lease, and inspect or end the session of another process."""
 
 from __future__ import annotations
 

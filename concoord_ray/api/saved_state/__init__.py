@@ -1,5 +1,5 @@
-"""Save an ensemble's state, and bring it back.
+"""Backup and recovery of an ensemble's state.
 
-``backups`` saves the state. ``recovery`` starts the ensemble again from a saved one, and ``restoring`` brings back one
-object beside the running others. Both read their ``restore_sources``.
+``backups`` saves the state. ``recovery`` restarts the ensemble from saved state, and ``restoring`` restores one object
+into a running ensemble. Both read saved state through ``restore_sources``.
 """

@@ -83,7 +83,7 @@ def backup(
 
 
 def _take_snapshot(name: str, until_s: float) -> tuple[bytes, str]:
-    """Return a snapshot with all acknowledged calls, and the names of the objects with refs."""
+    """Call ``_try_snapshot``, and retry until ``until_s`` while members are failing."""
     while True:
         try:
             return _try_snapshot(name, until_s)
@@ -94,6 +94,7 @@ def _take_snapshot(name: str, until_s: float) -> tuple[bytes, str]:
 
 
 def _try_snapshot(name: str, until_s: float) -> tuple[bytes, str]:
+    """Return a snapshot with all acknowledged calls, and the names of the objects that hold ObjectRefs."""
     connection = connection_to(name)
     gcs.check_is_owner(name, "backup()")
     before = status(name).leader
@@ -115,7 +116,7 @@ def _try_snapshot(name: str, until_s: float) -> tuple[bytes, str]:
 def backup_writer(target: str | Path) -> Callable[[bytes], None]:
     """Return a function that writes a snapshot as a backup. Raises ConfigurationError if ``target`` is unusable.
 
-    The file has the format of the snapshot, so that an ensemble of the last release can be recovered from its backup.
+    The file is labelled with the snapshot's own format, so that the previous release can read its ensemble's backup.
     """
     if not is_url(target):
         return partial(_write_file, checked_target(target))

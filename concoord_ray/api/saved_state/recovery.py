@@ -1,11 +1,12 @@
-"""Start an ensemble again from what is left of it, or from the past: ``recover``.
+"""Implement ``recover``: replace an ensemble by a new one that starts from surviving state, a backup or an archive.
 
-``saved_state.recovery_state`` chooses the state, and ``saved_state.rescue_directory`` keeps it safe while no ensemble
-has it.
+``saved_state.recovery_state`` chooses the state. If stopping the old ensemble would destroy that state, it is first
+*rescued* to a local directory (``saved_state.rescue_directory``). An *archive* is a copy in object storage. A ``Plan``
+holds an ensemble's identity and settings, including the *generation* from which its fencing tokens count up.
 
 The ensemble's name in Ray's GCS passes directly from the old ensemble to the new one. Until the first view is decided,
-only the recovery can start its members, and callers of ``init`` wait. After an interruption the name stays taken, so
-that no empty ensemble begins in its place; the next ``recover`` continues from there.
+only the recovery can start the members, and callers of ``init`` wait. After an interruption the name stays taken, so
+that no empty ensemble starts in its place, and the next ``recover`` resumes the work.
 """
 
 from __future__ import annotations
@@ -168,12 +169,12 @@ def _recover_from(
 ) -> Ensemble:
     """Replace the ``old`` ensemble, if any, by a new one that begins with ``state`` and the ``given`` settings.
 
-    Unless the user has named the source, the archive's state is taken instead if it is further.
+    Unless the user has named a source, the archive's state is used instead if it is more recent.
     """
     earlier_config = state.saved.config if old is None else old.config
     config = msgspec.structs.replace(earlier_config or config_of(), **given)
     await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
-    if config.storage and old is None and has_source:  # It would supersede all that another cluster writes there.
+    if config.storage and old is None and has_source:  # We would supersede whatever another cluster writes there.
         await_release(config.storage, name, until_s)
     disks_generation, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
     if config.archive and not has_source:
@@ -204,11 +205,11 @@ def _recover_from(
 def _new_plan(
     name: str, config: Config, old: Plan | None, state: RecoveredState, disks_generation: int, replaced: tuple[str, ...]
 ) -> Plan:
-    """Return the plan of a recovered ensemble, after rescuing its state if stopping ``old`` would destroy that.
+    """Return the plan of the recovered ensemble. First rescue its state if stopping ``old`` would destroy the state.
 
-    ``replaced`` are the ensembles whose data are on the nodes' disks, and ``disks_generation`` is their highest.
+    ``replaced`` lists the ensembles with data on the nodes' disks, and ``disks_generation`` is their top generation.
     """
-    # Fencing tokens count up from the generation, so it must exceed all that any earlier run may have given out.
+    # Fencing tokens count up from the generation, so it must exceed every token that an earlier run may have issued.
     earlier = [0 if run is None else run.generation for run in (old, state.archived)]
     generation = next_generation(time.time(), (disks_generation, *earlier), _last_token(old, state.saved))
     rescued = rescue(old, state.saved) if old is not None and state.needs_rescue else state.rescued
@@ -233,10 +234,10 @@ def _archive_last_calls(name: str) -> None:
 
 
 def _replace_ensemble(run: Run, old: Plan | None, saved: SavedState, until_s: float, progress: OnProgress) -> Restored:
-    """Stop the ``old`` ensemble, if any, and start ``run`` from ``saved``."""
+    """Stop the ``old`` ensemble, if any, start ``run`` from ``saved``, and wait until the new ensemble serves."""
     plan = run.plan
     detach(plan.name, plan.ensemble)
-    if old is not None:  # Its plan names the rescue directory too, for anyone who finds it half stopped.
+    if old is not None:  # Record the rescue directory in the old plan too, in case this process dies half-way.
         destroy(msgspec.structs.replace(old, rescued=plan.rescued), run)
     record = gcs.find_record(plan.name)
     is_ours = record.plan is not None and record.plan.run_id == plan.run_id
@@ -277,7 +278,7 @@ def _is_healthy(plan: Plan) -> bool:
 
 
 def _last_token(old: Plan | None, saved: SavedState) -> int:
-    """Return the highest fencing token that ``saved`` knows of, or a replica of the ``old`` ensemble.
+    """Return the highest fencing token known to ``saved`` or to any replica of the ``old`` ensemble.
 
     This also proves, before anything is stopped, that the snapshot can be read.
     """

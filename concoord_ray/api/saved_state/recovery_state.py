@@ -1,4 +1,8 @@
-"""Choose the state that ``recover`` starts from: a given source, or the most advanced one that is left anywhere."""
+"""Choose the state that ``recover`` starts from: a given source, or the most advanced surviving state.
+
+State may survive in replicas' memory, on the nodes' disks (``storage``), in the *archive* in object storage, or in a
+*rescue directory*, where an interrupted recovery saved it before stopping the old ensemble.
+"""
 
 from __future__ import annotations
 
@@ -49,8 +53,8 @@ def earlier_state(
 ) -> RecoveredState:
     """Return the state in ``source`` at the time ``wall_ns``, or its latest state if that is None.
 
-    ``healthy`` is the plan of the running ensemble if that needs no recovery. In that case, raises ConfigurationError
-    unless ``force`` is set.
+    ``healthy`` is the plan of the running ensemble if it needs no recovery. Rolling it back loses acknowledged calls,
+    so ConfigurationError is raised unless ``force`` is set.
     """
     checked_source(source)
     if healthy is not None:
@@ -64,7 +68,7 @@ def earlier_state(
 
 
 def state_on_disks(name: str, storage: str, *, force: bool) -> RecoveredState:
-    """Return the most advanced state on the nodes' disks, for an ensemble of which Ray has no record."""
+    """Return the most advanced state on the disks, for an ensemble unknown to Ray. Refuse if ``init`` suffices."""
     on_disk = find_saved(storage, name, None) if storage else None
     if on_disk is None:
         disks = f"no node has a replica's data in {storage}" if storage else "give storage= (--storage) if it had one"
@@ -82,7 +86,7 @@ def state_on_disks(name: str, storage: str, *, force: bool) -> RecoveredState:
 
 
 def furthest_state(old: Plan, until_s: float) -> RecoveredState:
-    """Return the most advanced state among live and faulty replicas, their disks, and an earlier recovery's rescue."""
+    """Return the most advanced state among replicas, disks and a rescue directory, or failing that the archive's."""
     best = _furthest_of_replicas(old, until_s)
     if not (old.config.storage or old.rescued):
         known = SavedState(old.ensemble) if best is None else best.saved
@@ -112,7 +116,7 @@ def _furthest_of_replicas(old: Plan, until_s: float) -> RecoveredState | None:
         states.append(RecoveredState(on_disk.saved, on_disk.origin))
     best = max(states, key=lambda state: state.saved.next_slot, default=None)
     best_slot = 0 if best is None else best.saved.next_slot
-    # A live replica has told its slot, so its state is fetched only if it is further.
+    # Live replicas have reported their slots, so fetch a snapshot only from a replica that is further ahead.
     applied = [(replica.index, replica.applied_slot or 0) for replica in live_replicas(status)]
     further = [(index, slot) for index, slot in applied if slot > best_slot]
     if not further:
@@ -149,7 +153,7 @@ def _state_in(source: str | Path, name: str, wall_ns: int | None, progress: OnPr
 
 
 def _rescued_states(old: Plan) -> list[RecoveredState]:
-    """Return a list with the state in the rescue directory of an interrupted recovery; empty if there is none."""
+    """Return a list with the state that an interrupted recovery rescued, or an empty list if there is none."""
     if old.rescued is None:
         return []
     if not Path(old.rescued.path).is_dir():
@@ -165,7 +169,10 @@ def _rescued_states(old: Plan) -> list[RecoveredState]:
 
 
 def _states_of_faulty_replicas(old: Plan, status: EnsembleStatus, until_s: float) -> list[RecoveredState]:
-    """Fetch the state of each replica that has left the view because of a fault. Skip replicas that do not answer."""
+    """Fetch the state of each replica that has left the view because of a fault. Skip replicas that do not answer.
+
+    Such a replica no longer serves, but its process may still hold the most recent state in memory.
+    """
     states = []
     for replica in status.replicas:
         if replica.fault is None or replica.alive:

@@ -1,4 +1,4 @@
-"""Keep a recovery's state on this machine's disk while no ensemble has it.
+"""Keep a recovery's state safe on this machine's disk while no ensemble holds it.
 
 ``recover`` stops the old ensemble, and until the new one runs, its state may exist only in this process. So the state
 is first written to a rescue directory. Every later error names it, and until the new ensemble runs, the ``Plan``
@@ -38,7 +38,7 @@ def rescue(old: Plan, saved: SavedState) -> Rescued:
             directory = tempfile.mkdtemp(prefix="recovery-", dir=storage / old.name)
         else:  # Also if this machine is not one of those with the data.
             directory = tempfile.mkdtemp(prefix="concoord-recovery-")
-    path = Path(directory, f"{Role.REPLICA}-rescued")  # By this name, ``source=`` takes it for a replica's directory.
+    path = Path(directory, f"{Role.REPLICA}-rescued")  # ``source=`` recognizes a replica's directory by this prefix.
     make_directory(path)
     log = LogFiles(path)
     slot = saved.first_slot
@@ -51,7 +51,7 @@ def rescue(old: Plan, saved: SavedState) -> Rescued:
 
 @contextmanager
 def naming_rescue_directory(plan: Plan) -> Iterator[None]:
-    """Name the plan's rescue directory, if it has one, in any error of the block. Delete it if the block succeeds."""
+    """Add the plan's rescue directory, if any, to errors from the block. Delete the directory if the block succeeds."""
     try:
         yield
     except BaseException as error:

@@ -1,6 +1,7 @@
 """Read saved state from a source that the user names, for ``recover`` and ``restore``.
 
-A **source** is a backup's file or URL, the directory of one replica, or the URL of an archive.
+A **source** is a backup's file or URL, the directory of one replica, or the URL of an archive. An archive holds
+snapshots and log segments in object storage, indexed by a ``Chain`` of manifests, and allows point-in-time recovery.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from concoord_ray.storage.disk.snapshot_format import parse_file, read_file
 
 #: ``at=`` is refused only if it is more than this far in the future, because the clocks of machines differ a little.
 _FUTURE_S = 5.0
-#: An archive with a greater lag is late. It is also the margin for a comparison of that lag with this machine's clock.
+#: An archive with more lag than this is late. Also the allowed clock skew when comparing the lag with the local clock.
 _ARCHIVE_LAG_S = 5.0
 
 
@@ -83,6 +84,7 @@ def read_source(source: str | Path, name: str, wall_ns: int | None, progress: On
 
 
 def _read(source: str | Path, name: str, wall_ns: int | None, progress: OnProgress) -> SourceState:
+    """Detect whether ``source`` is an archive, a replica's directory or a backup, and load its state."""
     source = checked_source(source)
     archive = _find_archive_or_backup(source, name) if isinstance(source, str) else None
     if archive is not None:
@@ -107,7 +109,7 @@ def _read(source: str | Path, name: str, wall_ns: int | None, progress: OnProgre
 
 
 def _find_archive_or_backup(url: str, name: str) -> tuple[Chain, Manifest] | None:
-    """Return the archive at a URL with its last manifest, or None if a backup is there. Raises an error for neither.
+    """Return the archive at a URL with its last manifest, or None if a backup is there. Raise if neither is there.
 
     An archive's URL is the value that was given as ``archive=``, optionally followed by "/" and the name of an
     ensemble. A store may deny access to a path that does not exist, so its errors are raised only if neither an archive
@@ -156,8 +158,8 @@ def own_archive(name: str, archive: str) -> str:
 def flush_if_recent(plan: Plan, source: str | Path, wall_ns: int | None) -> None:
     """Flush the running ensemble's archive if it is the ``source`` and may not reach the time ``wall_ns`` yet.
 
-    A ``wall_ns`` of None stands for the latest state. This machine's clock may differ from the leader's, so it is asked
-    only if the archive is late, when a flush may fail.
+    A ``wall_ns`` of None means the latest state. The local clock may differ from the leader's, so it is trusted to skip
+    the flush only if the archive is late, in which case a flush might fail.
     """
     archive = plan.config.archive
     if not archive or checked_source(source) not in (archive, f"{archive}/{plan.name}"):

@@ -1,4 +1,8 @@
-"""Bring one object back from an archive or a backup, beside the running others: ``restore``."""
+"""Implement ``restore``: copy one object from an archive or a backup into a running ensemble.
+
+A *family* has one object per key, and may be sharded across ensembles. A *group* is a set of objects that a snapshot
+pickles together, such as a condition and its lock. A *quarantined* object is disabled after a fault.
+"""
 
 from __future__ import annotations
 
@@ -118,7 +122,7 @@ def restore(
 
 def _check_new_name(client: Client, name: str, ensemble: str) -> None:
     """Raise ObjectExists if a name is taken, and ConfigurationError if it is a key that belongs in another ensemble."""
-    with suppress(NoSuchObject):  # The log checks this too, but only after all the work.
+    with suppress(NoSuchObject):  # Fail early: the state machine checks this too, but only after the replay.
         client.call(Lookup(name), readonly=True)
         advice = "Give another name as to= (--to). Deleting the object would lose its present data."
         raise ObjectExists(f"An object called {name!r} exists. {advice}")
@@ -128,7 +132,7 @@ def _check_new_name(client: Client, name: str, ensemble: str) -> None:
 
 
 def _choose_replaying_replica(run: Run) -> int:
-    """Return the index of a follower if there is one, so that the replay does not slow calls."""
+    """Return the index of the replica that will replay the log: if possible a follower, so as not to slow calls."""
     if run.is_guest:  # The status shows the owner's replicas. A guest's own replica 0 is idle.
         return 0
     followers_first = sorted(live_replicas(status(run.plan.name)), key=lambda replica: replica.is_leader)
@@ -136,7 +140,10 @@ def _choose_replaying_replica(run: Run) -> int:
 
 
 def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinstate:
-    """Return the command that copies the object ``name`` from ``saved`` into the running state, named ``to``."""
+    """Build the command that copies the object ``name`` from ``saved`` into the running ensemble, named ``to``.
+
+    Raises an error, before anything has changed, if the object is missing, quarantined, or too large for one command.
+    """
     machine = open_snapshot(saved)
     then = f"In the state at slot {machine.next_slot} ({time_text(machine.state.clock.wall_ns)})"
     if (info := machine.objects.find(name)) is None:
@@ -163,6 +170,6 @@ def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinsta
 
 
 def _check_home(family: ObjectInfo, key_text: str, ensemble: str) -> None:
-    """Raise ConfigurationError if a copy would give a key of a family in several ensembles a second object."""
+    """Raise ConfigurationError if a key of a sharded family belongs in another ensemble: it would get two objects."""
     if ensemble in family.ensembles and (home := home_of(key_text, family.ensembles)) != ensemble:
         raise ConfigurationError(f"The key {key_text} of {family.name!r} belongs in {home!r}: restore it there.")

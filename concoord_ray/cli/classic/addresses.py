@@ -11,7 +11,7 @@ from concoord_ray.protocol.net.handshake import Address, ip_version
 
 DEFAULT_PORT = 14000
 _DNS_PORT = 53
-#: The nameserver to ask for domains, as "host:port", instead of those of this machine.
+#: The variable that names a nameserver, as "host:port", to use instead of this machine's nameservers.
 _NAMESERVER_VARIABLE = "CONCOORD_NAMESERVER"
 
 

@@ -5,8 +5,8 @@ no Ray; a server bundle needs Ray to be installed. A bundle can be unpacked into
 entry of ``py_modules`` in Ray's ``runtime_env``. Ray treats files of the same name as identical, so the file name
 includes a hash of the contents.
 
-The user's own classes are included, with the modules that they import from the same directory, and with their proxies.
-If a class has no proxy yet, the bundle gets the proxy that ``concoord object`` would write.
+The user's classes are included, with the modules that they import from the same directory, and with their *proxies*:
+generated client stubs that need no Ray. A missing proxy is generated as ``concoord object`` would write it.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _CLIENT_PACKAGES = ("cloudpickle", "dnspython", "msgspec", "pycryptodomex", "typ
 #: Files of a dependency that are never imported. This package itself is copied whole.
 _LEFT_OUT = re.compile(r"(^|/)(__pycache__|tests?|SelfTest|bin|\.\.)/|\.(pyx|pxd|pyi|c|h)$")
 _LICENCE = re.compile(r"\.dist-info/(licenses/.*|(LICEN[CS]E|COPYING|NOTICE)[^/]*)$", re.IGNORECASE)
-#: The time of all files in the archive, the earliest possible one. So the same contents always make the same archive.
+#: The timestamp of every file in the archive, the earliest possible, so that builds are reproducible.
 _TIME = (1980, 1, 1, 0, 0, 0)
 
 _COMMAND = '''#!/usr/bin/env python3
@@ -171,10 +171,10 @@ def _package_files() -> Iterator[tuple[str, bytes]]:
 
 
 def _files_of_objects(objects: Iterable[str]) -> Iterator[tuple[str, bytes]]:
-    """Yield the modules of the user's classes, and their proxies."""
+    """Yield the path and contents of each module that the user's classes need, and of each class's proxy."""
     for location in map(locate, objects):
         cls = load(location)
-        if location.top is not None:  # Otherwise the class is shipped or installed, and only its proxy goes in.
+        if location.top is not None:  # Of a built-in or installed class, only the proxy is included.
             top = location.module.partition(".")[0]
             if top in sys.stdlib_module_names:
                 raise ConfigurationError(
@@ -226,7 +226,7 @@ def _imported(file: Path, package: str) -> Iterator[str]:
 
 
 def needed_by(*requirements: str) -> dict[str, metadata.Distribution]:
-    """Return the installed distributions that ``requirements`` name or depend on, even indirectly, by their names."""
+    """Return the installed distributions in the transitive dependency closure of ``requirements``, by name."""
     needed: dict[str, metadata.Distribution] = {}
     waiting = list(map(Requirement, requirements))
     while waiting:
@@ -254,7 +254,7 @@ def _files_of(distribution: metadata.Distribution) -> Iterator[tuple[str, bytes]
 
 
 def _record(files: dict[str, bytes], own: str) -> bytes:
-    """Return a wheel's RECORD, which lists every file with its hash. ``own`` is the path of the RECORD itself."""
+    """Return a wheel's RECORD, which lists every file with its hash. ``record_path`` is the RECORD's own path."""
     lines = []
     for path, content in sorted(files.items()):
         digest = base64.urlsafe_b64encode(hashlib.sha256(content).digest()).rstrip(b"=").decode()

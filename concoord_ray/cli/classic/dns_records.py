@@ -3,10 +3,11 @@
     _concoord._tcp.locks.example  SRV      the endpoints that serve tickets to proxies; see ``join_ticket``
     locks.example                 A, AAAA  the hosts of the endpoints
     locks.example                 TXT      the view, and each of its members
-    locks.example                 NS, SOA  the nameservers, and a serial number that rises with every change
+    locks.example                 NS, SOA  the nameservers, and a serial number that increases with every change
     ip-192-0-2-1.locks.example    A, AAAA  192.0.2.1; SRV and NS records refer to that host by this name
 
-Only this package's own nameserver publishes NS and SOA.
+An *endpoint* is a fixed address at which a client fetches its connection details (a *ticket*), and the *view* is the
+ensemble's membership. Only this package's own nameserver publishes NS and SOA.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ class Publisher(Protocol):
     """A destination for DNS records: this process's own nameserver, or an external nameserver."""
 
     def publish(self, records: Records) -> None:
-        """Replace the records of the domain. Raises ConcoordError if that fails; the caller may try again."""
+        """Replace the records of the domain. Raises ConcoordError if that fails; the caller may retry."""
 
 
 def parse_domain(text: str) -> dns.name.Name:

@@ -1,4 +1,4 @@
-"""Answer DNS queries for one domain, over UDP and TCP: ``concoord nameserver -t 1``."""
+"""An authoritative DNS server for an ensemble's domain, over UDP and TCP: ``concoord nameserver -t 1``."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _TYPES = (RdataType.SOA, RdataType.NS, RdataType.A, RdataType.AAAA, RdataType.SR
 
 
 class NameServer(Publisher):
-    """Answers queries for a domain over UDP and TCP, on a thread of its own."""
+    """Answers queries for a domain over UDP and TCP, on a dedicated thread."""
 
     def __init__(self, domain: dns.name.Name, host: str, port: int) -> None:
         """Start listening. Port 0 chooses a free port. Raises ConfigurationError if the address is not available."""
@@ -49,7 +49,7 @@ class NameServer(Publisher):
         self._records: Records = {}
         self._serial = 0
         self._stream = bind(host, port)
-        #: The address that it listens on.
+        #: The listening address.
         self.address = Address(*self._stream.getsockname()[:2])
         try:
             self._datagrams = bind(*self.address, socket.SOCK_DGRAM)
@@ -65,7 +65,7 @@ class NameServer(Publisher):
         if records == self._published:
             return
         self._published = records
-        self._serial = max(self._serial + 1, int(time.time()))  # The clock makes it rise across restarts too.
+        self._serial = max(self._serial + 1, int(time.time()))  # The clock makes it increase across restarts too.
         nameserver = records[self._domain, RdataType.NS][0]
         text = f"{nameserver} hostmaster.{self._domain} {self._serial} {TTL_S} {TTL_S} 3600 {TTL_S}"
         soa = dns.rdataset.from_text(IN, RdataType.SOA, TTL_S, text)
@@ -107,7 +107,7 @@ class NameServer(Publisher):
         if is_transfer or question.rdclass not in (IN, ANY) or not name.is_subdomain(self._domain):
             return dns.rcode.REFUSED
         response.flags |= dns.flags.AA
-        if kind == RdataType.ANY and is_datagram:  # A large answer would help attacks with forged senders.
+        if kind == RdataType.ANY and is_datagram:  # A large UDP answer would enable amplification attacks.
             response.flags |= dns.flags.TC
             return dns.rcode.NOERROR
         return self._add_records(response, name, _TYPES if kind == RdataType.ANY else [kind])
@@ -118,7 +118,7 @@ class NameServer(Publisher):
         """Put a name's records of these kinds into a response, with the addresses of the hosts that they refer to."""
         response.answer = self._rrsets(name, kinds)
         if not response.answer:
-            response.authority = self._rrsets(self._domain, [RdataType.SOA])  # It says how long to cache the miss.
+            response.authority = self._rrsets(self._domain, [RdataType.SOA])  # For negative caching.
             # NXDOMAIN would also deny all names below this one, and ``_tcp`` has the SRV records below it (RFC 8020).
             is_known = any(known.is_subdomain(name) for known, _ in self._records)
             return dns.rcode.NOERROR if is_known else dns.rcode.NXDOMAIN
@@ -145,7 +145,7 @@ class NameServer(Publisher):
         await asyncio.gather(*self._connections)
 
     async def _converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Answer the queries of one connection."""
+        """Answer the queries of one TCP connection until it is idle. Evict the oldest connections over the limit."""
         task = asyncio.current_task()
         assert task is not None
         transport = self._connections[task] = cast(asyncio.Transport, writer.transport)
@@ -153,7 +153,7 @@ class NameServer(Publisher):
             oldest.abort()
         try:
             while request := await asyncio.wait_for(_receive(reader), _IDLE_S):
-                if transport.is_closing():  # Aborted, since there were too many.
+                if transport.is_closing():  # It was evicted because there were too many connections.
                     break
                 writer.write(self.answer(request, writer.get_extra_info("peername"), is_datagram=False))
                 await asyncio.wait_for(writer.drain(), _IDLE_S)

@@ -1,4 +1,7 @@
-"""Keep an ensemble's records up to date on another nameserver, by DNS UPDATE (``-t 2``) or at Route 53 (``-t 3``)."""
+"""Keep an ensemble's records up to date on an external nameserver, by DNS UPDATE (``-t 2``) or Route 53 (``-t 3``).
+
+Publishing is a reconciliation: ``_read`` fetches the current records, and ``_write`` applies the differences.
+"""
 
 from __future__ import annotations
 
@@ -48,9 +51,9 @@ class _RemoteZone(Publisher, ABC):
 
     @override
     def publish(self, records: Records) -> None:
-        """Write the ``records`` that the nameserver lacks or has with other values, and delete the obsolete ones.
+        """Write the ``records`` that are missing or different on the nameserver, and delete obsolete records.
 
-        Raises ConfigurationError if the domain has A, AAAA or TXT records there, but no TXT with ``TXT_PREFIX``.
+        Raises ConfigurationError rather than overwrite a domain that has foreign records: no TXT with ``TXT_PREFIX``.
         """
         present = self._read()
         texts = present.get((self._domain, RdataType.TXT), ())
@@ -90,6 +93,7 @@ class Master(_RemoteZone):
         self._key = key
 
     def _read(self) -> Records:
+        """Query the nameserver for the domain's records, its SRV records, and the addresses of our SRV targets."""
         records: dict[tuple[dns.name.Name, RdataType], dns.rdataset.Rdataset] = {}
 
         def look(name: dns.name.Name, *kinds: RdataType) -> None:
@@ -107,6 +111,7 @@ class Master(_RemoteZone):
         return records
 
     def _write(self, changed: Records, gone: Records) -> None:
+        """Find the domain's zone, and apply all changes to it in one DNS UPDATE."""
         soa_answer = self._ask(dns.message.make_query(self._domain, RdataType.SOA))
         zone = next(
             (rrset.name for rrset in soa_answer.answer + soa_answer.authority if rrset.rdtype == RdataType.SOA), None
@@ -121,6 +126,7 @@ class Master(_RemoteZone):
         self._ask(update)
 
     def _ask(self, message: dns.message.Message) -> dns.message.Message:
+        """Send a message over TCP, signed if there is a key, and return the response. Raises ConcoordError."""
         if self._key is not None:
             message.use_tsig(self._key)
         try:
@@ -170,6 +176,7 @@ class Route53(_RemoteZone):
             raise ConcoordError(f"Route 53: {error}") from error
 
     def _read(self) -> Records:
+        """List the hosted zone's current records, keeping only the names and types that this command manages."""
         if self._zone is None:
             self._zone = self._find_zone()
         records: dict[tuple[dns.name.Name, RdataType], dns.rdataset.Rdataset] = {}
@@ -184,11 +191,12 @@ class Route53(_RemoteZone):
                 is_our_name = name in (self._domain, service_name(self._domain)) or self._is_host(name)
                 if is_our_name and kind in _WRITTEN_TYPES:
                     records[name, kind] = dns.rdataset.Rdataset(IN, kind, ttl=record_set.get("TTL", 0))
-                    for value in record_set.get("ResourceRecords", ()):  # Aliases have none.
+                    for value in record_set.get("ResourceRecords", ()):  # Alias records have no values.
                         records[name, kind].add(dns.rdata.from_text(IN, kind, value["Value"]))
         return records
 
     def _find_zone(self) -> str:
+        """Return the id of the most specific hosted zone that contains the domain. It must be unique."""
         pages = self._client.get_paginator("list_hosted_zones").paginate()
         zones = [(dns.name.from_text(zone["Name"]), str(zone["Id"])) for page in pages for zone in page["HostedZones"]]
         fitting = [(name, zone) for name, zone in zones if self._domain.is_subdomain(name)]
@@ -202,6 +210,7 @@ class Route53(_RemoteZone):
         return candidates[0]
 
     def _write(self, changed: Records, gone: Records) -> None:
+        """Apply all deletions and upserts in one Route 53 change batch."""
         changes = [("DELETE", key, rdataset) for key, rdataset in gone.items()]
         changes += [("UPSERT", key, rdataset) for key, rdataset in changed.items()]
         batch = [

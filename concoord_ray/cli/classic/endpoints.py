@@ -1,4 +1,8 @@
-"""The replicated list of an ensemble's endpoints: the addresses where clients fetch a ``Ticket`` to join it."""
+"""Service discovery: a replicated list of an ensemble's *endpoints*, the fixed addresses where clients can join it.
+
+A client fetches its connection details (a ``Ticket``) from an endpoint. Entries are ephemeral, as in ZooKeeper: each
+lasts as long as the session that added it. ``nameserver`` publishes the list by DNS.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ logger = logging.getLogger(__name__)
 NAME = "concoord.endpoints"
 _OWNER = "endpoints"
 _LOOK_AGAIN_S = 2.0
-#: Failed attempts before a warning is logged: a change of leader causes one or two.
+#: The number of consecutive failures before a warning is logged. A failover causes one or two.
 _WARN_AFTER_FAILURES = 3
 _CALL_TIMEOUT_S = 5.0
 
@@ -60,10 +64,10 @@ class _Leased(Primitive):
 class Endpoints:
     """A replicated list of the addresses of an ensemble's endpoints, which serve ``Ticket``s, and of its nameservers.
 
-    Members listen on ports that change with every restart; clients that come by name need the fixed addresses of the
-    terminals, the processes that run ``concoord replica -a HOST -p PORT``. Each terminal keeps its address listed by a
-    ``Listing``. The list is a replicated object in the ensemble itself. An address is removed when the session of its
-    terminal ends: at once if the process is seen to die, within ``session_ttl_s`` otherwise.
+    Members listen on ports that change with every restart, so clients that connect by name need the fixed addresses of
+    the terminals, the processes that run ``concoord replica -a HOST -p PORT``. Each terminal keeps its address listed
+    with a ``Listing``. The list is a replicated object in the ensemble itself. An address is removed when its
+    terminal's session ends: at once if the process's death is detected, and otherwise within ``session_ttl_s``.
     """
 
     def __init__(self) -> None:
@@ -84,7 +88,7 @@ class Endpoints:
 
     @readonly
     def listed(self) -> list[Served]:
-        """Return all distinct addresses, sorted. If two sessions list an address, return the later one's entry."""
+        """Return all distinct addresses, sorted. If two sessions list an address, the later session's entry wins."""
         latest = {address: entry for served in self._leased.served.values() for address, entry in served.items()}
         return [latest[address] for address in sorted(latest)]
 
@@ -105,7 +109,7 @@ class Listing:
     def __init__(
         self, client: Callable[[], Client], host: str, port: int, object_name: str = "", domain: str = ""
     ) -> None:
-        """List the address. ``host`` is an IP address that clients can dial, and so no wildcard."""
+        """List the address. ``host`` must be an IP address that clients can dial, not a wildcard."""
         self._client = client
         self._served = Served(host, port, object_name, domain)
         self._is_closed = threading.Event()
@@ -124,6 +128,7 @@ class Listing:
             logger.info("%s:%d stays listed until the session ends: %s", served.host, served.port, error)
 
     def _keep_listed(self) -> None:
+        """Until closed, periodically add this address again if it is missing, as after the session has expired."""
         failures = 0
         while not self._is_closed.is_set():
             try:
@@ -143,7 +148,7 @@ class Listing:
 def find_endpoints(client: Client) -> list[Served]:
     """Return the current addresses of the ensemble's endpoints and nameservers. Linearizable.
 
-    Raises ``ConcoordError`` if nobody answers in time.
+    Raises ``ConcoordError`` if the ensemble does not reply in time.
     """
     try:
         served: list[Served] = _call(client, _find(client), "listed")

@@ -5,7 +5,10 @@ so proxies and other terminals can connect before the ensemble is ready, and wai
 
 Once the member is ready, the main thread only waits for a signal, so that Ctrl-C works whatever state Ray is in.
 
-A process that runs one of these commands is a **terminal**. ``classic.terminal`` decides which member it has.
+A process that runs one of these commands is a **terminal**. Its member is a Ray actor, assigned by
+``classic.terminal``. Each terminal serves **tickets**, the connection details with which proxies (clients without Ray)
+and other terminals join the ensemble. While the ensemble runs in another cluster, a terminal *stands by*, and only
+serves tickets.
 """
 
 from __future__ import annotations
@@ -69,7 +72,7 @@ _FIND_TIMEOUT_S = 8.0
 _START_TIMEOUT_S = 180.0
 _JOIN_TIMEOUT_S = 120.0
 _LEAVE_TIMEOUT_S = 15.0
-#: The interval at which a terminal fetches its member's log, and looks for changes of the ensemble.
+#: The interval at which a terminal fetches its member's log, and polls for changes to the ensemble.
 _LOOK_INTERVAL_S = 0.5
 
 
@@ -105,6 +108,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 
 
 def _add_options(parser: argparse.ArgumentParser, first_port: int) -> None:
+    """Add the options that ``concoord replica`` and ``concoord acceptor`` share."""
     parser.set_defaults(first_port=first_port)
     parser.add_argument(
         "-b",
@@ -156,9 +160,9 @@ def run(role: Role, options: argparse.Namespace) -> int:
 
 
 def _run(role: Role, options: argparse.Namespace) -> int:
-    """Found an ensemble for the class of ``-o``, or join the one whose ticket ``-b`` serves, and stay until Ctrl-C."""
+    """Start an ensemble for the class ``-o``, or join the ensemble at ``-b``, and run a member until Ctrl-C."""
     if options.logger:
-        Address.parse(options.logger, LOG_PORT)  # Only to refuse a wrong address now.
+        Address.parse(options.logger, LOG_PORT)  # Validate the address early.
     cls = None
     ticket = None
     if options.boot is None:
@@ -273,7 +277,7 @@ def _create_object(cls: Any, name: str) -> None:
 
 @contextlib.contextmanager
 def _membership(plan: Plan, role: Role, *, may_add: bool) -> Iterator[Terminal]:
-    """Join the ensemble, and leave it at the end, whatever happens."""
+    """Join the ensemble for the duration of the block, and leave it even after an error."""
     terminal = Terminal(plan, role)
     if not terminal.join(_JOIN_TIMEOUT_S, may_add=may_add):
         raise ConfigurationError(
@@ -287,6 +291,7 @@ def _membership(plan: Plan, role: Role, *, may_add: bool) -> Iterator[Terminal]:
 
 
 def _leave(terminal: Terminal) -> None:
+    """Leave the ensemble, and print what has happened to it. A failure is printed, not raised."""
     name = terminal.plan.name
     member = f"{terminal.role} {terminal.index}"
     try:
@@ -311,7 +316,7 @@ class _Tickets:
     """This command's ``Endpoint``. Once the ensemble is ready, it serves the ``Ticket``s that clients connect with."""
 
     def __init__(self, options: argparse.Namespace) -> None:
-        """Listen at the port of ``-p``, or else at the first free one. Raises ConfigurationError."""
+        """Listen on the port ``-p``, or else on the first free port. Raises ConfigurationError."""
         self._offered: tuple[EnsembleConnection, ObjectInfo | None] | None = None
         ports = range(options.first_port, options.first_port + _PORTS) if options.port is None else [options.port]
         for port in ports:
@@ -368,9 +373,9 @@ class _MemberLog:
         """Print the member's new log lines.
 
         With ``-l``, also ask the member to send its log to that daemon. The request is repeated each time, since a
-        member forgets it when it restarts.
+        member loses this setting when it restarts.
 
-        Raises ``RayError`` if the member does not answer, ValueError if there is no such member.
+        Raises ``RayError`` if the member does not reply, and ValueError if there is no such member.
         """
         plan = self._terminal.plan
         ordinal = self._terminal.index
@@ -387,14 +392,14 @@ class _MemberLog:
 
 @contextlib.contextmanager
 def _watch(terminal: Terminal, tickets: _Tickets, log: _MemberLog, ending: EndSignals) -> Iterator[None]:
-    """Show the member's log in the background, and keep this terminal's address in ``Endpoints``, within the block.
+    """During the block, print the member's log in the background, and list this terminal's address in ``Endpoints``.
 
-    After a restart, recovery or resize, the terminal takes over another member if need be, and renews its ``tickets``.
-    If no member is left for the terminal, ``ending.end`` is called.
+    After a restart, recovery or resize, the terminal takes over another member if needed, and renews its ``tickets``.
+    If no member is left for the terminal, ``signals.end`` makes the command exit.
     """
     name = terminal.plan.name
     host, port = tickets.address
-    if ipaddress.ip_address(host).is_unspecified:  # Nobody can dial 0.0.0.0.
+    if ipaddress.ip_address(host).is_unspecified:  # Clients cannot dial 0.0.0.0.
         host = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
     listing = Listing(lambda: connection_to(name).client, host, port, tickets.object_name)
     is_over = threading.Event()
@@ -415,7 +420,7 @@ def _watch(terminal: Terminal, tickets: _Tickets, log: _MemberLog, ending: EndSi
 
 
 def _keep_looking(look: Callable[[], None], terminal: Terminal, is_over: threading.Event) -> None:
-    """Call ``look`` at intervals until ``is_over`` is set. Print each new fault once, and say when it has ended."""
+    """Call ``poll`` periodically until ``is_over`` is set. Print each new error once, and report recovery from it."""
     name = terminal.plan.name
     last_fault = ""
     while not is_over.is_set():
@@ -424,7 +429,7 @@ def _keep_looking(look: Callable[[], None], terminal: Terminal, is_over: threadi
             look()
         except ConcoordError as error:
             fault = str(error)
-        except Exception as error:  # Ray raises various errors while the member restarts, or GCS is away.
+        except Exception as error:  # Ray raises various errors while the member restarts, or the GCS is unavailable.
             fault = f"{terminal.role} {terminal.index} of {name} does not answer ({type(error).__name__})."
         if fault != last_fault and not is_over.is_set():
             say(fault or f"{terminal.role} {terminal.index} of {name} answers again.")
@@ -433,7 +438,7 @@ def _keep_looking(look: Callable[[], None], terminal: Terminal, is_over: threadi
 
 
 def _follow_member(terminal: Terminal, tickets: _Tickets, log: _MemberLog) -> bool:
-    """Print what has become of the terminal's member, and its new log lines. Return False if no member is left."""
+    """Track changes of this terminal's member, and print them and its new log lines. False means no member is left."""
     name = terminal.plan.name
     former_index = terminal.index
     if not terminal.follow(_LEAVE_TIMEOUT_S):

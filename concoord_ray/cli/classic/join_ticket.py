@@ -1,12 +1,12 @@
-"""Tickets, and the endpoints that serve them. A ticket has all that a process needs to become a client of an ensemble.
+"""Client bootstrap: a *ticket* holds all that a process needs to connect to an ensemble, and an *endpoint* serves it.
 
-An endpoint has an address that is known beforehand: a terminal that runs a member serves tickets at the address of its
-``-a`` and ``-p``. An endpoint carries no calls: with a ticket a process talks to the leader itself.
+An endpoint has a well-known address: the ``-a`` and ``-p`` of a ``concoord replica`` or ``concoord acceptor`` process.
+It carries no calls: with a ticket, a client talks to the leader directly.
 
 Both sides prove that they know the **security token**, by the handshake that members use (``net.handshake``); the
 token is never sent. The ticket contains the ensemble's secret, so it is encrypted (XChaCha20-Poly1305) with a key
 derived from the token. An eavesdropper can test guesses at the token offline, so the token must be long and random.
-Anybody who has the token can run code in the members, since they unpickle arguments.
+Anyone who has the token can run code in the members, since they unpickle arguments.
 
 The token comes from the argument ``token``, or else from ``CONCOORD_TOKEN``, or else from ``~/.concoord/token``.
 """
@@ -62,7 +62,7 @@ DEFAULT_TIMEOUT_S = 60.0
 TOKEN_VARIABLE = "CONCOORD_TOKEN"
 #: Timeout for one address.
 _ATTEMPT_S = 3.0
-#: The pause before all addresses are tried again doubles from the first value to the second.
+#: The bounds of the exponential backoff between rounds over all addresses.
 _SHORTEST_PAUSE_S = 0.05
 _LONGEST_PAUSE_S = 1.0
 #: If ``fetch_ticket`` has no ticket after this long, it logs a warning with the reason.
@@ -84,7 +84,7 @@ class Ticket(msgspec.Struct, frozen=True):
 
     #: The configuration of a client.
     boot: Boot
-    #: The members, as far as the endpoint knows them.
+    #: The members that the endpoint knows of.
     directory: Directory
     #: The name of the object that proxies at this endpoint call by default, empty for none.
     object_name: str = ""
@@ -101,7 +101,7 @@ class _Ask(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Sealed(msgspec.Struct, frozen=True, array_like=True):
-    """Endpoint to client: an encrypted ``_TicketReply``, and the proof that it was not changed."""
+    """Endpoint to client: an encrypted ``_TicketReply``, and its authentication tag (``proof``)."""
 
     nonce: Nonce
     data: bytes
@@ -160,7 +160,7 @@ def _derive_key(token: str) -> bytes:
 
 
 def _cipher(key: bytes, asked: bytes, nonce: bytes) -> ChaCha20_Poly1305.ChaCha20Poly1305Cipher:
-    """Return the cipher for one answer. It authenticates ``asked``, the client's nonce, which prevents replays."""
+    """Return the cipher for one reply. It authenticates ``client_nonce``, which prevents replay attacks."""
     cipher = ChaCha20_Poly1305.new(key=hmac.digest(key, b"ticket encryption", "sha256"), nonce=nonce)
     cipher.update(asked)
     return cipher
@@ -206,7 +206,7 @@ class Endpoint(Handler):
 
     @override
     def opened(self, connection: Connection) -> None:
-        """Close the connection unless the client asks within ``HANDSHAKE_TIMEOUT_S``."""
+        """Close the connection unless the client sends its request within ``HANDSHAKE_TIMEOUT_S``."""
         asyncio.get_running_loop().call_later(HANDSHAKE_TIMEOUT_S, connection.close)
 
     @override
@@ -232,7 +232,7 @@ class Endpoint(Handler):
             return _TicketReply(self._make_ticket())
         except ConcoordError as error:
             return _TicketReply(None, str(error))
-        except Exception as error:  # Any error of Ray while its GCS is away.
+        except Exception as error:  # Ray may raise anything while its GCS is unavailable.
             logger.warning("there is no ticket: %r", error)
             return _TicketReply(None, f"{type(error).__name__}: {error}")
 
@@ -251,8 +251,7 @@ def fetch_ticket(
 
     ``where`` is "host:port", or several of them separated by commas, or a domain. The SRV records of
     ``_concoord._tcp.<domain>`` name its endpoints; without any, its address (A, AAAA) is used with port 14000.
-    If this machine's nameservers do not know the domain, set ``CONCOORD_NAMESERVER`` ("address:port") to a nameserver
-    that is asked instead.
+    To query another nameserver than this machine's, set ``CONCOORD_NAMESERVER`` ("address:port").
 
     Retries for ``timeout_s`` while no ensemble answers or is ready, then raises CallTimeout with the reason. If an
     endpoint answers that it is not ready, the limit becomes the longer of ``timeout_s`` and ``starting_timeout_s``.
@@ -296,7 +295,7 @@ def fetch_ticket(
 
 
 def _fetch(address: Address, token: Token, timeout_s: float) -> Ticket:
-    """Make one attempt to fetch a ``Ticket`` from the endpoint at ``address``."""
+    """Make one attempt to fetch and decrypt a ``Ticket`` from ``address``. Raises ``_NotReady`` if it has none yet."""
     key = token.key
     asked = secrets.token_bytes(_NONCE_BYTES)
     contexts = load_tls_contexts()

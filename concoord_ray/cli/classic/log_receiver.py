@@ -1,4 +1,4 @@
-"""Receive the lines that each member's ``NetworkLogger`` sends, for ``concoord logdaemon``."""
+"""The TCP server of ``concoord logdaemon``, which receives log messages from each member's ``NetworkLogger``."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ class LogReceiver:
     """
 
     def __init__(self, host: str, port: int, handle: Callable[[logging.LogRecord], None]) -> None:
-        """Start to listen; port 0 is any free one. Raises ConfigurationError if that fails."""
+        """Start listening. Port 0 chooses a free port. Raises ConfigurationError if that fails."""
         self._handle = handle
         contexts = load_tls_contexts()
         self.tls = contexts.listening if contexts else None
         self._socket = bind(host, port)
-        #: The address on which it listens.
+        #: The listening address.
         self.address = Address(*self._socket.getsockname()[:2])
         self._senders: dict[_LogSource, None] = {}
         self._n_junk = 0
@@ -61,9 +61,9 @@ class LogReceiver:
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)
 
     def opened(self, sender: _LogSource) -> None:
-        """Add a connection. If there are too many, close an old one, if possible one without a valid log line yet.
+        """Add a connection. Over the limit, evict an old connection, preferably one that has sent no valid line.
 
-        A sender connects again for its next line. The newer half is spared, since their first lines may be under way.
+        An evicted sender reconnects for its next line. The newer half is exempt: their first lines may be in flight.
         """
         self._senders[sender] = None
         if len(self._senders) > _MAX_SENDERS:
@@ -84,13 +84,13 @@ class LogReceiver:
         return True
 
     def refuse(self, description: str) -> None:
-        """Count an invalid input. Report its ``description`` now, unless another was reported a moment ago."""
+        """Count an invalid input, and report its ``description``, subject to a rate limit."""
         self._n_junk += 1
         if not self._is_report_recent:
             self._report_junk(description)
 
     def _report_junk(self, last: str) -> None:
-        """Report the invalid lines received so far. Later ones are reported after ``_REPORT_JUNK_EVERY_S``."""
+        """Report the invalid lines received so far. Later invalid lines are reported after an interval."""
         junk = self._n_junk
         self._n_junk = 0
         self._is_report_recent = True
@@ -104,7 +104,7 @@ class LogReceiver:
 
 
 class _LogSource(asyncio.Protocol):
-    """One connection to a ``LogReceiver``. It splits what arrives into lines."""
+    """One connection to a ``LogReceiver``. It splits the stream into lines."""
 
     def __init__(self, receiver: LogReceiver) -> None:
         self._receiver = receiver
@@ -128,7 +128,7 @@ class _LogSource(asyncio.Protocol):
 
     async def _secure(self, tls: ssl.SSLContext) -> None:
         """Run the TLS handshake. ``create_server(ssl=...)`` could run it too, but would hide every failure."""
-        # Python 3.10 goes on reading after a pause in ``connection_made``. So ``start_tls`` has to pause anew.
+        # Python 3.10 keeps reading despite a pause in ``connection_made``. Resume, so that ``start_tls`` pauses again.
         self._transport.resume_reading()
         try:
             self._secured = await asyncio.get_running_loop().start_tls(
@@ -144,6 +144,7 @@ class _LogSource(asyncio.Protocol):
 
     @override
     def data_received(self, data: bytes) -> None:
+        """Split the stream into lines for the receiver. Reject an unexpected TLS handshake, and drop overlong lines."""
         if not self.has_sent_line and data.startswith(TLS_HELLO):
             self._receiver.refuse(f"{self._peer} uses TLS, and this process does not. {_SAME_TLS}")
             self._transport.write(NO_TLS)

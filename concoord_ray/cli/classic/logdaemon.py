@@ -1,4 +1,4 @@
-"""``concoord logdaemon``: receive the log messages of many members, print them, and keep them in a rotating file."""
+"""``concoord logdaemon``: receive the log messages of many members, print them, and write them to rotating files."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """``concoord nameserver``: publish an ensemble's addresses by DNS, so that proxies need only a domain. Needs no Ray.
 
-An ``EnsembleWatch`` queries the ensemble once a second, and passes changed records (``dns_records``) to a
-``Publisher``. That either answers DNS queries itself (``dns_server``), or writes the records to another nameserver
-(``dns_updates``).
+An ``EnsembleWatch`` polls the ensemble once a second, and passes changed records (``dns_records``) to a ``Publisher``,
+which either answers DNS queries itself (``dns_server``) or updates an external nameserver (``dns_updates``). A *proxy*
+is a client without Ray. It joins the ensemble through an *endpoint*, a fixed address in the ``Endpoints`` list.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _DNS_UPDATE = 2
 _ROUTE53 = 3
 
 _LOOK_S = 1.0
-#: Timeout for connecting again when the ensemble does not answer. A recovery may have replaced it.
+#: Timeout for reconnecting when the ensemble does not reply. A recovery may have replaced it.
 _CONNECT_TIMEOUT_S = 5.0
 #: How often the records on another nameserver are checked and corrected, even if the ensemble has not changed.
 _COMPARE_EVERY_S = 300.0
@@ -99,7 +99,7 @@ def add_parser(subparsers: Any, _: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Publish the addresses until Ctrl-C."""
+    """Set up the publisher that ``-t`` selects, find the ensemble, and publish its addresses until Ctrl-C."""
     if options.type == _DNS_UPDATE and not options.master:
         raise ConfigurationError("-t 2 sends the records to another nameserver: say to which, -m HOST:PORT")
     domain = parse_domain(options.domainname)
@@ -185,7 +185,7 @@ class EnsembleWatch:
             self._published_at_s = now_s
 
     def _look(self) -> Records:
-        """Query the ensemble, and return its current DNS records. Raises ConcoordError if it does not answer."""
+        """Query the ensemble, reconnecting if needed, and return its current DNS records. Raises ConcoordError."""
         try:
             listed = find_endpoints(self._connection.client)
         except ConcoordError:  # Another ensemble may have replaced it.

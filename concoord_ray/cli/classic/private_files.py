@@ -1,4 +1,7 @@
-"""A user's private files: the default security token, and the directory of a Ray that a terminal starts."""
+"""A user's private files: the default security token, and the directory of a Ray cluster that the CLI starts.
+
+The token authenticates clients that join an ensemble by address. Anyone who has it can run code in the ensemble.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ def users_token() -> str:
 def create_token(path: Path) -> None:
     """Create the private file ``path`` with a random token, unless it exists. ``path`` has the form ``~/folder/file``.
 
-    If several processes do so at once, the first one's token stays, and no process sees a partial file. Raises OSError.
+    The file is linked into place, so in a race the first token wins, and no reader sees a partial file. Raises OSError.
     """
     path.parent.mkdir(mode=0o700, exist_ok=True)
     with tempfile.NamedTemporaryFile("w", dir=path.parent) as new:
@@ -68,7 +71,7 @@ def create_token(path: Path) -> None:
 def private_directory(parent: Path) -> Path:
     """Return this user's private directory in ``parent``, and create it if it is missing.
 
-    ``parent`` may be writable by anybody, as ``/tmp`` is.
+    ``parent`` may be world-writable, as ``/tmp`` is, so another user may have created the directory first.
 
     Raises ConfigurationError if the directory cannot be created, belongs to another user, or is open to others.
     """

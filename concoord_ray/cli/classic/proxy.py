@@ -1,10 +1,11 @@
 """Proxies, which let a process without Ray call replicated objects, given only an address of the ensemble.
 
-``concoord object`` writes a proxy class with the methods of a replicated class. ``Proxy`` is its base, and the
-decorators at the end of this module make its methods. The connection is a ``ProxySession``.
+``concoord object`` generates a proxy class with the methods of a replicated class. ``Proxy`` is its base class, and the
+decorators at the end of this module implement its methods. Generated files import these names, so they must not change.
+The connection is a ``ProxySession``, opened with a *ticket* that an *endpoint* at the given address serves.
 
-If another ensemble has replaced the first, proxies go on with the objects that have their names there. After a sudden
-loss or a recovery, one call first fails with SessionExpired, as it does with handles.
+If another ensemble has replaced the original, proxies continue with the same-named objects there. After a sudden loss
+or a recovery, one call first fails with SessionExpired, as it does with handles.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from concoord_ray.runtime.wait_limits import longest_wait_s
 P = ParamSpec("P")
 T = TypeVar("T")
 
-#: Interval of look-ups of an object that does not exist yet.
+#: The interval at which to poll for an object that does not exist yet.
 _LOOK_AGAIN_S = 0.2
 #: Timeout of ``repr`` and ``str``.
 _SHOW_S = 5.0
@@ -122,7 +123,7 @@ class Proxy(HandleBase, Reference):
         """Run the object's constructor again with these arguments, for all clients, as one step of the log.
 
         Calls that wait in the object fail with NoSuchObject. If the constructor raises, nothing has changed.
-        Raises ObjectHeld while somebody holds a lock, a permit or a delivery of the object.
+        Raises ObjectHeld while a caller holds a lock, a permit or a delivery of the object.
         """
         arguments = self._concoord_target.arguments("__init__", args, kwargs)
         self._concoord_ask(
@@ -163,7 +164,7 @@ class Proxy(HandleBase, Reference):
         return self._concoord_ask(submit)
 
     def _concoord_ask(self, ask: Callable[[_ProxiedObject, Client], T]) -> T:
-        """Return ``ask(target, client)``. If the ensemble is gone, find the object at the same address, and retry."""
+        """Return ``ask(target, client)``. If the ensemble is gone, look up the object in its replacement, and retry."""
         while True:
             target = self._concoord_target
             client = target.connection.client
@@ -192,6 +193,7 @@ class Proxy(HandleBase, Reference):
         return _ProxiedObject(connection, info, {method: MethodFlag(flags) for method, flags in info.methods.items()})
 
     def _concoord_show(self, method: str) -> str:
+        """Return the object's ``__repr__`` or ``__str__``, by a remote read, or a placeholder if the read fails."""
         def show(target: _ProxiedObject, client: Client) -> str:
             command = target.command(client, method, (), {})
             # A memory address is valid only inside one executor.
@@ -241,7 +243,10 @@ def _call(target: _ProxiedObject, client: Client, method: str, args: tuple[Any, 
 
 
 def _find_object(client: Client, name: str) -> ObjectInfo:
-    """Return the object called ``name``, or the only object if ``name`` is empty. Raises NoSuchObject."""
+    """Return the object called ``name``, or the only object if ``name`` is empty. Raises NoSuchObject.
+
+    The name is empty if neither the proxy's class nor the endpoint's ticket names an object.
+    """
     if name:
         info: ObjectInfo = client.call(Lookup(name), readonly=True)
         return info
@@ -257,7 +262,7 @@ def _find_object(client: Client, name: str) -> ObjectInfo:
     return _find_object(client, only_name)
 
 
-# Decorators of the methods that ``concoord object`` writes. Only arguments that the caller gave are sent, no defaults.
+# Decorators for the methods that ``concoord object`` generates. They send only the given arguments, not defaults.
 
 #: Placeholder in a proxy's signature for a default that is not written out. The object applies the real default.
 OWN_DEFAULT: Any = ...
@@ -282,7 +287,7 @@ def enters(method: Callable[P, T]) -> Callable[P, T]:
 
 
 def leaves(method: Callable[P, T]) -> Callable[P, T]:
-    """Make a proxy's ``__exit__``. The object gets the exception without its traceback, which cannot be sent."""
+    """Make a proxy's ``__exit__``. The object gets the exception without its traceback, which cannot be pickled."""
 
     def leave(proxy: Proxy, args: tuple[Any, ...], _: dict[str, Any]) -> Any:
         error = args[1]  # The arguments are the exception's type, the exception, and its traceback.

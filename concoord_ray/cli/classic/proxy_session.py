@@ -1,7 +1,8 @@
-"""The sessions of a process without Ray. It has one with each ensemble, however many proxies it has.
+"""The sessions of a client without Ray. A process has one session per ensemble, shared by all its proxies.
 
-The client learns the members' addresses by itself. It asks the endpoint at the given address (see ``join_ticket``)
-again only when no replica can be reached. If the ensemble has passed to another cluster, the session goes on there.
+A session is opened with a *ticket*, the connection details that an *endpoint* serves at a known address
+(``join_ticket``). The client then tracks the members' addresses itself, and asks the endpoint again only when no
+replica is reachable. If the ensemble has moved to another cluster, the session continues there.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class ProxySession:
     def forked(self) -> None:
         """Drop the parent's client and sockets in a forked child, which lacks the client's threads.
 
-        The next call connects anew.
+        The next call reconnects.
         """
         self._lock = threading.Lock()
         _inherited_clients.append(self._client)
@@ -85,9 +86,9 @@ class ProxySession:
         return client
 
     def _is_current(self) -> bool:
-        """Refresh the members' addresses from the known endpoints. Return False if only other ensembles answer there.
+        """Refresh the members' addresses from the known endpoints. Return False if the ensemble has been replaced.
 
-        The client calls this while it finds no leader.
+        It counts as replaced if only other ensembles reply. The client calls this while it cannot find a leader.
         """
         other = ""
         for where, token in list(self.endpoints):
@@ -108,30 +109,30 @@ _lock = threading.Lock()
 
 
 def _session_key(ticket: Ticket) -> tuple[str, bytes]:
-    """Return the ensemble's id and secret. One client can go on through all runs that share them."""
+    """Return the ensemble's id and secret. A client survives restarts of the ensemble that preserve both."""
     return ticket.boot.ensemble, ticket.boot.secret
 
 
 def connect(where: str, *, token: str | Token | None = None, timeout_s: float | None = None) -> ProxySession:
-    """Return this process's connection to the ensemble at an address, opened if need be.
+    """Return this process's session with the ensemble at an address, opening it if needed.
 
-    ``where`` and ``token`` are as for ``fetch_ticket``. Waits for an ensemble that is not ready, for 60 s unless
-    ``timeout_s`` says otherwise. Raises CallTimeout or QuorumLost after that time, Unauthorized for a wrong token, and
-    ConfigurationError for an invalid address or wrong TLS settings.
+    ``where`` and ``token`` are as for ``fetch_ticket``. Waits up to ``timeout_s`` (default 60 s) for the ensemble to be
+    ready, and then raises CallTimeout or QuorumLost. Raises Unauthorized for a wrong token, and ConfigurationError for
+    an invalid address or wrong TLS settings.
     """
     session, _ = open_session(where, known_token(token), deadline_of(timeout_s))
     return session
 
 
 def deadline_of(timeout_s: float | None) -> float:
-    """Return the time, by ``time.monotonic``, at which connecting gives up."""
+    """Return the deadline for connecting, on the ``time.monotonic`` clock."""
     return time.monotonic() + (DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
 
 
 def open_session(where: str, token: Token, until_s: float) -> tuple[ProxySession, Ticket]:
-    """Like ``connect``, with a deadline. Also return the ticket, which names the endpoint's object."""
+    """Fetch a ticket from ``where``, and open or reuse the session with its ensemble. Return both."""
     ticket = fetch_ticket(where, token=token, timeout_s=max(0.0, until_s - time.monotonic()))
-    if sys.modules.get("ray") is not None:  # To release what a plain Ray task holds when it ends.
+    if sys.modules.get("ray") is not None:  # In a Ray worker, a task's locks must be released when the task ends.
         from concoord_ray.on_ray.ray_private.running_task import TASKS  # noqa: PLC0415
         from concoord_ray.on_ray.ray_private.worker import is_worker  # noqa: PLC0415
 
@@ -149,11 +150,11 @@ def open_session(where: str, token: Token, until_s: float) -> tuple[ProxySession
 
 
 def _succeed_namesakes(session: ProxySession) -> None:
-    """Tell a new session of this process's earlier ones with ensembles of the same name. Forget those that are gone."""
-    for key, earlier in reversed(list(_sessions.items())):  # The latest comes first, and counts.
+    """Have a new session report what earlier sessions with a same-named ensemble lost. Evict the dead sessions."""
+    for key, earlier in reversed(list(_sessions.items())):  # The latest session comes first, and takes precedence.
         if earlier.client.boot.name == session.client.boot.name:
             tracker = earlier.client.tracker
-            is_own = earlier.client.pid == os.getpid()  # Else it is a parent's.
+            is_own = earlier.client.pid == os.getpid()  # Otherwise it was inherited through a fork.
             session.client.tracker.inherit_loss(tracker.last_used, tracker.left_session if is_own else OWN)
             if earlier.client.is_gone:
                 del _sessions[key]

@@ -1,4 +1,8 @@
-"""Generate the source code of a proxy's module from a replicated class."""
+"""Generate the source code of a *proxy*: a client stub with a replicated class's methods, for programs without Ray.
+
+A generated method has only a signature and a docstring. A decorator from ``classic.proxy`` (``calls``, ``submits``,
+``enters``, ``leaves`` or ``constructs``) replaces its body with the remote call.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,7 @@ def proxy_source(cls: type, name: str, *, futures: bool = False) -> str:
     A proxy's method sends only the arguments that its caller gave. So the object itself applies the defaults, including
     those that no literal can express. The proxy's signatures are only for people and type checkers.
 
-    Annotations of builtin types are copied. Others become Any: their modules may be missing where the proxy runs.
+    Annotations of Python's builtin types are copied. Others become Any: their modules may be missing in the client.
 
     The text is formatted as ``ruff format`` and ``black`` would.
     """
@@ -50,7 +54,7 @@ def proxy_source(cls: type, name: str, *, futures: bool = False) -> str:
     names = _ProxyImports(own, methods)
     base = names.use(_RUNTIME, "Proxy")
     parts = [_docstring(inspect.cleandoc(cls.__doc__ or "") or f"A proxy of ``{name}``.")]
-    if cls.__init__ is not object.__init__:  # type: ignore[misc]  # It is only looked at.
+    if cls.__init__ is not object.__init__:  # type: ignore[misc]  # It is only compared.
         again = "Run the constructor of the object again, for everybody: see ``Proxy``."
         parts.append(_ProxyMethod(cls, "__init__", names).text(_CONSTRUCTOR, "constructs", "None", again))
     parts += (_method_source(cls, method, flags, names, futures=futures) for method in methods)
@@ -65,7 +69,7 @@ def proxy_source(cls: type, name: str, *, futures: bool = False) -> str:
 
 
 def _methods_to_write(cls: type, methods: Mapping[str, int]) -> Iterator[str]:
-    """Yield the methods in the order of their definition, those of base classes last.
+    """Yield the names of the methods to generate, in order of definition, with inherited methods last.
 
     If the class has ``acquire`` and ``release``, its ``__enter__`` and ``__exit__`` are left out: ``with proxy`` then
     acquires and releases, as ``with handle`` does. The same holds for an ``__enter__`` that runs in the caller.
@@ -79,7 +83,7 @@ def _methods_to_write(cls: type, methods: Mapping[str, int]) -> Iterator[str]:
 
 
 def _method_source(cls: type, name: str, flags: Mapping[str, int], names: _ProxyImports, *, futures: bool) -> str:
-    """Return the source of one method. Operators and properties always wait for their result."""
+    """Return the source of one proxy method, with the right decorator. Operators and properties always block."""
     method = _ProxyMethod(cls, name, names)
     if name == "__enter__" and method.returns_self():
         return method.text(name, "enters", names.own)
@@ -121,6 +125,7 @@ class _ProxyImports:
         yield from filter(None, map(self._lines, (standard, ours)))
 
     def _lines(self, keys: Iterable[tuple[str, str]]) -> str:
+        """Format the import statements for these (module, name) pairs, sorted and wrapped as isort would."""
         lines: list[tuple[str, str]] = []
         plain: dict[str, list[str]] = {}
         for module, name in keys:
@@ -143,10 +148,11 @@ class _ProxyMethod:
     """One method of the class, to be written into the proxy."""
 
     def __init__(self, cls: type, name: str, names: _ProxyImports) -> None:
+        """Read the docstring, signature and annotations of the method ``name``, to copy them into the proxy."""
         method = getter_of(getattr(cls, name))
         self._cls = cls
         self._names = names
-        # An operator without a docstring would inherit one of Python's, such as "Return self==value."
+        # An operator without a docstring would inherit Python's, such as "Return self==value."
         inherits_pythons_doc = name in OPERATORS and not method.__doc__
         self._doc = "" if inherits_pythons_doc else inspect.getdoc(method) or ""
         self._signature = None if name == "__exit__" else callers_signature(cls, name)
@@ -222,7 +228,7 @@ class _ProxyMethod:
 
 
 def literal(value: Any) -> str | None:
-    """Return a value as source code, None if no literal can express it."""
+    """Return a parameter's default value as source code, or None if no literal can express it."""
     kind = type(value)
     if value is None or kind in (bool, int):
         return repr(value)

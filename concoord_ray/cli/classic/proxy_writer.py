@@ -1,6 +1,6 @@
-"""``concoord object``: write the file of a proxy, for programs without Ray. Needs no cluster.
+"""``concoord object``: write a *proxy*, a client stub for programs without Ray. Needs no cluster.
 
-``proxy_source`` generates the text. The file begins with a checksum, so that a file which was edited is not replaced.
+``proxy_source`` generates the text. The file begins with a checksum, so that manual edits are not overwritten.
 """
 
 from __future__ import annotations
@@ -56,13 +56,13 @@ def add_parser(subparsers: Any, _: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Write the proxy, and print where it is."""
+    """Load the class, warn of nondeterministic code, write its proxy, and print the proxy's path."""
 
     def say(text: str, *, always: bool = False) -> None:
         if always or options.verbose:
             print(f"concoord object: {text}", file=sys.stderr)
 
-    if options.safe:  # ConCoord had this flag. To ignore it would run code that the user wanted checked first.
+    if options.safe:  # The original ConCoord had this flag. Ignoring it would run code that the user wanted checked.
         raise ConfigurationError(
             "--safe (-s) is not supported, since no scan can tell whether code does harm. Nothing was run. If you "
             "trust the class, leave the flag out. SECURITY.md says who is trusted."
@@ -90,7 +90,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _write(file: Path, origin: str, text: str, *, force: bool) -> None:
-    """Write a proxy's file. Without ``force``, refuse to replace a file that was edited."""
+    """Write a proxy's file atomically. Without ``force``, refuse to replace a file that was edited."""
     file = file.resolve()  # Replace the target of a symbolic link, not the link.
     try:
         if file.exists() and not force and not _is_unedited(file.read_text(encoding="utf-8", errors="replace")):

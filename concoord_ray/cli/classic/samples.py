@@ -474,7 +474,7 @@ class MeshMembership:
         return True, group.epoch
 
     def notify_failure(self, gname: Hashable, epoch: int, failednode: Hashable) -> tuple[list[Hashable], int]:
-        """Report that a member seemed dead in ``epoch``. Return the present members and epoch.
+        """Report that a member seemed dead in ``epoch``. Return the current members and epoch.
 
         Each process's report counts once. Reports of another epoch are ignored. Raises KeyError if the group is in that
         epoch and has no such member.

@@ -22,11 +22,11 @@ _RAY_PORT = 6379
 def connect_or_start(address: str) -> None:
     """Connect to Ray. If no address is given and this user has no cluster on this machine, first start a cluster.
 
-    That cluster goes on running after the command has ended.
+    That cluster keeps running after the command has exited.
     """
     if address == "auto" and not os.environ.get("RAY_ADDRESS"):
         with (_ray_directory() / "starting.lock").open("a") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)  # Of several commands at once, only the first starts Ray.
+            fcntl.flock(lock, fcntl.LOCK_EX)  # Of several concurrent commands, only the first starts Ray.
             if not _has_own_cluster():
                 print(
                     "No Ray cluster of yours runs on this machine: starting one, which goes on when this command ends. "
@@ -49,8 +49,8 @@ def _has_own_cluster() -> bool:
 def start_ray() -> str:
     """Start a Ray cluster on this machine, in the background; return its address. Raises ConfigurationError.
 
-    The cluster demands Ray's token unless ``RAY_AUTH_MODE`` says otherwise. Before 2.61, Ray's default is to let
-    everybody run code.
+    Token authentication is enabled unless ``RAY_AUTH_MODE`` says otherwise, because before 2.61 Ray lets anyone run
+    code by default.
     """
     if os.environ.setdefault("RAY_AUTH_MODE", "token").lower() == "token":
         _provide_rays_token()
@@ -88,13 +88,13 @@ def _ray_directory() -> Path:
 
 
 def _run_ray(*arguments: str) -> tuple[int, str]:
-    """Run Ray's own command; return its exit code and its output."""
+    """Run the ``ray`` command, preferably that of this Python environment. Return its exit code and its output."""
     beside = Path(sys.executable).parent
     command = shutil.which("ray", path=f"{beside}{os.pathsep}{os.environ.get('PATH', os.defpath)}")
     if command is None:
         raise ConfigurationError(f"There is no 'ray' beside {sys.executable}, nor on PATH. Start Ray by hand.")
     with tempfile.TemporaryFile("w+") as output:  # Not a pipe, which background processes would keep open.
-        # A separate POSIX session protects Ray from Ctrl-C and from the end of the terminal.
+        # A separate POSIX session protects Ray from Ctrl-C, and from the terminal's hangup.
         done = subprocess.run(
             [command, *arguments],
             env={**os.environ, "RAY_TMPDIR": str(_ray_directory())},

@@ -1,12 +1,15 @@
-"""Decide which terminal has which member. A **terminal** is a process of ``concoord replica`` or ``concoord acceptor``.
+"""Assign members to terminals. A **terminal** is a ``concoord replica`` or ``concoord acceptor`` process.
 
-Ray runs the members; a terminal only changes their number:
+The members are Ray actors, so a terminal only changes their number:
 
 - A terminal that joins takes over a member of its role that has no terminal: the ensemble's first member, or a member
   whose terminal was killed. If there is no such member, the terminal adds one on its own node.
 - A terminal that leaves removes a member, unless it is the only one of its role. The last terminal stops the ensemble.
 - A resize always removes the member with the highest index. If that is not the leaving terminal's member, the terminal
   that loses its member takes over the leaving terminal's member.
+
+Each terminal holds a lock for its member, and the *membership lock* serializes joins and leaves. These locks are named
+placement groups, which Ray removes when their creator dies.
 """
 
 from __future__ import annotations
@@ -51,12 +54,10 @@ class LeaveOutcome(enum.Enum):
 class Terminal:
     """Assigns a member to this terminal, a ``concoord replica`` or ``concoord acceptor`` process. Thread-safe.
 
-    A terminal holds a lock for its member. It also holds the "turn" lock while it joins or leaves, so terminals do that
-    one at a time. A terminal that leaves releases its member's lock before it waits for the turn lock. So if several
+    A terminal that leaves releases its member's lock before it waits for the membership lock. So if several terminals
     leave together, the last one finds no other terminal, and stops the ensemble.
 
-    The locks are placement groups. Ray lets only one placement group have a given name, and removes a placement group
-    when the process that made it has ended in any way. Names are unique within a Ray namespace, so every terminal must
+    Ray lets only one placement group have a given name. Names are unique within a Ray namespace, so every terminal must
     use ``run_plan.NAMESPACE``.
     """
 
@@ -64,7 +65,7 @@ class Terminal:
         """``role`` is ACCEPTOR or REPLICA."""
         self.plan = plan
         self.role = role
-        #: The position of this terminal's member: 2 for the index 2 or 102. None before ``join`` and after ``leave``.
+        #: The ordinal of this terminal's member: 2 for the index 2 or 102. None before ``join`` and after ``leave``.
         self.index: int | None = None
         #: Whether the ensemble runs in another cluster. The terminal then has no member, and only serves tickets.
         self.is_standing_by = False
@@ -83,7 +84,7 @@ class Terminal:
         The result is False only if every member of the role has a terminal, and ``may_add`` is False.
 
         Raises ConfigurationError if Ray cannot place a new member, and CallTimeout if it takes too long. After these
-        errors, and after an interrupt, the ensemble gets its old size back.
+        errors, and after an interrupt, the resize is rolled back.
         """
         with self._lock:
             self.is_standing_by = gcs.is_guest(self.plan)
@@ -114,7 +115,8 @@ class Terminal:
     def follow(self, timeout_s: float) -> bool:
         """Take over another member if this terminal's member was removed, or the ensemble was replaced by a recovery.
 
-        Stand by while the ensemble runs in another cluster. Return False if no member is left for this terminal.
+        This is called periodically. The terminal stands by, without a member, while the ensemble runs in another
+        cluster. Returns False if no member is left for this terminal.
         """
         until_s = time.monotonic() + timeout_s
         while True:
@@ -124,7 +126,7 @@ class Terminal:
             is_elsewhere = record.run is not None and record.run.is_guest
             if record.phase is Phase.RUNNING or is_elsewhere:
                 break
-            if time.monotonic() > until_s:  # It is still starting or stopping. The next call looks again.
+            if time.monotonic() > until_s:  # The ensemble is still starting or stopping. The next call checks again.
                 return True
             time.sleep(_LOOK_AGAIN_S)
         with self._lock:
@@ -140,7 +142,10 @@ class Terminal:
             return has_place
 
     def _join(self, until_s: float, *, may_add: bool) -> bool:
-        """Lock the first member that has no terminal, or a new one, and see to it that the member is in the view."""
+        """Lock the first member without a terminal, or add a member, and wait until it is in the configuration.
+
+        Returns False if every member has a terminal and ``may_add`` is False. A failed addition is rolled back.
+        """
         with _turn(self.plan, until_s):
             count = self.count
             taken = _taken(self.plan)
@@ -203,7 +208,7 @@ def _taken(plan: Plan) -> set[str]:
 
 
 def _acquire(plan: Plan, name: str) -> PlacementGroup | None:
-    """Take a lock; return None if another process has it."""
+    """Try to acquire a lock by creating a named placement group. Return None if another process holds the lock."""
     if name in _taken(plan):  # Ray would log an error for a name in use.
         return None
     try:

@@ -1,4 +1,4 @@
-"""Let a command in a terminal end in order: on Ctrl-C, on SIGTERM, and when its window or its output is closed."""
+"""Graceful shutdown for a foreground command: on Ctrl-C, on SIGTERM, and when its terminal or its output is closed."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ import time
 from collections.abc import Callable
 from types import FrameType
 
-#: A signal this soon after another counts as the same one, since shells and wrappers repeat signals.
+#: Signals within this interval are debounced, since shells and wrappers repeat signals.
 _REPEATED_S = 1.0
 _POLL_INTERVAL_S = 0.1
 
 
 class EndSignals:
-    """Waits for Ctrl-C, SIGTERM, the end of the terminal (SIGHUP), or another reason to leave.
+    """Waits for Ctrl-C, SIGTERM, a terminal hangup (SIGHUP), or another reason to exit.
 
     Before and after that wait, a signal raises KeyboardInterrupt, unless it comes within ``_REPEATED_S`` of the
     previous signal.
     """
 
     def __init__(self) -> None:
-        self._reasons: list[str] = []  # It needs no lock, which would be unsafe in a signal handler.
+        self._reasons: list[str] = []  # A list needs no lock, and a lock would be unsafe in a signal handler.
         self._is_waiting = False
         self._heard_at_s = -math.inf
         self.catch()
@@ -40,7 +40,7 @@ class EndSignals:
 
     def wait(self, prompt: str) -> str:
         """Print ``prompt``, and block. Return the reason that ``end`` is given, or "" if a signal comes first."""
-        self._is_waiting = True  # First, since a script may answer the prompt at once.
+        self._is_waiting = True  # Set this first, since a script may react to the prompt with a signal at once.
         say(prompt)
         sleep_until(lambda: bool(self._reasons))
         self._is_waiting = False

@@ -1,7 +1,8 @@
 """Find and import a class by the name given to a command: ``module.Class``.
 
-The search order is: the current directory, the directories in ``PYTHONPATH``, the shipped objects, installed packages.
-Shipped objects are also found by ConCoord's names (``semaphore.Semaphore``, ``concoord.object.rlock.RLock``).
+The search order is: the current directory, the directories in ``PYTHONPATH``, the built-in classes, installed packages.
+Built-in classes are also found by the original ConCoord's names (``semaphore.Semaphore``,
+``concoord.object.rlock.RLock``). A class's *proxy* is the client stub that ``concoord object`` generates for it.
 
 Every problem with a name or a module is raised as a ConfigurationError of one line.
 """
@@ -40,7 +41,7 @@ class ClassLocation(NamedTuple):
     class_name: str
     #: The module's source file.
     source: Path | None
-    #: The spec of the top-level package or module in the name. It is None for shipped and installed classes.
+    #: The spec of the top-level package or module in the name. It is None for built-in and installed classes.
     top: ModuleSpec | None
 
     @property
@@ -150,7 +151,7 @@ def load_function(name: str) -> Any:
 
 
 def _look_up(place: ClassLocation) -> tuple[ModuleType, Any]:
-    """Import the module of ``place``. Return it with its attribute ``place.class_name``, which is None if missing."""
+    """Import the module of ``location``. Return it with its attribute ``class_name``, which is None if missing."""
     real = _shipped_module(place.module, place.class_name) if place.top is None else None
     try:
         module = import_module(real or place.module) if place.top is None else _import(place.module, place.top)
@@ -187,9 +188,9 @@ def _import(name: str, top: ModuleSpec) -> ModuleType:
     if top.submodule_search_locations is not None and top.origin is not None:
         folder = str(Path(folder).parent)
     if folder not in sys.path:
-        sys.path.append(folder)  # The module may import its neighbours. Last, so that no standard module is hidden.
+        sys.path.append(folder)  # For its sibling modules. Append, so that no standard module is shadowed.
     if top.name in sys.stdlib_module_names:
-        import_module(top.name)  # So that the standard module has the name first.
+        import_module(top.name)  # Load the standard module first, so that it keeps its name.
     loaded = sys.modules.get(top.name)
     if loaded is None:
         _execute(top, sys.modules)
@@ -222,11 +223,11 @@ def _error_as_line(error: BaseException, place: ClassLocation) -> str:
     return f"{place.source}, line {lines[-1]}: {summary}" if lines else summary
 
 
-# The objects that come with the package.
+# Built-in classes.
 
 
 def _shipped_module(module: str, class_name: str) -> str | None:
-    """Return the real module of one of this package's classes, or None if the names do not refer to such a class.
+    """Return the module that defines a built-in class, or None if the names do not refer to a built-in class.
 
     ``module`` may be this package's name for the module, ConCoord's name, or a bare name such as ``semaphore``.
     """
