@@ -190,10 +190,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
                 f"placement={self.placement!r}: use SPREAD, STRICT_SPREAD, PACK or STRICT_PACK, as Ray names them."
             )
         for name, factor, other, consequence in _NOT_BELOW:
-            least_s = factor * getattr(self, other)
-            if getattr(self, name) < least_s:
+            min_s = factor * getattr(self, other)
+            if getattr(self, name) < min_s:
                 raise ConfigurationError(
-                    f"{name}={getattr(self, name)}: must be at least {factor} times {other} ({least_s} s), or "
+                    f"{name}={getattr(self, name)}: must be at least {factor} times {other} ({min_s} s), or "
                     f"{consequence}."
                 )
 

@@ -32,7 +32,7 @@ INCREMENTS_PER_PERMIT = 10
 #: How long the workers run before the leader is killed, and again after the killed replica has restarted.
 WORK_S = 3.0
 #: Timeout of each step. It is long enough for a busy machine.
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 @dataclass
@@ -94,10 +94,10 @@ def check_holders(records: Iterable[WorkerLog], permits: int) -> tuple[bool, str
     """Check that there were never more holders at once than permits."""
     holds = list(chain.from_iterable(record.holds for record in records))
     steps = sorted(chain.from_iterable(((start, 1), (end, -1)) for start, end in holds))
-    most = max(accumulate((step for _, step in steps), initial=0))
+    peak = max(accumulate((step for _, step in steps), initial=0))
     return (
-        0 < most <= permits,
-        f"{len(holds):,} times a permit was granted; at most {most} of {permits} were held at once",
+        0 < peak <= permits,
+        f"{len(holds):,} times a permit was granted; at most {peak} of {permits} were held at once",
     )
 
 
@@ -115,12 +115,12 @@ class Demo:
     def run(self) -> bool:
         """Run the workers, kill the leader half-way, and return whether all the final checks have passed."""
         self.say("starting 3 acceptors, 3 replicas and a registry, as Ray actors on this machine")
-        ensemble = concoord.init(timeout_s=PATIENCE_S)
+        ensemble = concoord.init(timeout_s=TIMEOUT_S)
         semaphore = concoord.Semaphore.remote(PERMITS)
         counter = concoord.Counter.remote()
         actor: Any = ray.remote(Worker).options(num_cpus=0, max_concurrency=2)
         workers = [actor.remote(semaphore, counter, by_ref=number % 2 == 0) for number in range(WORKERS)]
-        ray.get([worker.progress.remote() for worker in workers], timeout=PATIENCE_S)
+        ray.get([worker.progress.remote() for worker in workers], timeout=TIMEOUT_S)
 
         self.say(f"{WORKERS} workers share {PERMITS} permits and a counter; half of them call by .remote()")
         work = [worker.work.remote() for worker in workers]
@@ -128,7 +128,7 @@ class Demo:
         self._kill_leader(ensemble, workers)
         self._watch(workers, WORK_S)
         ray.get([worker.stop.remote() for worker in workers])
-        records: list[WorkerLog] = ray.get(work, timeout=PATIENCE_S)
+        records: list[WorkerLog] = ray.get(work, timeout=TIMEOUT_S)
 
         # One attempt more than there are permits, which must fail.
         free = sum(semaphore.acquire(blocking=False) for _ in range(PERMITS + 1))
@@ -152,7 +152,7 @@ class Demo:
             before = count
 
     def _count(self, workers: Sequence[Any]) -> int:
-        return sum(count for count, _ in ray.get([worker.progress.remote() for worker in workers], timeout=PATIENCE_S))
+        return sum(count for count, _ in ray.get([worker.progress.remote() for worker in workers], timeout=TIMEOUT_S))
 
     def _kill_leader(self, ensemble: concoord.Ensemble, workers: Sequence[Any]) -> None:
         """Kill the leader's process, and print the steps of the failover until the killed replica has restarted."""
@@ -162,7 +162,7 @@ class Demo:
         self.say(f"KILLED     replica {old.index}, the leader, pid {old.pid}, by SIGKILL")
 
         def first_answer_s() -> float | None:
-            progress = ray.get([worker.progress.remote(killed_at_s) for worker in workers], timeout=PATIENCE_S)
+            progress = ray.get([worker.progress.remote(killed_at_s) for worker in workers], timeout=TIMEOUT_S)
             return min((answered_s for _, answered_s in progress if answered_s is not None), default=None)
 
         answered_s = self._wait(first_answer_s, "no call was answered")
@@ -186,10 +186,10 @@ class Demo:
 
     def _wait(self, look: Callable[[], Any], otherwise: str) -> Any:
         """Poll ``look`` until its result is not None, and return it. ``otherwise`` is the text of the TimeoutError."""
-        until_s = time.monotonic() + PATIENCE_S
+        until_s = time.monotonic() + TIMEOUT_S
         while (result := look()) is None:
             if time.monotonic() > until_s:
-                raise TimeoutError(f"{otherwise} within {PATIENCE_S:.0f} s")
+                raise TimeoutError(f"{otherwise} within {TIMEOUT_S:.0f} s")
             time.sleep(0.02)
         return result
 

@@ -89,7 +89,7 @@ class LogExcerpt(NamedTuple):
 
     def records(self) -> list[logging.LogRecord]:
         """Return the lines as records that are safe to print, after a warning if lines were missed."""
-        gap = [own_record(f"{self.missed} log lines came too fast, and were dropped")] if self.missed else []
+        gap = [local_record(f"{self.missed} log lines came too fast, and were dropped")] if self.missed else []
         return gap + [record_of(decode_line(line)) for line in self.lines]
 
 
@@ -131,11 +131,11 @@ class _Recent(logging.Handler):
         """Return the buffered lines of at least ``level`` after ``after``; all, if that is another process's cursor."""
         assert self.lock is not None
         with self.lock:
-            kept = list(self._lines)
+            buffered = list(self._lines)
             count = self._count
-        unread = count - after.lines if after.process == self._process else len(kept)
-        lines = [line for its_level, line in kept[max(0, len(kept) - unread) :] if its_level >= level]
-        return LogExcerpt(lines, max(0, unread - len(kept)), LogPosition(self._process, count))
+        unread = count - after.lines if after.process == self._process else len(buffered)
+        lines = [line for its_level, line in buffered[max(0, len(buffered) - unread) :] if its_level >= level]
+        return LogExcerpt(lines, max(0, unread - len(buffered)), LogPosition(self._process, count))
 
     @override
     def emit(self, record: logging.LogRecord) -> None:
@@ -338,7 +338,7 @@ def record_of(line: Line) -> logging.LogRecord:
     )
 
 
-def own_record(text: str) -> logging.LogRecord:
+def local_record(text: str) -> logging.LogRecord:
     """Return a warning that originates at the receiver, formatted like a received record."""
     return record_of(Line(time.time(), logging.WARNING, __name__, text, "logdaemon"))
 

@@ -22,7 +22,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from concoord_ray.cli.classic.private_files import create_token
-from concoord_ray.runtime.pickling.garbage_collector import without_collections
+from concoord_ray.runtime.pickling.garbage_collector import gc_disabled
 from tests.executor.state_machine.log import Client, Log
 from tests.runtime.pickling.releases import Load, loader
 from tests.support.certificates import make_certificates
@@ -154,7 +154,7 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Import the tests without the garbage collector, which would take a fifth of that time."""
-    with without_collections():
+    with gc_disabled():
         return (yield)
 
 

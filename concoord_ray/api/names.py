@@ -11,7 +11,7 @@ from typing import Any
 import ray
 
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.on_ray.cluster.records import gcs_notes
+from concoord_ray.on_ray.cluster.records import gcs_entries
 from concoord_ray.on_ray.cluster.records.settings import variable_of
 from concoord_ray.on_ray.ray_private.worker import is_forked, is_worker
 
@@ -37,7 +37,7 @@ def ensemble_or_name(ensemble: str | None, name: str | None) -> str:
 
 def _find_job_default() -> str | None:
     """Return the name of the default ensemble that the pytest fixtures have set for this Ray job's current test."""
-    return gcs_notes.find_job_default(ray.get_runtime_context().get_job_id())
+    return gcs_entries.find_job_default(ray.get_runtime_context().get_job_id())
 
 
 @functools.cache

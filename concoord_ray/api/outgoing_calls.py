@@ -21,7 +21,7 @@ from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, c
 from concoord_ray.on_ray.cluster import dispatchers
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
-from concoord_ray.on_ray.ray_private.worker import own_job, worker_id
+from concoord_ray.on_ray.ray_private.worker import current_job, worker_id
 from concoord_ray.protocol.callers import JobEnvironment, cluster_of, job_id_of
 from concoord_ray.protocol.commands import ClaimCalls, DescribeOutgoing, Enlist
 from concoord_ray.protocol.outgoing import Grounds, OutgoingSummary
@@ -34,14 +34,14 @@ logger = logging.getLogger(__name__)
 #: How long ``status`` waits for the leader's summary.
 _STATUS_TIMEOUT_S = 2.0
 #: ``status`` warns once this many dispatchers belong to finished jobs. Together they use about a gigabyte.
-_MANY_DISPATCHERS = 20
+_DISPATCHER_WARNING_THRESHOLD = 20
 
 _is_shell = ContextVar("is_shell", default=False)
 
 
-def own_environment() -> JobEnvironment | None:
+def local_environment() -> JobEnvironment | None:
     """Return the job environment for the dispatchers that this process starts, or None if it cannot start any."""
-    return _environment_of(job, worker_id()) if stand_in() is None and (job := own_job()) else None
+    return _environment_of(job, worker_id()) if stand_in() is None and (job := current_job()) else None
 
 
 @functools.lru_cache(maxsize=1)
@@ -49,35 +49,35 @@ def _environment_of(_job: str, _worker_id: bytes) -> JobEnvironment:
     return in_cluster(dispatchers.own_environment)
 
 
-def enlist(connection: EnsembleConnection, object_id: int, *, may_exist: bool) -> None:
+def register_for_dispatch(connection: EnsembleConnection, object_id: int, *, may_exist: bool) -> None:
     """Register an object that may call Ray, and start its dispatcher. If it is waiting for files, claim it.
 
     This must not be deferred to the object's first call: by then this job may have ended, and Ray deleted its files.
     """
     with suppress(NoSuchObject):
         job = connection.client.call(Enlist(object_id))
-        environment = own_environment()
+        environment = local_environment()
         if may_exist and environment is not None and environment.has_files:
             job = claim_calls(connection, object_id, Grounds.GET_IF_EXISTS) or job
         _start(connection, [job])
 
 
-def claim_calls(connection: EnsembleConnection, object_id: int, grounds: Grounds) -> str:
+def claim_calls(connection: EnsembleConnection, object_id: int, reason: Grounds) -> str:
     """Claim an object's future calls for this job. Return the job now assigned, or "" if the claim is refused."""
-    command = _prepare_claim(connection, object_id, grounds)
+    command = _prepare_claim(connection, object_id, reason)
     return "" if command is None else str(connection.client.call(command))
 
 
-def _prepare_claim(connection: EnsembleConnection, object_id: int, grounds: Grounds) -> ClaimCalls | None:
+def _prepare_claim(connection: EnsembleConnection, object_id: int, reason: Grounds) -> ClaimCalls | None:
     """Dry-run a claim, start the dispatcher that it needs, and return the real command. Return None if it is refused.
 
     The dispatcher must exist first: readers of refs look it up, and it keeps the files alive if this process dies.
     """
-    environment = own_environment()
+    environment = local_environment()
     if environment is None:
         return None
     run = in_cluster(gcs.find_current, connection.plan)
-    command = ClaimCalls(object_id, grounds, own_job(), environment, is_guest=run is not None and run.is_guest)
+    command = ClaimCalls(object_id, reason, current_job(), environment, is_guest=run is not None and run.is_guest)
     job = connection.client.call(msgspec.structs.replace(command, is_trial=True))
     if not job:
         return None
@@ -92,7 +92,7 @@ def moving_calls(shards: Sequence[Handle[Any]], *, may_call_ray: bool, force: bo
     On exit, start the dispatchers, and warn if the calls still run in another environment. ``shards`` holds one
     object's handle, or the handles of a family's shards. ``may_call_ray`` describes the new class.
     """
-    environment = own_environment()
+    environment = local_environment()
     may_claim = environment is not None and (environment.has_files or not _is_shell.get())
     claim = None
     for shard in shards if may_claim else ():
@@ -115,9 +115,9 @@ def moving_calls(shards: Sequence[Handle[Any]], *, may_call_ray: bool, force: bo
                 _warn_of_other_environment(shard, job, environment)
 
 
-def _warn_of_other_environment(handle: Handle[Any], job: str, own: JobEnvironment) -> None:
-    theirs = in_cluster(dispatchers.environment_of_dispatcher, job, handle.concoord_connection().plan.ensemble)
-    if theirs is not None and theirs.digest != own.digest:
+def _warn_of_other_environment(handle: Handle[Any], job: str, local: JobEnvironment) -> None:
+    current = in_cluster(dispatchers.environment_of_dispatcher, job, handle.concoord_connection().plan.ensemble)
+    if current is not None and current.digest != local.digest:
         logger.warning(
             "The tasks of %r keep the modules and variables of job %s. To change those, upgrade it in a job with a "
             "new runtime_env, or call concoord.upgrade with force=True (--force) and without migrate, which would run "
@@ -149,7 +149,7 @@ def adopt_calls(name: str) -> None:
     run = gcs.find_record(name).run
     if run is None or not run.has_members:
         return
-    dispatchers.note_starter(name)
+    dispatchers.record_starter(name)
     if run.plan.config.storage or run.plan.config.archive or not run.plan.is_first:
         warn_if_held(start_missing_dispatchers(connection_to(name)))
 
@@ -161,7 +161,7 @@ def warn_if_held(summary: OutgoingSummary) -> None:
 
 
 def _start(connection: EnsembleConnection, jobs: list[str]) -> None:
-    if jobs and stand_in() is None and own_job():  # A forked child leaves this to the reconciler.
+    if jobs and stand_in() is None and current_job():  # A forked child leaves this to the reconciler.
         in_cluster(dispatchers.start_dispatchers, connection.plan, jobs)
 
 
@@ -171,39 +171,42 @@ def read_summary(connection: EnsembleConnection, timeout_s: float | None = None,
     return msgspec.msgpack.decode(answer, type=OutgoingSummary)
 
 
-def outgoing_notes(plan: Plan, *, has_unserved_jobs: bool) -> list[str]:
+def outgoing_notices(plan: Plan, *, has_unserved_jobs: bool) -> list[str]:
     """Return the status notices about outgoing calls and stored refs. Skip the leader query if there can be none."""
-    cluster = cluster_of(own_job()) if plan.config.archive else ""
+    cluster = cluster_of(current_job()) if plan.config.archive else ""
     if not cluster and not has_unserved_jobs and not dispatchers.jobs_with_dispatchers(plan):
         return []
     try:
         summary = read_summary(connection_to(plan.name, plan.ensemble), _STATUS_TIMEOUT_S, cluster)
     except ConcoordError as error:
         return [f"the leader has not said which outgoing calls are held, and which objects have refs: {error}"]
-    notes = [f"the outgoing calls of job {job_id_of(job)} wait for a dispatcher." for job in summary.stalled_jobs]
+    notices = [f"the outgoing calls of job {job_id_of(job)} wait for a dispatcher." for job in summary.stalled_jobs]
     if summary.held:
-        notes.append(_held_text(summary))
+        notices.append(_held_text(summary))
     if summary.without_files:
-        notes.append(
+        notices.append(
             f"the outgoing calls of these objects wait for a job with a working_dir or py_modules, as theirs had: "
             f"{summary.without_files}. Submit that job again: its get_if_exists or upgrade takes them over. "
             f"concoord.resume lets them go without files."
         )
     if summary.of_other_clusters:
-        notes.append(
+        notices.append(
             f"jobs of another cluster have left these objects without a name, which may still be working: "
             f"{summary.of_other_clusters}. If that cluster is gone, delete each by its number, with "
             f"concoord.delete(NUMBER, ensemble={plan.name!r}) (or: concoord delete NUMBER --ensemble {plan.name})."
         )
     if summary.with_refs:
-        notes.append(f"these objects hold ObjectRefs, whose values are not replicated: {summary.with_refs}.")
-    return notes
+        notices.append(f"these objects hold ObjectRefs, whose values are not replicated: {summary.with_refs}.")
+    return notices
 
 
 def dispatcher_warnings(plan: Plan) -> tuple[str, ...]:
     """Return a warning if many finished Ray jobs have each left a dispatcher running, which wastes memory."""
     jobs = dispatchers.jobs_with_dispatchers(plan)
-    if len(jobs) < _MANY_DISPATCHERS or len(ended := dispatchers.find_ended(jobs)) < _MANY_DISPATCHERS:
+    if (
+        len(jobs) < _DISPATCHER_WARNING_THRESHOLD
+        or len(ended := dispatchers.find_ended(jobs)) < _DISPATCHER_WARNING_THRESHOLD
+    ):
         return ()
     text = (
         f"{len(ended)} ended jobs, such as {job_id_of(min(ended))}, have each left a dispatcher of 50 MB on the head "

@@ -12,7 +12,7 @@ from typing_extensions import override
 from concoord_ray import objects
 from concoord_ray.api.objects.decorator import replicated
 from concoord_ray.client.context_managers import ContextManager, ForWith, Taking
-from concoord_ray.client.pending_call import GIVES_BACK
+from concoord_ray.client.pending_call import RELEASES
 from concoord_ray.errors import NoSuchObject
 from concoord_ray.executor.outgoing.handles import StoredBlock, StoredHandle, block_with, leave_block
 from concoord_ray.on_ray.caller.handle import Handle, Method
@@ -70,7 +70,7 @@ class _Given(Generic[R]):
         return _Given(self._method.options(timeout=timeout, idempotency_key=idempotency_key), *self._args)
 
 
-def _lock_called(name: str, ensemble: str | None) -> Any:
+def _named_lock(name: str, ensemble: str | None) -> Any:
     """Return the handle of the Lock with this name, which is created if it does not exist."""
     return Lock.options(name=name, ensemble=ensemble, get_if_exists=True).remote()
 
@@ -106,7 +106,7 @@ class MultiLock(ContextManager):
         super().__init__()
         if isinstance(locks, str):
             raise TypeError(f"MultiLock({locks!r}): give a list of locks or names")
-        handles = [_lock_called(lock, ensemble) if isinstance(lock, str) else lock for lock in locks]
+        handles = [_named_lock(lock, ensemble) if isinstance(lock, str) else lock for lock in locks]
         if not handles:
             raise ValueError("MultiLock([]): give at least one lock")
         for handle in handles:
@@ -175,7 +175,7 @@ class MultiLock(ContextManager):
         with contextlib.suppress(NoSuchObject):  # The whole ensemble is gone.
             for lock in (self._first, *self._others):
                 client, make = lock.concoord_caller()
-                client.submit(make("release", (), {"token": token}), flags=GIVES_BACK)
+                client.submit(make("release", (), {"token": token}), flags=RELEASES)
 
 
 class _MultiLockInMethod(MultiLock):

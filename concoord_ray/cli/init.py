@@ -15,7 +15,7 @@ from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.on_ray.cluster.node_disks.disk_scan import count_nodes
 from concoord_ray.on_ray.cluster.node_disks.start_from_disks import has_enough_data
 from concoord_ray.on_ray.cluster.placement.ray_nodes import find_nodes
-from concoord_ray.on_ray.cluster.records import gcs_notes
+from concoord_ray.on_ray.cluster.records import gcs_entries
 from concoord_ray.on_ray.cluster.records.settings import config_of, parse, with_environment
 from concoord_ray.storage.archive.ownership import DesiredState
 
@@ -142,10 +142,10 @@ def _wait_for_nodes(name: str, wanted: int, config: Config, until_s: float) -> b
                 scan_at_s = time.monotonic() + _SCAN_INTERVAL_S
             if time.monotonic() > until_s:
                 raise ConfigurationError(f"{n_joined} of {wanted} nodes have joined the cluster before the timeout.")
-            gcs_notes.note_waiting_start(name, n_joined, wanted)
+            gcs_entries.record_waiting_start(name, n_joined, wanted)
             if n_joined != n_printed:
                 print(f"{n_joined} of {wanted} nodes have joined.", file=sys.stderr, flush=True)
                 n_printed = n_joined
             time.sleep(_POLL_INTERVAL_S)
     finally:
-        gcs_notes.forget_waiting_start(name)
+        gcs_entries.clear_waiting_start(name)

@@ -19,7 +19,7 @@ from concoord_ray.cli.ps import deadlock_lines, object_lines, older_lines, outgo
 from concoord_ray.logs import printable
 from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.protocol.commands import MethodFlag
-from concoord_ray.protocol.reports import MOST_BYTES, ObjectReport
+from concoord_ray.protocol.reports import MAX_MEASURED_BYTES, ObjectReport
 from concoord_ray.runtime.pickling.digests.constructor_arguments import is_field
 
 #: The maximum characters shown of an object's repr, and of a key. ``--json`` shows more.
@@ -46,8 +46,8 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 def _inspect(options: argparse.Namespace) -> int:
     """Print the report on one object."""
     connect(options.address)
-    look = partial(report_on, meanings_of(options)[0], options.name, options.limit)
-    show(options, look, report_as_text, report_as_plain)
+    fetch = partial(report_on, meanings_of(options)[0], options.name, options.limit)
+    show(options, fetch, report_as_text, report_as_plain)
     return 0
 
 
@@ -57,9 +57,9 @@ def report_on(target: str | int, name: str, limit: int) -> ObjectReport:
     is_too_large = report.size_bytes is None
     if not (is_too_large or report.info.is_family):
         return report
-    least_bytes = MOST_BYTES if is_too_large else 0  # A smaller size would be from before the object grew.
+    min_bytes = MAX_MEASURED_BYTES if is_too_large else 0  # A smaller size would be from before the object grew.
     for size in ensemble.status(name).sizes.largest:
-        if size.object_id == report.info.object_id and size.size_bytes > least_bytes:
+        if size.object_id == report.info.object_id and size.size_bytes > min_bytes:
             return dataclasses.replace(report, size_bytes=size.size_bytes)
     return report
 
@@ -128,15 +128,15 @@ def _state_lines(report: ObjectReport) -> list[str]:
     return ["", "State:", *columns(rows, "  "), *([f"  ... and {n_more:,} more"] if n_more else [])]
 
 
-def _cut(text: str, most_characters: int) -> str:
-    return text if len(text) <= most_characters else f"{text[:most_characters]}..."
+def _cut(text: str, max_characters: int) -> str:
+    return text if len(text) <= max_characters else f"{text[:max_characters]}..."
 
 
 def _size_as_text(report: ObjectReport) -> str:
     if report.fault:
         return f"unknown: a part of it cannot be pickled ({report.fault})"
     if report.size_bytes is None:
-        return f"more than {decimal(MOST_BYTES)}"
+        return f"more than {decimal(MAX_MEASURED_BYTES)}"
     return decimal(report.size_bytes)
 
 

@@ -40,7 +40,7 @@ def _kill_session(options: argparse.Namespace) -> int:
     """End the session, and print what was released. On a terminal, first ask the user, unless ``--yes`` is given."""
     connect(options.address)
     if not options.yes and sys.stdin.isatty():
-        uses = sessions.session_uses(options.session, ensemble=options.name)
+        uses = sessions.session_lock_table(options.session, ensemble=options.name)
         print(_session_lines(uses, "holds", "Waiting calls"), file=sys.stderr)
         print(f"End session {options.session}? [y/N] ", end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):

@@ -22,7 +22,7 @@ from importlib.metadata import version
 from typing import Any, TextIO
 
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
-from concoord_ray.on_ray.ray_private.local_processes import own_clusters
+from concoord_ray.on_ray.ray_private.local_processes import user_clusters
 
 #: The sections of ``--help``, the most commonly used first. Each maps its subcommands to their modules.
 _BY_TASK = {
@@ -170,7 +170,7 @@ def _choose_auth_mode(command: str | None, arguments: Sequence[str]) -> None:
     """
     is_named = os.environ.get("RAY_ADDRESS") or any(argument.startswith("--address") for argument in arguments)
     may_start_cluster = command in ("replica", "acceptor") and not is_named
-    uses_token = own_clusters()
+    uses_token = user_clusters()
     needs_token = all(uses_token.values()) if uses_token else may_start_cluster
     if needs_token:
         os.environ.setdefault("RAY_AUTH_MODE", "token")

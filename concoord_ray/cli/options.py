@@ -57,10 +57,10 @@ def add_ensemble(parser: argparse.ArgumentParser, default: str | None, text: str
 
 def add_settings(parser: argparse.ArgumentParser, title: str) -> None:
     """Add an option for each setting that does not have an option yet, under ``title`` in the help."""
-    present = parser.parse_args([])
+    existing = parser.parse_args([])
     group = parser.add_argument_group(title, "as for concoord.init(); a dictionary is given as JSON")
     for name in USER_SETTINGS:
-        if name not in present:
+        if name not in existing:
             group.add_argument(f"--{name.replace('_', '-')}", metavar="VALUE")
 
 
@@ -81,7 +81,9 @@ def add_timeout(parser: argparse.ArgumentParser, text: str) -> None:
     add_number(parser, "--timeout", 120.0, (0, 86400), text)
 
 
-def add_number(parser: argparse.ArgumentParser, flag: str, default: Any, bounds: tuple[float, int], use: str) -> None:
+def add_number(
+    parser: argparse.ArgumentParser, flag: str, default: Any, bounds: tuple[float, int], help_text: str
+) -> None:
     """Add an option that takes a number within ``bounds``: an integer, or seconds if ``default`` is a float.
 
     For an option that is None unless it is given, ``default`` is the type itself, ``int`` or ``float``.
@@ -89,16 +91,16 @@ def add_number(parser: argparse.ArgumentParser, flag: str, default: Any, bounds:
     kind = type(default)
     if kind is type:
         kind, default = default, None
-    least, most = bounds
+    low, high = bounds
 
     def parse(text: str) -> Any:
         with contextlib.suppress(ValueError):
-            if least <= kind(text) <= most:
+            if low <= kind(text) <= high:
                 return kind(text)
-        raise argparse.ArgumentTypeError(f"{text!r}: give a number from {least:g} to {most:g}")
+        raise argparse.ArgumentTypeError(f"{text!r}: give a number from {low:g} to {high:g}")
 
     metavar = "N" if kind is int else "SECONDS"
-    text = use if default is None else f"{use}; default: %(default)g"
+    text = help_text if default is None else f"{help_text}; default: %(default)g"
     parser.add_argument(flag, type=parse, default=default, metavar=metavar, help=text)
 
 

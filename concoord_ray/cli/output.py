@@ -32,50 +32,54 @@ NODE_CHARACTERS = 8
 
 def show(
     options: argparse.Namespace,
-    look: Callable[[], _T],
+    fetch: Callable[[], _T],
     as_text: Callable[[_T], str],
     as_plain: Callable[[_T], Any] = msgspec.to_builtins,
 ) -> _T:
     """Print the result of ``fetch()`` as text or as JSON, and return it. With ``--watch``, repeat until Ctrl-C."""
     logging.getLogger("concoord_ray").setLevel(logging.ERROR)  # The result itself names unresponsive members.
-    result = look()
+    result = fetch()
     if options.watch:  # Only Ctrl-C ends this.
         watch = partial(_watch_as_json, as_plain) if options.json else partial(_watch_as_text, as_text)
-        watch(_repeated(look, result, options.interval), options)
+        watch(_repeated(fetch, result, options.interval), options)
     text = json.dumps(as_plain(result), indent=2) if options.json else as_text(result)
     if text:  # For an empty list, print no empty line.
         print(text, file=options.results, flush=True)
     return result
 
 
-def _repeated(look: Callable[[], _T], result: _T, interval_s: float) -> Iterator[tuple[_T, str]]:
+def _repeated(fetch: Callable[[], _T], result: _T, interval_s: float) -> Iterator[tuple[_T, str]]:
     """Poll ``fetch`` for ever. Yield (last successful result, error text of the latest attempt or "")."""
     fault = ""
     while True:
         yield result, fault
         time.sleep(interval_s)
         try:
-            result = look()
+            result = fetch()
             fault = ""
         except ConcoordError as error:
             fault = str(error)
 
 
-def _watch_as_json(as_plain: Callable[[_T], Any], looks: Iterator[tuple[_T, str]], options: argparse.Namespace) -> None:
+def _watch_as_json(
+    as_plain: Callable[[_T], Any], updates: Iterator[tuple[_T, str]], options: argparse.Namespace
+) -> None:
     """Print a line of JSON for each result in ``updates``. An error goes to standard error instead."""
-    for result, fault in looks:
+    for result, fault in updates:
         if fault:
             print(fault, file=sys.stderr, flush=True)
         else:
             print(json.dumps(as_plain(result)), file=options.results, flush=True)
 
 
-def _watch_as_text(as_text: Callable[[_T], str], looks: Iterator[tuple[_T, str]], options: argparse.Namespace) -> None:
+def _watch_as_text(
+    as_text: Callable[[_T], str], updates: Iterator[tuple[_T, str]], options: argparse.Namespace
+) -> None:
     """Print each result in ``updates`` under a title with the time. On a terminal, redraw it in place."""
     console = Console(file=options.results, highlight=False)
     screen = Live(console=console, screen=True, auto_refresh=False) if console.is_terminal else contextlib.nullcontext()
     with screen as live:
-        for result, fault in looks:
+        for result, fault in updates:
             now = time.strftime("%H:%M:%S")
             if fault:
                 title = f"{now}: {fault}\n\nAs it was before:"

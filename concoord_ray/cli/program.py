@@ -24,7 +24,7 @@ from concoord_ray.cli import process_sessions
 #: The time between SIGTERM and SIGKILL.
 GRACE_S = 5.0
 _POLL_INTERVAL_S = 0.01
-_PASSED_ON = (
+_FORWARDED = (
     *(signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM),
     *(signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH),
 )
@@ -48,7 +48,7 @@ class RunningProgram:
             time.sleep(_POLL_INTERVAL_S)
         return code if code >= 0 else 128 - code
 
-    def pass_on(self, number: int) -> None:
+    def forward(self, number: int) -> None:
         """Send a signal to all processes of the program."""
         self.signals.add(number)
         process_sessions.send(self._process.pid, number)
@@ -57,7 +57,7 @@ class RunningProgram:
         """Terminate the program's remaining processes: with SIGTERM, and after ``GRACE_S`` with SIGKILL."""
         until_s = time.monotonic() + GRACE_S
         if signal.SIGTERM not in self.signals:  # Many servers treat a second SIGTERM as a request to abort.
-            self.pass_on(signal.SIGTERM)
+            self.forward(signal.SIGTERM)
         while process_sessions.groups_in(self._process.pid) and time.monotonic() < until_s:
             time.sleep(_POLL_INTERVAL_S)
         process_sessions.kill(self._process.pid)
@@ -89,7 +89,7 @@ def running(
         passed = [gate, *descriptors]
         process = subprocess.Popen(line, env=environment, stdout=stdout, pass_fds=passed, start_new_session=True)
         program = RunningProgram(process)
-        with _watching(process.pid), _passing_signals_to(program):
+        with _watching(process.pid), _forwarding_signals_to(program):
             try:
                 gate_opener.write(b"\n")
                 yield program
@@ -110,11 +110,11 @@ def _watching(session: int) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _passing_signals_to(program: RunningProgram) -> Iterator[None]:
+def _forwarding_signals_to(program: RunningProgram) -> Iterator[None]:
     """Forward signals to a program within the block. A signal that is ignored, as under ``nohup``, stays ignored."""
     before = {
-        number: signal.signal(number, lambda received, _: program.pass_on(received))
-        for number in _PASSED_ON
+        number: signal.signal(number, lambda received, _: program.forward(received))
+        for number in _FORWARDED
         if signal.getsignal(number) is not signal.SIG_IGN
     }
     # Ctrl-Z would suspend only this process, and the program would keep running while the lock expires.

@@ -21,7 +21,7 @@ from concoord_ray.protocol.reports import Deadlock, Holder, ObjectUse, OlderTask
 #: The length of a Ray task id prefix that is enough to distinguish tasks. ``--json`` shows the full id.
 _TASK_CHARACTERS = 16
 #: The maximum number of deadlocks printed, and of waits for each deadlock. ``--json`` shows all.
-_MOST_OF_DEADLOCKS = 10
+_MAX_DEADLOCKS = 10
 #: Matches the directories in a name like "suspended in Class.method at file:line". Only ``--json`` shows them.
 _FOLDERS_OF_AWAIT = re.compile(r"(?<= at )/.*/(?=[^/]+:\d+$)")
 
@@ -45,11 +45,11 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 def _ps(options: argparse.Namespace) -> int:
     """Print who holds what, and who waits."""
     connect(options.address)
-    show(options, partial(inspection.ps, ensemble=options.name, limit=options.limit), uses_as_text)
+    show(options, partial(inspection.ps, ensemble=options.name, limit=options.limit), lock_table_as_text)
     return 0
 
 
-def uses_as_text(uses: Uses) -> str:
+def lock_table_as_text(uses: Uses) -> str:
     """Return a line of totals, then a block for each deadlock and for each object."""
     lines = [f"Objects in use: {uses.n_used:,} of {uses.n_objects:,}. Waiting calls: {uses.n_waiting:,}."]
     if uses.may_miss_deadlocks:
@@ -88,10 +88,10 @@ def outgoing_lines(calls: Sequence[OutgoingCall], count: int) -> list[str]:
 def deadlock_lines(deadlocks: Sequence[Deadlock]) -> list[str]:
     """Return a block for each deadlock, with two lines for each wait: the waiter, and a holder that blocks it."""
     lines = []
-    for deadlock in deadlocks[:_MOST_OF_DEADLOCKS]:
+    for deadlock in deadlocks[:_MAX_DEADLOCKS]:
         lines += ["", *_one_deadlock_lines(deadlock)]
-    if len(deadlocks) > _MOST_OF_DEADLOCKS:
-        lines += ["", f"... and {len(deadlocks) - _MOST_OF_DEADLOCKS:,} more cycles"]
+    if len(deadlocks) > _MAX_DEADLOCKS:
+        lines += ["", f"... and {len(deadlocks) - _MAX_DEADLOCKS:,} more cycles"]
     return lines
 
 
@@ -103,7 +103,7 @@ def _one_deadlock_lines(deadlock: Deadlock) -> list[str]:
         heading = "DEADLOCK: no caller below can proceed. End one with 'concoord kill-session ID --ensemble ENSEMBLE'."
     waits = [(use, waiting) for use in deadlock.objects for waiting in use.waiting]
     rows = []
-    for use, waiting in waits[:_MOST_OF_DEADLOCKS]:
+    for use, waiting in waits[:_MAX_DEADLOCKS]:
         # Name another caller if there is one. Otherwise the caller waits for itself.
         other_holders = [holder for holder in use.holders if _identity(holder) != _identity(waiting)]
         holder = (other_holders or use.holders)[0]
@@ -111,8 +111,8 @@ def _one_deadlock_lines(deadlock: Deadlock) -> list[str]:
         rows.append((_name_of(waiting), f"waits for {title_of(use)}", line_of(waiting), _session_of(waiting)))
         rows.append((f"  {_name_of(holder)}", f"holds it{more}", line_of(holder), _session_of(holder)))
     lines = [heading, *columns(rows, "  ")]
-    if len(waits) > _MOST_OF_DEADLOCKS:
-        lines.append(f"  ... and {len(waits) - _MOST_OF_DEADLOCKS:,} more wait")
+    if len(waits) > _MAX_DEADLOCKS:
+        lines.append(f"  ... and {len(waits) - _MAX_DEADLOCKS:,} more wait")
     return lines
 
 
@@ -201,8 +201,8 @@ def _session_of(who: Holder | Waiting) -> str:
         return "detached: it ends by a call of release, or by its ttl"
     if object_of(who.session):
         return f"session {who.session}: {who.owner}"
-    own, _, ray_task = who.owner.partition(IN_TASK)
-    thread, _, task = own.partition("/")
+    local_owner, _, ray_task = who.owner.partition(IN_TASK)
+    thread, _, task = local_owner.partition("/")
     parts = [who.process.rpartition(", ")[2], f"thread {thread}" if thread else "", f"task {task}" if task else ""]
     parts.append(f"Ray task {ray_task[:_TASK_CHARACTERS]}" if ray_task else "")
     return f"session {who.session}: {', '.join(filter(None, parts))}"

@@ -13,7 +13,7 @@ from concoord_ray.cli.output import NODE_CHARACTERS
 from concoord_ray.config import USER_SETTINGS
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.caller.ray_connection import connect
-from concoord_ray.on_ray.cluster.records import gcs_notes
+from concoord_ray.on_ray.cluster.records import gcs_entries
 from concoord_ray.on_ray.cluster.records.settings import parse
 from concoord_ray.protocol.version_compatibility import RELEASE
 
@@ -96,7 +96,7 @@ def _drain(options: argparse.Namespace) -> int:
     connect(options.address)
     node_id = draining.find_node(options.node)
     if options.undo:
-        gcs_notes.mark_drained(node_id, is_drained=False)
+        gcs_entries.mark_drained(node_id, is_drained=False)
     else:
         draining.drain(node_id, options.timeout)
     print(f"Node {node_id[:NODE_CHARACTERS]} may {'have members again' if options.undo else 'go'}.")

@@ -50,8 +50,8 @@ def _delete(options: argparse.Namespace) -> int:
     connect(options.address)
     target, *as_id = meanings_of(options)
     if as_id:  # The number is both a name and an id. Refuse, because deleting the wrong object cannot be undone.
-        own = lookup.get(options.object, ensemble=options.name).concoord_info().object_id
-        raise ConfigurationError(f"Write '#{own}' for the object called {target!r}, or '#{as_id[0]}' for that id.")
+        named_id = lookup.get(options.object, ensemble=options.name).concoord_info().object_id
+        raise ConfigurationError(f"Write '#{named_id}' for the object called {target!r}, or '#{as_id[0]}' for that id.")
     deletion.delete(target, force=options.force, ensemble=options.name)
     print(f"Object {target!r} is deleted.")
     return 0

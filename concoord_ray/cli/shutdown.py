@@ -9,7 +9,7 @@ from typing import Any
 from concoord_ray.api.ensembles import ensemble
 from concoord_ray.api.names import or_default
 from concoord_ray.cli.options import add_command, existing_plan
-from concoord_ray.client.pagination import all_uses, list_all
+from concoord_ray.client.pagination import list_all, read_lock_table
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.on_ray.caller.ensemble_connection import ask
 from concoord_ray.on_ray.caller.ray_connection import connect
@@ -17,7 +17,7 @@ from concoord_ray.protocol.commands import Command, ListObjects, ListUses
 from concoord_ray.protocol.reports import decode_uses
 
 #: A short timeout for each query, because an ensemble is often stopped precisely because it is unresponsive.
-_PATIENCE_S = 5.0
+_QUERY_TIMEOUT_S = 5.0
 _SHOWN_NAMES = 10
 
 
@@ -54,11 +54,11 @@ def _describe_loss(name: str) -> str:
     """Describe what a shutdown would erase, for the confirmation prompt. Empty if no object is named or in use."""
 
     def read(command: Command) -> Any:
-        return ask(name, command, timeout_s=_PATIENCE_S)[1]
+        return ask(name, command, timeout_s=_QUERY_TIMEOUT_S)[1]
 
     try:
         names = [object_name for _, object_name in list_all(read, ListObjects())]
-        uses = all_uses(read, ListUses(limit=1), decode_uses)
+        uses = read_lock_table(read, ListUses(limit=1), decode_uses)
     except ConcoordError as error:
         return f"all of its objects, which cannot be listed now ({type(error).__name__})"
     if not (names or uses.n_used):

@@ -58,7 +58,7 @@ def _status(options: argparse.Namespace) -> int:
     def is_final(status: EnsembleStatus) -> bool:
         return meets_demands(status) or (status.is_ready and status.stays_on_head)  # No further node would be used.
 
-    def look() -> EnsembleStatus:
+    def fetch() -> EnsembleStatus:
         while time.monotonic() < until_s:
             plan = gcs.find_plan(options.name)
             if plan is not None and is_final(status := health.gather_status(plan)):
@@ -66,7 +66,7 @@ def _status(options: argparse.Namespace) -> int:
             time.sleep(_POLL_INTERVAL_S)
         return ensemble.status(options.name)
 
-    return 0 if meets_demands(show(options, look, status_as_text, status_as_plain)) else 1
+    return 0 if meets_demands(show(options, fetch, status_as_text, status_as_plain)) else 1
 
 
 def status_as_plain(status: EnsembleStatus) -> dict[str, Any]:

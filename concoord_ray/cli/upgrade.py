@@ -20,7 +20,7 @@ from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.runtime.safe_repr import text_of
 
 #: The exit code if the object has had this version before, and therefore stays at its later version.
-_KEEPS_LATER = 3
+_EXIT_LATER_VERSION = 3
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
@@ -31,7 +31,8 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         help="give an object a new version of its class",
         description="Give an object a new version of its class, while calls continue. Its state, "
         "holders and waiters stay, and suspended calls finish with the code that they began with. It is refused if it "
-        f"would break the object. Safe to repeat. The exit code is {_KEEPS_LATER} if the object keeps a later version.",
+        f"would break the object. Safe to repeat. The exit code is {_EXIT_LATER_VERSION} if the object keeps "
+        "a later version.",
     )
     parser.add_argument("object", metavar="OBJECT", help=OBJECT_HELP)
     parser.add_argument("-o", "--objectname", required=True, metavar="module.Class", help="the new class")
@@ -69,10 +70,10 @@ def _upgrade(options: argparse.Namespace) -> int:
         print(f"concoord upgrade: {warning.message}", file=sys.stderr)
     if options.dry_run:
         print(f"Nothing has changed: this was a dry run.\n{outcome}")
-        return _KEEPS_LATER if outcome.keeps_later else 0
+        return _EXIT_LATER_VERSION if outcome.keeps_later else 0
     after = outcome.concoord_info()
     verb = "stays at" if after == before else "has"
     print(f"{options.object!r} {verb} version {after.version} ({after.class_name}, {after.about.class_id.hex()[:6]}).")
     # Only a dry run's report distinguishes a repeated upgrade from an attempted downgrade.
     keeps_later = after == before and upgrade(handle, cls, classes=classes, dry_run=True).keeps_later
-    return _KEEPS_LATER if keeps_later else 0
+    return _EXIT_LATER_VERSION if keeps_later else 0

@@ -93,7 +93,7 @@ def run(options: argparse.Namespace) -> int:
     existing_plan(options.name)
     logging.getLogger("concoord_ray").setLevel(logging.ERROR)  # The page itself shows members that do not answer.
     status = partial(ensemble.status, options.name)
-    uses = partial(_uses, options.name, options.limit)
+    uses = partial(_lock_table, options.name, options.limit)
     state = PageData(options.name, status, uses, partial(find_events, options.name))
     objects = ObjectBrowser(options.name, options.limit)
     with Server(options.listen, options.port, state, objects, show_values=options.show_values) as server:
@@ -106,15 +106,15 @@ def run(options: argparse.Namespace) -> int:
     return 0
 
 
-def _uses(name: str, limit: int) -> Any:
+def _lock_table(name: str, limit: int) -> Any:
     return msgspec.to_builtins(inspection.ps(ensemble=name, limit=limit))
 
 
 class Poller:
     """Calls ``fetch`` repeatedly on a dedicated thread, but only while ``latest`` keeps being called."""
 
-    def __init__(self, look: Callable[[], Any]) -> None:
-        self._look = look
+    def __init__(self, fetch: Callable[[], Any]) -> None:
+        self._fetch = fetch
         self._is_wanted = threading.Event()
         #: The last result and its time, None before the first.
         self._seen: tuple[Any, float] | None = None
@@ -131,7 +131,7 @@ class Poller:
         while self._is_wanted.wait():
             self._is_wanted.clear()
             try:
-                self._seen = self._look(), time.monotonic()
+                self._seen = self._fetch(), time.monotonic()
                 self._error = ""
             except Exception as error:  # The page shows the error, and the next attempt may succeed.
                 self._error = str(error) or type(error).__name__
@@ -280,10 +280,10 @@ class PageHandler(BaseHTTPRequestHandler):
         note = self.server.why_no_values(self.headers.get("Host", ""))
         return {"text": self.server.objects.text_of(_id_in(query, "id"), with_values=not note), "note": note}
 
-    def _answer_query(self, look: Callable[[dict[str, str]], dict[str, Any]], query: str) -> None:
+    def _answer_query(self, fetch: Callable[[dict[str, str]], dict[str, Any]], query: str) -> None:
         """Send the result of ``fetch`` as JSON, or its error with status 404 or 503."""
         try:
-            code, result = 200, look(dict(parse_qsl(query)))
+            code, result = 200, fetch(dict(parse_qsl(query)))
         except ConcoordError as error:
             code = 404 if isinstance(error, (ConfigurationError, NoSuchObject)) else 503
             result = {"error": str(error)}

@@ -18,7 +18,7 @@ from concoord_ray.cli.inspect import report_as_text, report_on
 from concoord_ray.client.pagination import list_all
 from concoord_ray.errors import NoSuchObject
 from concoord_ray.protocol.commands import DescribeObject, ListObjects
-from concoord_ray.protocol.reports import MOST_BYTES, ListedObject, ObjectReport, decode_report
+from concoord_ray.protocol.reports import MAX_MEASURED_BYTES, ListedObject, ObjectReport, decode_report
 
 PAGE_ROWS = 20
 _HIDDEN = "hidden"
@@ -32,11 +32,11 @@ class ObjectBrowser:
         self._name = name
         self._limit = limit
         self._read = reader_of(name)
-        self._turn = threading.Lock()
+        self._lock = threading.Lock()
 
     def page(self, wanted: str, after: int) -> dict[str, Any]:
         """Return the page of objects after id ``after`` whose name or class contains ``wanted``, ignoring case."""
-        with self._turn:
+        with self._lock:
             command = ListObjects(unnamed=True, after=after, details=True, containing=wanted, folds_keys=True)
             rows = list_all(self._read, command)
             objects = (msgspec.convert(row, ListedObject) for _, row in rows)
@@ -49,7 +49,7 @@ class ObjectBrowser:
 
     def text_of(self, object_id: int, *, with_values: bool) -> str:
         """Return what ``concoord inspect`` prints for an object. Raises NoSuchObject."""
-        with self._turn:
+        with self._lock:
             report = report_on(object_id, self._name, self._limit)
         return report_as_text(report if with_values else _without_values(report))
 
@@ -66,7 +66,7 @@ class ObjectBrowser:
             "class_name": listed.class_name,
             "is_family": report.info.is_family,
             "size_bytes": report.size_bytes,
-            "least_bytes": MOST_BYTES if is_too_large else None,
+            "least_bytes": MAX_MEASURED_BYTES if is_too_large else None,
         }
 
 

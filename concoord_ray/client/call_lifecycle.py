@@ -51,17 +51,17 @@ from concoord_ray.client.pending_call import (
     AWAITS_LOSS,
     CANCELLING,
     DONE,
-    GIVES_BACK,
     NEW,
     NO_RESULT,
     PARKS,
     QUEUED,
+    RELEASES,
     SENT,
     PendingCall,
-    own_reply,
+    local_reply,
 )
-from concoord_ray.client.request_retries import Ending, Failed, Key
-from concoord_ray.client.session import SessionKeeper
+from concoord_ray.client.request_retries import CallOutcome, Failed, Key
+from concoord_ray.client.session import ClientSessions
 from concoord_ray.errors import (
     CallCancelled,
     ConcoordError,
@@ -103,10 +103,10 @@ from concoord_ray.roles.messaging.wire import Serving, ShuttingDown, WireMessage
 logger = loop_safe_logger(__name__)
 
 #: Maximum number of unnamed objects that one command reports as no longer used.
-_LET_GO_AT_ONCE = 1000
+_MAX_REFS_PER_COMMAND = 1000
 
 #: The result of ``lost()`` when this process detects the loss locally.
-_IS_LOST = own_reply(result=True)
+_IS_LOST = local_reply(result=True)
 
 #: A ``__ray_terminate__`` that has waited this long for earlier calls logs a warning.
 _EXPLAIN_AFTER_S = 10.0
@@ -144,9 +144,13 @@ class CallTracker(LeaderConnection):
         """
         super().__init__(boot, None, discovery)
         self.gateway = GatewayConnection(self.messenger, gateway)
-        self.sessions = SessionKeeper(self.requests, boot.config, description)
+        self.sessions = ClientSessions(self.requests, boot.config, description)
         self.timeouts = CallTimeouts(
-            boot.config, self.requests, run_step=self._run_step, send_own=self._send_own, give_up=self._give_up
+            boot.config,
+            self.requests,
+            run_step=self._run_step,
+            send_internal=self._send_internal,
+            abandon=self._abandon_timed_out,
         )
         self.tasks = TasksWithGrants(is_task_running)
         #: Whether the ensemble was shut down, or another ensemble has taken its name.
@@ -163,7 +167,7 @@ class CallTracker(LeaderConnection):
         self._on_stop = on_stop
         self._on_tick = on_tick
         #: The leader according to the gateway, stored until this process is connected to that replica.
-        self._gateways_news = Serving()
+        self._gateway_hint = Serving()
         #: The ``QUEUED`` calls: waiting for ObjectRefs, for earlier calls or a session, and for a retry.
         self._held_calls = HeldCalls()
         self._order = CallOrder()
@@ -185,17 +189,17 @@ class CallTracker(LeaderConnection):
         if call.deadline_s is not None:
             self.timeouts.watch_deadline(call)
         held = self._held_calls
-        if call.is_last:
-            earlier = held.follow_earlier(call, self._unfinished_calls(), self.cancel)
+        if call.is_terminate:
+            earlier = held.wait_for_earlier(call, self._unfinished_calls(), self.cancel)
             call.wait_timer = asyncio.get_running_loop().call_later(_EXPLAIN_AFTER_S, _explain_terminate, call, earlier)
         # A call that the fast path has sent precedes the calls that were held since then, so it must not wait for them.
-        if call.lacks_arguments or (held.queues and not call.may_be_sent and held.holds_back(call)):
+        if call.awaits_dependencies or (held.queues and not call.sent_by_fast_path and held.holds_back(call)):
             call.state = QUEUED
             held.add(call)
         else:
             self._start(call)
 
-    def place_mark(self, mark: Mark) -> None:
+    def enqueue_mark(self, mark: Mark) -> None:
         """Queue a pacing mark, which ends once all the calls that started before it have been applied."""
         mark.queued_at_s = time.monotonic()
         if self._order.admit(mark):
@@ -208,7 +212,7 @@ class CallTracker(LeaderConnection):
             self._finish(call)
         else:
             call.command = outcome
-            call.lacks_arguments = False
+            call.awaits_dependencies = False
             self._held_calls.completed(call)
 
     def cancel(self, call: PendingCall, error: ConcoordError | None = None, *, is_abandoned: bool = False) -> None:
@@ -218,7 +222,7 @@ class CallTracker(LeaderConnection):
         caller was interrupted before starting it. ``is_abandoned`` means that the client, not the user, has cancelled.
         """
         entry = call.entry
-        if call.flags & GIVES_BACK:
+        if call.flags & RELEASES:
             self.begin(call)
             return
         if entry is None or call.readonly or entry.session != self.session_id:
@@ -227,23 +231,23 @@ class CallTracker(LeaderConnection):
             self._leave_state(call)
             call.state = CANCELLING
             self._cancelling[entry.session, entry.seq] = call
-            self._send_own(Cancel(entry.seq, is_abandoned=is_abandoned), entry.session)
+            self._send_internal(Cancel(entry.seq, is_abandoned=is_abandoned), entry.session)
             self._order.remove(call)  # Only after sending the ``Cancel``, so that later calls wait for that instead.
         # Wake the caller last, or its next call could take effect before this one.
         call.fail(error or CallCancelled(_NOT_SENT if entry is None else _MAY_HAVE_RUN))
 
     def interrupt(self, call: PendingCall) -> None:
         """End a condition's wait early. Its caller continues to wait until it has reacquired the lock."""
-        if call.ending is not None:
+        if call.outcome is not None:
             return
         if call.entry is None:  # The lock was not released yet.
             self.cancel(call)
         else:
-            self._send_own(Cancel(call.entry.seq, timed_out=True, regains_lock=True), call.entry.session)
+            self._send_internal(Cancel(call.entry.seq, timed_out=True, regains_lock=True), call.entry.session)
 
     def drop(self, call: PendingCall) -> None:
         """Cancel a call whose ObjectRef was dropped, unless the call has ended: its result may have been read."""
-        if call.ending is None:
+        if call.outcome is None:
             call.end(NO_RESULT)  # Ray would print an error that nobody reads.
             self.cancel(call)
 
@@ -254,10 +258,10 @@ class CallTracker(LeaderConnection):
         """
         # Cancel each held ``__ray_terminate__``. Closing the session fails the calls that it waits for, but their
         # methods continue to run, and must not be cut short by the deletion.
-        for last in [call for call in self._held_calls if call.is_last]:
-            self.cancel(last, self.closed_error(may_have_run=False))
-            if last.about is not None and last.about.name is not None:
-                logger.warning(_NOT_TERMINATED, last.about.name)
+        for terminate in [call for call in self._held_calls if call.is_terminate]:
+            self.cancel(terminate, self.closed_error(may_have_run=False))
+            if terminate.about is not None and terminate.about.name is not None:
+                logger.warning(_NOT_TERMINATED, terminate.about.name)
         if self._has_queued or (self.session_id and self.requests.leader is not None):
             # The leader forwards printed output that no reply carries only after it has received a ``KeepAlive``.
             if self.sessions.current is not None:
@@ -282,18 +286,18 @@ class CallTracker(LeaderConnection):
 
     def await_arguments(self, call: PendingCall) -> None:
         """Mark a call that is about to begin as waiting for ``ObjectRef`` arguments, which ``complete`` supplies."""
-        call.lacks_arguments = True
+        call.awaits_dependencies = True
         self._held_calls.expect(call)
 
     def is_held_back(self, call: PendingCall) -> bool:
         """Return whether a new call has to wait for ``ObjectRef``s: its own, or those of an earlier call."""
-        return call.lacks_arguments or call.is_last or self._held_calls.will_hold_back(call)
+        return call.awaits_dependencies or call.is_terminate or self._held_calls.will_hold_back(call)
 
-    def may_pass(self, call: PendingCall) -> bool:
+    def may_bypass_loop(self, call: PendingCall) -> bool:
         """Return whether a new call may use the fast path, because it would overtake no call on the loop."""
         if self._held_calls.queues and self._held_calls.holds_back(call):  # Check first: held calls move to ``_order``.
             return False
-        return self._order.is_clear and not call.is_last
+        return self._order.is_clear and not call.is_terminate
 
     def is_handing_over(self) -> bool:
         """Return whether calls wait for a hand-over to another cluster that is making progress."""
@@ -330,9 +334,9 @@ class CallTracker(LeaderConnection):
         """
         if reply.output:
             self.show_output(reply.output)
-        if call.ending is None:
+        if call.outcome is None:
             self.answer_count += 1
-        if call.flags & PARKS and call.ending is None:
+        if call.flags & PARKS and call.outcome is None:
             call.state = ANSWERED
             self._answered[call] = None
         else:
@@ -342,28 +346,28 @@ class CallTracker(LeaderConnection):
     @property
     def last_used(self) -> str:
         """The id of the last ensemble whose state this process has seen; empty if it has seen none."""
-        if self._loss.former_ensemble:
-            return self._loss.former_ensemble
+        if self._loss.previous_ensemble:
+            return self._loss.previous_ensemble
         return "" if self.sessions.last_id == OWN else self.messenger.boot.ensemble
 
     @property
     def left_session(self) -> int:
         """The session whose grants this process would lose without notice, if its ensemble stopped now; or ``OWN``."""
         current = self.sessions.id_with_grants
-        return current if self._loss.former_session == OWN else self._loss.former_session
+        return current if self._loss.previous_session == OWN else self._loss.previous_session
 
-    def inherit_loss(self, former: str, left_session: int = OWN) -> None:
+    def inherit_loss(self, previous: str, left_session: int = OWN) -> None:
         """Make the next method call report what this process has lost since it used the ensemble ``previous``.
 
         There is a loss after a recovery, and after a restart if the previous client's ``left_session`` held a grant.
         """
-        self._loss.expect(former, left_session, ensemble=self.messenger.boot.ensemble)
+        self._loss.expect(previous, left_session, ensemble=self.messenger.boot.ensemble)
 
-    def closed_error(self, *, may_have_run: bool, gives_back: bool = False) -> ConcoordError:
+    def closed_error(self, *, may_have_run: bool, is_release: bool = False) -> ConcoordError:
         """Return the error for a call that has not ended when this client is closed."""
         name = self.messenger.boot.name
         if self.is_recovered:
-            return replaced_ensemble_error(name, may_have_run=may_have_run, gives_back=gives_back)
+            return replaced_ensemble_error(name, may_have_run=may_have_run, is_release=is_release)
         return closed_client_error(name, is_gone=self.is_gone, may_have_run=may_have_run)
 
     # Sending.
@@ -401,12 +405,12 @@ class CallTracker(LeaderConnection):
             self._sent[entry.session, entry.seq] = call
             self._order.sent(call)
             message = Read(entry) if call.readonly else Request(entry)
-            persists = call.flags & GIVES_BACK != 0
+            persists = call.flags & RELEASES != 0
             follows = call.readonly and call.is_pipelined and self._order.has_writes
             self.requests.submit(
                 message,
                 time.monotonic(),
-                was_sent=call.may_be_sent,
+                was_sent=call.sent_by_fast_path,
                 command=command,
                 persists=persists,
                 follows=follows,
@@ -414,31 +418,31 @@ class CallTracker(LeaderConnection):
             return True
         if self._loss.is_for(call):
             boot = self.messenger.boot
-            self._start(self._loss.ask_and_tell(call, name=boot.name, ensemble=boot.ensemble))
+            self._start(self._loss.query_and_report(call, name=boot.name, ensemble=boot.ensemble))
         elif call.session or self.sessions.must_report_expiry:
             call.state = DONE
             self.sessions.expiry_reported()
             call.fail(unsent_expiry_error(call))
         elif call.state is not DONE:  # It is ``DONE`` if ``assign_seq`` could not encode it.
             call.state = QUEUED
-            self._order.put_back(call)
+            self._order.requeue(call)
             return False
         self._order.remove(call)
         return True
 
     @override
-    def perform(self) -> None:
+    def flush(self) -> None:
         """Send queued messages and process outcomes, and then send the calls that those outcomes have unblocked."""
-        super().perform()
+        super().flush()
         while (self._held_calls.changed or self._order.has_unsent) and self._send_ready():
-            super().perform()
+            super().flush()
 
     def _send_ready(self) -> bool:
         """Send the held and queued calls that are no longer blocked. Return whether that left work for ``flush``."""
-        for call in self._held_calls.take_free():
+        for call in self._held_calls.pop_ready():
             self.tasks.watch_again(call.caller)  # The Ray task may have ended while there was no session to notify.
             self._start(call)
-        while (ready := self._order.take_next()) is not None:
+        while (ready := self._order.pop_ready()) is not None:
             if type(ready) is Mark:
                 self._finish(ready)
                 ready.end(NO_RESULT)
@@ -447,18 +451,18 @@ class CallTracker(LeaderConnection):
                     self.open_session()
                 break
         self._send_barrier(is_late=False)
-        return bool(self.requests.outbox or self.requests.endings)
+        return bool(self.requests.outbox or self.requests.outcomes)
 
     def _send_barrier(self, *, is_late: bool) -> None:
         """If a read waits for a possibly parked write, send a no-op whose reply proves that the write was applied."""
         if self._order.needs_barrier(is_late=is_late):
-            self._send_own(EndWait(0), self.session_id)  # No call has seq 0, so this is a no-op.
+            self._send_internal(EndWait(0), self.session_id)  # No call has seq 0, so this is a no-op.
 
-    def _send_own(self, command: Command, session: int | None) -> PendingCall | None:
+    def _send_internal(self, command: Command, session: int | None) -> PendingCall | None:
         """Send a command that no caller waits for, such as ``Cancel``. Return None instead if ``session`` has ended."""
         if session is None or session != self.session_id:
             return None
-        call = _own_call(command, session)
+        call = _internal_call(command, session)
         self._order.admit_ahead(call)
         self._send(call)
         return call
@@ -466,41 +470,41 @@ class CallTracker(LeaderConnection):
     # Replies, refusals and failures.
 
     @override
-    def ended(self, ending: Ending) -> None:
+    def ended(self, outcome: CallOutcome) -> None:
         """Dispatch a request's reply or failure to its call, or to the session if it was a session request.
 
         A read is requeued if it ran out of order, or has to go through the log. The reply to a ``Cancel`` also finishes
         the call that was cancelled.
         """
-        call = self._sent.pop((ending.session, ending.seq), None)
+        call = self._sent.pop((outcome.session, outcome.seq), None)
         if call is None:
-            if self.sessions.current is not None and self.sessions.current.is_opened_by(ending):
-                self._opening_ended(ending)
-            elif isinstance(ending, Reply) and is_refused_as(ending, SessionExpired):
-                self.sessions.expired(ending, reaches_caller=False)  # The reply to a plain ``Acknowledge``.
-        elif not isinstance(ending, Reply):
-            self._failed(call, ending)
-        elif call.readonly and type(call.command) is Call and is_refused_as(ending, ProtocolViolation):
+            if self.sessions.current is not None and self.sessions.current.is_opened_by(outcome):
+                self._opening_ended(outcome)
+            elif isinstance(outcome, Reply) and is_refused_as(outcome, SessionExpired):
+                self.sessions.expired(outcome, reaches_caller=False)  # The reply to a plain ``Acknowledge``.
+        elif not isinstance(outcome, Reply):
+            self._on_failed(call, outcome)
+        elif call.readonly and type(call.command) is Call and is_refused_as(outcome, ProtocolViolation):
             call.send_through_log()  # The read has to store something, or an upgrade has changed its method.
-            self._send_again(call)
-        elif call.readonly and call.is_pipelined and (self._order.is_early(call) or _is_out_of_order(ending)):
+            self._requeue(call)
+        elif call.readonly and call.is_pipelined and (self._order.is_early(call) or _is_out_of_order(outcome)):
             call.was_early = True
-            self._send_again(call)
+            self._requeue(call)
         else:
-            if ending.outcome is REFUSED:
-                self._was_refused(call, ending)
+            if outcome.outcome is REFUSED:
+                self._on_refused(call, outcome)
             else:
-                self._was_executed(call, ending)
+                self._on_executed(call, outcome)
             # Only now may the cancelled call be acknowledged: the log has revoked its grant.
             if type(call.command) is Cancel and not call.command.timed_out:
-                self._finish(self._cancelling.pop((ending.session, call.command.seq)))
+                self._finish(self._cancelling.pop((outcome.session, call.command.seq)))
 
-    def _was_executed(self, call: PendingCall, reply: Reply) -> None:
+    def _on_executed(self, call: PendingCall, reply: Reply) -> None:
         """End an executed call with its result or exception, and unblock the calls that were ordered after it."""
         if not self._order.is_clear:
             # A read, a fast-path request and a sessionless ``Keep`` name no predecessor, so their replies do not prove
             # that earlier writes have been applied.
-            if call.readonly or call.may_be_sent or not reply.session:
+            if call.readonly or call.sent_by_fast_path or not reply.session:
                 self._order.remove(call)
             else:
                 self._order.executed(call)
@@ -508,13 +512,13 @@ class CallTracker(LeaderConnection):
             self.sessions.lease_confirmed(call.command.ttl_ns / 1e9)
         self.answered(call, reply)
 
-    def _failed(self, call: PendingCall, failure: Failed) -> None:
+    def _on_failed(self, call: PendingCall, failure: Failed) -> None:
         """Fail a call whose request got no reply, and cancel it if it may have been sent.
 
         A release that was sendable stays in flight: only its caller gets an error.
         """
         was_not_sent = isinstance(failure.error, (FrameTooLarge, OtherVersion))
-        if not call.flags & GIVES_BACK:
+        if not call.flags & RELEASES:
             if was_not_sent:
                 self._end_unexecuted(call, failure.error)
             else:
@@ -526,7 +530,7 @@ class CallTracker(LeaderConnection):
             self._sent[failure.session, failure.seq] = call  # The request sender keeps trying.
             call.fail(self.timeouts.late_release_error())
 
-    def _was_refused(self, call: PendingCall, reply: Reply) -> None:
+    def _on_refused(self, call: PendingCall, reply: Reply) -> None:
         """Handle the ensemble's refusal of a call: retry the call if that is safe and may succeed, or else end it.
 
         A call is retried after a temporary overload, and in a new session if its session expired without holding a
@@ -535,16 +539,16 @@ class CallTracker(LeaderConnection):
         if reply.output:
             self.show_output(reply.output)
         if is_refused_as(reply, SessionExpired):
-            held_nothing = self.sessions.expired(reply, reaches_caller=call.ending is None)
+            held_nothing = self.sessions.expired(reply, reaches_caller=call.outcome is None)
             if held_nothing and not call.session and not self.timeouts.has_timed_out(call):
-                self._send_again(call)
+                self._requeue(call)
                 return
             call.fail(expiry_error(call, decode_refusal(reply.payload).message))
         elif is_refused_as(reply, Overloaded) and self._may_retry_later(call):
             self._finish(call)
             call.state = QUEUED
             call.entry = None
-            call.may_be_sent = False
+            call.sent_by_fast_path = False
             self._overloaded[call] = None
             return
         elif call.flags & AWAITS_LOSS and is_refused_as(reply, NoSuchObject):
@@ -552,7 +556,7 @@ class CallTracker(LeaderConnection):
         # These two refusals replace a result, so the method may have run, and ``cancel`` must revoke its grant. Later
         # requests that name this call as their predecessor also need the ``Cancel``.
         may_be_granted = is_refused_as(reply, ResultTooLarge) or is_refused_as(reply, OutcomeUnknown)
-        if (may_be_granted or self.requests.is_in_chain(reply.session, reply.seq)) and not call.flags & GIVES_BACK:
+        if (may_be_granted or self.requests.is_in_chain(reply.session, reply.seq)) and not call.flags & RELEASES:
             call.end(reply)
             self.cancel(call)
         else:
@@ -569,13 +573,13 @@ class CallTracker(LeaderConnection):
         call.retry_until_s = call.retry_until_s or time.monotonic() + self._config.quorum_timeout_s
         return time.monotonic() < call.retry_until_s
 
-    def _send_again(self, call: PendingCall) -> None:
+    def _requeue(self, call: PendingCall) -> None:
         """Requeue a call that has had no effect, ahead of the calls that were made after it. It will get a new seq."""
         call.state = QUEUED
         call.entry = None
-        call.may_be_sent = False
+        call.sent_by_fast_path = False
         call.queued_at_s = time.monotonic()
-        self._order.put_back(call)
+        self._order.requeue(call)
 
     def _renumber_reads(self) -> None:
         """Assign new seqs to the unanswered pipelined reads, so that late replies from a previous leader are ignored.
@@ -584,7 +588,7 @@ class CallTracker(LeaderConnection):
         """
         for read in self._order.sent_reads():
             self._leave_state(read)
-            self._send_again(read)
+            self._requeue(read)
 
     # The end of a call.
 
@@ -614,11 +618,11 @@ class CallTracker(LeaderConnection):
             if call.state is NEW or call.state is QUEUED:  # The fast path built the entry, but may not have sent it.
                 self.requests.save_acks(entry)
 
-    def acknowledge_taken(self, run_finalizers: Callable[[], None]) -> None:
+    def acknowledge_received(self, run_finalizers: Callable[[], None]) -> None:
         """Acknowledge the replies that their callers have received."""
-        taken = [call for call in self._answered.copy() if call.is_taken]
+        received = [call for call in self._answered.copy() if call.is_received]
         run_finalizers()  # Finalizers may cancel some of these calls.
-        for call in taken:
+        for call in received:
             if call.state is ANSWERED:
                 del self._answered[call]
                 self._acknowledge(call)
@@ -645,12 +649,12 @@ class CallTracker(LeaderConnection):
             if self.is_gone and call.flags & AWAITS_LOSS:
                 call.end(_IS_LOST)
             may_have_run = call.may_have_run(self.requests)
-            call.fail(error or self.closed_error(may_have_run=may_have_run, gives_back=bool(call.flags & GIVES_BACK)))
+            call.fail(error or self.closed_error(may_have_run=may_have_run, is_release=bool(call.flags & RELEASES)))
             self._leave_state(call)
             self._order.remove(call)
             call.state = DONE
 
-    def _give_up(self, call: PendingCall) -> None:
+    def _abandon_timed_out(self, call: PendingCall) -> None:
         """Fail a call that has timed out. Cancel it if it may have run."""
         may_have_run = call.may_have_run(self.requests)
         error = self.timeouts.timeout_error(may_have_run=may_have_run, waits_for_refs=call in self._held_calls)
@@ -662,11 +666,11 @@ class CallTracker(LeaderConnection):
     def _run_step(self, step: Callable[[], None]) -> None:
         """Run a timer's callback, and send what it has queued. If the callback raises, ``broken`` stops the client."""
 
-        def step_and_perform() -> None:
+        def step_and_flush() -> None:
             step()
-            self.perform()
+            self.flush()
 
-        self.messenger.fail_stop.step(step_and_perform)
+        self.messenger.fail_stop.step(step_and_flush)
 
     # The session.
 
@@ -695,25 +699,25 @@ class CallTracker(LeaderConnection):
             call.command = command
             self.begin(call)
         elif self.sessions.current is not None:
-            call = PendingCall(command, flags=GIVES_BACK)
-            call.ending = NO_RESULT  # Nobody waits for it.
+            call = PendingCall(command, flags=RELEASES)
+            call.outcome = NO_RESULT  # Nobody waits for it.
             self.begin(call)
 
     @override
     def connected(self, member: Member) -> None:
         """Use a newly connected replica at once, since waiting for it to announce its role would cost a round trip."""
         super().connected(member)
-        news = self._gateways_news
-        if member == news.leader and news.leading is not None:
-            self._gateways_news = Serving()  # Use the hint only once, and only if no replica has claimed to lead.
-            self.receive(member, [news.leading] if self.leader is None else [])
+        hint = self._gateway_hint
+        if member == hint.leader and hint.leading is not None:
+            self._gateway_hint = Serving()  # Use the hint only once, and only if no replica has claimed to lead.
+            self.receive(member, [hint.leading] if self.leader is None else [])
         elif member.role is Role.REPLICA:
             self._open_early(member)
 
-    def _opening_ended(self, ending: Ending) -> None:
+    def _opening_ended(self, outcome: CallOutcome) -> None:
         """Handle the outcome of ``OpenSession``: fail the queued calls on an error, or else set up the new session."""
         try:
-            session_id = unpack(ending)
+            session_id = unpack(outcome)
         except ConcoordError as error:  # No leader, or too many sessions.
             self.sessions.refused(error)
             self._fail_queued([*self._order.unsent(), *self._overloaded], error)
@@ -721,15 +725,15 @@ class CallTracker(LeaderConnection):
         last_id = self.sessions.last_id
         self.sessions.opened(session_id)
         if last_id != OWN:  # Transfer this process's references to unnamed objects to the new session.
-            self._send_own(Keep(OWN, Keeping.GOES_ON, last_session=last_id), session_id)
+            self._send_internal(Keep(OWN, Keeping.GOES_ON, last_session=last_id), session_id)
         elif self._loss.is_possible:
-            self._send(self._loss.ask_about_former_session(session_id))
+            self._send(self._loss.query_previous_session(session_id))
         self.gateway.watch(session_id)
 
     def _fail_queued(self, queued: list[PendingCall], error: ConcoordError) -> None:
         """Fail calls that have not been sent. A release stays queued, and only its caller gets an error."""
         for call in queued:
-            if call.flags & GIVES_BACK:
+            if call.flags & RELEASES:
                 call.fail(self.timeouts.late_release_error())
             else:
                 self.cancel(call, error)
@@ -771,17 +775,17 @@ class CallTracker(LeaderConnection):
     @override
     def tick(self, now_s: float) -> None:
         """Run the periodic work: acknowledgements, timeouts, ended tasks, retries, keepalives and gateway updates."""
-        self.acknowledge_taken(self._on_tick)
+        self.acknowledge_received(self._on_tick)
         self.timeouts.tick(now_s)
         self._end_tasks()
-        self._let_go_of_unused()
+        self._drop_unused_refs()
         if now_s >= self._retry_at_s:
             self._retry_at_s = now_s + self._config.retransmit_interval_s
             self._retry_queued(now_s)
         if (session := self.sessions.current) is not None:
             session.tick(now_s, self._limits)
             if session.may_be_lost(now_s):
-                self._answer_awaited_losses()
+                self._resolve_lost_calls()
         self.gateway.tick(now_s, is_busy=self.is_busy)
         super().tick(now_s)
 
@@ -796,17 +800,17 @@ class CallTracker(LeaderConnection):
             session_id = self.session_id
             if session_id is not None:
                 self.tasks.forget(task)
-                self._start(_own_call(EndTask(task), session_id))
+                self._start(_internal_call(EndTask(task), session_id))
             elif not self._has_queued:  # Otherwise a call of the task may yet acquire something in the next session.
                 self.tasks.forget(task)
 
-    def _let_go_of_unused(self) -> None:
+    def _drop_unused_refs(self) -> None:
         while self.unused:
-            handle_refs = tuple(self.unused[:_LET_GO_AT_ONCE])
-            del self.unused[:_LET_GO_AT_ONCE]
-            self._start(PendingCall(Keep(OWN, Keeping.LETS_GO, handle_refs), flags=GIVES_BACK))
+            handle_refs = tuple(self.unused[:_MAX_REFS_PER_COMMAND])
+            del self.unused[:_MAX_REFS_PER_COMMAND]
+            self._start(PendingCall(Keep(OWN, Keeping.LETS_GO, handle_refs), flags=RELEASES))
 
-    def _answer_awaited_losses(self) -> None:
+    def _resolve_lost_calls(self) -> None:
         """Make pending ``lost()`` calls return True: the lease may have expired while the ensemble is unreachable."""
         awaiting = [call for call in self._sent.values() if call.flags & AWAITS_LOSS]
         for call in awaiting:
@@ -825,11 +829,11 @@ class CallTracker(LeaderConnection):
                 self.gone(message.following)
             elif type(message) is Serving:
                 self.gateway.served_by(source)
-                self._gateways_news = Serving() if message.leader in self._replicas.values() else message
+                self._gateway_hint = Serving() if message.leader in self._replicas.values() else message
                 self._open_early(source)
             elif type(message) is Reply:  # The gateway has opened the session.
                 self.requests.answered(message, time.monotonic())
-                self.perform()
+                self.flush()
 
     @override
     def disconnected(self, member: Member) -> None:
@@ -843,9 +847,9 @@ class CallTracker(LeaderConnection):
         self.gateway.dial()
 
     @override
-    def kept(self, message: Kept) -> None:
+    def lease_renewed(self, message: Kept) -> None:
         if self.sessions.current is not None:
-            self.sessions.current.kept(message)
+            self.sessions.current.on_renewed(message)
 
     @override
     def handing_over(self, as_of_s: float, now_s: float) -> None:
@@ -861,19 +865,19 @@ class CallTracker(LeaderConnection):
         self.abandon(OutcomeUnknown(f"This process's client of the ensemble had an internal error: {error!r}."))
 
 
-def _explain_terminate(last: PendingCall, earlier: set[PendingCall]) -> None:
+def _explain_terminate(terminate: PendingCall, earlier: set[PendingCall]) -> None:
     """Log the methods for which a ``__ray_terminate__`` is still waiting, if there are any."""
     methods = sorted({f"{call.command.method}()" for call in earlier if type(call.command) is Call})
-    if methods and (info := last.about) is not None:
+    if methods and (info := terminate.about) is not None:
         name = f"#{info.object_id}" if info.name is None else repr(info.name)
         logger.warning(_STILL_WAITING, info.class_name, name, _EXPLAIN_AFTER_S, ", ".join(methods))
 
 
-def _own_call(command: Command, session: int) -> PendingCall:
+def _internal_call(command: Command, session: int) -> PendingCall:
     """Return a call that no caller waits for. It is retried until it is answered, but only in this session."""
-    call = PendingCall(command, flags=GIVES_BACK)
+    call = PendingCall(command, flags=RELEASES)
     call.session = session
-    call.ending = NO_RESULT
+    call.outcome = NO_RESULT
     return call
 
 

@@ -28,7 +28,7 @@ from __future__ import annotations
 import heapq
 from collections import OrderedDict
 
-from concoord_ray.client.pending_call import GIVES_BACK, MAY_SAVE, PARKS, PendingCall
+from concoord_ray.client.pending_call import MAY_SAVE, PARKS, RELEASES, PendingCall
 from concoord_ray.protocol.commands import Call, MethodFlag
 
 #: A set of calls in order. Unlike a dict, it finds its first item quickly after many were removed from the front.
@@ -45,13 +45,13 @@ class CallOrder:
         self._last_made = 0
         self._last_sent = 0
         #: The calls that wait to be sent in order, by position.
-        self._line: dict[int, PendingCall] = {}
+        self._queue: dict[int, PendingCall] = {}
         #: A heap of those positions, with lazy deletion.
-        self._places: list[int] = []
+        self._positions: list[int] = []
         #: The pipelined reads of built-in classes that were queued after the last queued pipelined write.
-        self._last_reads: _Calls = OrderedDict()
+        self._trailing_reads: _Calls = OrderedDict()
         #: The unsent reads whose callers block. No call has to follow them, so they wait outside ``_queue``.
-        self._beside: _Calls = OrderedDict()
+        self._blocking_reads: _Calls = OrderedDict()
         #: The pipelined calls that were sent.
         self._reads: _Calls = OrderedDict()
         self._writes: _Calls = OrderedDict()
@@ -59,7 +59,7 @@ class CallOrder:
     @property
     def has_unsent(self) -> bool:
         """Whether any call waits to be sent."""
-        return bool(self._line or self._beside)
+        return bool(self._queue or self._blocking_reads)
 
     @property
     def has_writes(self) -> bool:
@@ -68,7 +68,7 @@ class CallOrder:
 
     def unsent(self) -> list[PendingCall]:
         """Return the calls that wait to be sent."""
-        return [*self._line.values(), *self._beside]
+        return [*self._queue.values(), *self._blocking_reads]
 
     def sent_reads(self) -> list[PendingCall]:
         """Return the pipelined reads that were sent and are not answered."""
@@ -76,60 +76,60 @@ class CallOrder:
 
     def reads_before_writes(self) -> list[PendingCall]:
         """Return the pipelined reads, sent or not, if any write waits to be sent."""
-        if all(call.readonly for call in self._line.values()):
+        if all(call.readonly for call in self._queue.values()):
             return []
-        return [*self._reads, *(call for call in self._line.values() if call.readonly)]
+        return [*self._reads, *(call for call in self._queue.values() if call.readonly)]
 
     def admit(self, call: PendingCall) -> bool:
         """Assign a new call its position. Return True if it may be sent now; otherwise queue it for ``pop_ready``."""
-        self._last_made = call.place = self._last_made + 1
+        self._last_made = call.position = self._last_made + 1
         if self.is_clear:
             return True
         # The fast path has sent the call already. No call was outstanding then, so it has overtaken nothing.
-        if call.may_be_sent:
+        if call.sent_by_fast_path:
             return True
         if call.readonly and not call.is_pipelined:
-            self._beside[call] = None
+            self._blocking_reads[call] = None
             return False
-        if not self._line and self._may_send(call):
+        if not self._queue and self._may_send(call):
             return True
-        self._join_line(call)
+        self._enqueue(call)
         if call.readonly:
-            if _is_shipped(call):
-                self._last_reads[call] = None
-        elif call.is_pipelined and not call.flags & GIVES_BACK:  # Releases are too rare to be worth logging reads for.
-            while self._last_reads:  # Route these reads through the log, so that this write need not await them.
-                read, _ = self._last_reads.popitem()
+            if _is_builtin(call):
+                self._trailing_reads[call] = None
+        elif call.is_pipelined and not call.flags & RELEASES:  # Releases are too rare to be worth logging reads for.
+            while self._trailing_reads:  # Route these reads through the log, so that this write need not await them.
+                read, _ = self._trailing_reads.popitem()
                 read.send_through_log()
         return False
 
     def admit_ahead(self, call: PendingCall) -> None:
         """Assign a position to an internal command that bypasses the queue, such as ``Cancel``."""
-        call.place = self._last_sent
+        call.position = self._last_sent
 
-    def put_back(self, call: PendingCall) -> None:
+    def requeue(self, call: PendingCall) -> None:
         """Requeue a call at its original position, because it could not be sent, or had no effect and is retried."""
         if call.readonly and not call.is_pipelined:
-            self._beside[call] = None
-            self._beside.move_to_end(call, last=False)
+            self._blocking_reads[call] = None
+            self._blocking_reads.move_to_end(call, last=False)
         else:
-            self._join_line(call)
+            self._enqueue(call)
         self.is_clear = False
         self._reads.pop(call, None)
         self._writes.pop(call, None)
 
-    def take_next(self) -> PendingCall | None:
+    def pop_ready(self) -> PendingCall | None:
         """Dequeue a call that may be sent now, or return None. Pass the call to ``sent``, ``requeue`` or ``remove``."""
-        first = self._first_in_line()
-        if self._beside:
-            read = _first(self._beside)
+        first = self._head()
+        if self._blocking_reads:
+            read = _first(self._blocking_reads)
             if not self._has_call_before(read, first):
-                del self._beside[read]
+                del self._blocking_reads[read]
                 return read
         if first is None or not self._may_send(first):
             return None
-        del self._line[first.place]
-        self._last_reads.pop(first, None)
+        del self._queue[first.position]
+        self._trailing_reads.pop(first, None)
         return first
 
     def sent(self, call: PendingCall) -> None:
@@ -137,18 +137,18 @@ class CallOrder:
         if call.is_pipelined:
             self.is_clear = False
             (self._reads if call.readonly else self._writes)[call] = None
-            self._last_sent = call.place
+            self._last_sent = call.position
         elif not self.is_clear:
             if not call.readonly:
-                self._last_sent = call.place
-            self._note_if_clear()
+                self._last_sent = call.position
+            self._update_is_clear()
 
     def is_early(self, read: PendingCall) -> bool:
         """Return whether a pipelined read has got its reply while an earlier call has not."""
         if read not in self._reads:
             return False
-        first = self._first_in_line()
-        return _first(self._reads) is not read or (first is not None and first.place < read.place)
+        first = self._head()
+        return _first(self._reads) is not read or (first is not None and first.position < read.position)
 
     def executed(self, write: PendingCall) -> None:
         """Record that a write was applied, which implies that all the writes sent before it were applied too."""
@@ -158,18 +158,18 @@ class CallOrder:
             while removed is not write:
                 removed, _ = writes.popitem(last=False)
         else:
-            while writes and _first(writes).place < write.place:
+            while writes and _first(writes).position < write.position:
                 writes.popitem(last=False)
         if not writes:
-            self._note_if_clear()
+            self._update_is_clear()
 
     def remove(self, call: PendingCall) -> None:
         """Stop tracking a call that has ended."""
-        if self._line.get(call.place) is call:
-            del self._line[call.place]
-        for calls in (self._last_reads, self._beside, self._reads, self._writes):
+        if self._queue.get(call.position) is call:
+            del self._queue[call.position]
+        for calls in (self._trailing_reads, self._blocking_reads, self._reads, self._writes):
             calls.pop(call, None)
-        self._note_if_clear()
+        self._update_is_clear()
 
     def needs_barrier(self, *, is_late: bool) -> bool:
         """Return whether unsent calls wait for a write that may be parked, and so may not be answered for a long time.
@@ -181,13 +181,13 @@ class CallOrder:
         if not self._writes or not self.has_unsent:
             return False
         flags = next(reversed(self._writes)).flags
-        return bool(flags & PARKS) or (is_late and bool(flags & MethodFlag.LIMITED or not flags & GIVES_BACK))
+        return bool(flags & PARKS) or (is_late and bool(flags & MethodFlag.LIMITED or not flags & RELEASES))
 
-    def _has_call_before(self, read: PendingCall, first_in_line: PendingCall | None) -> bool:
+    def _has_call_before(self, read: PendingCall, head: PendingCall | None) -> bool:
         """Return whether a call that was made before this read is still queued or in flight."""
-        if first_in_line is not None and first_in_line.place < read.place:
+        if head is not None and head.position < read.position:
             return True
-        return any(sent and _first(sent).place < read.place for sent in (self._reads, self._writes))
+        return any(sent and _first(sent).position < read.position for sent in (self._reads, self._writes))
 
     def _may_send(self, call: PendingCall) -> bool:
         """Return whether ``call`` can be sent now without overtaking the pipelined calls in flight."""
@@ -199,26 +199,26 @@ class CallOrder:
             if not self._writes:
                 return True
             # Send only one read optimistically: if it is too early, any reads behind it would be wasted.
-            return not self._reads and not _is_shipped(call)
+            return not self._reads and not _is_builtin(call)
         if self._reads:
             return False
         # A requeued call waits for later writes that are in flight, so that ``_writes`` stays sorted.
-        return not self._writes or next(reversed(self._writes)).place <= call.place
+        return not self._writes or next(reversed(self._writes)).position <= call.position
 
-    def _join_line(self, call: PendingCall) -> None:
-        self._line[call.place] = call
-        heapq.heappush(self._places, call.place)
+    def _enqueue(self, call: PendingCall) -> None:
+        self._queue[call.position] = call
+        heapq.heappush(self._positions, call.position)
 
-    def _first_in_line(self) -> PendingCall | None:
-        while self._places and self._places[0] not in self._line:
-            heapq.heappop(self._places)
-        return self._line[self._places[0]] if self._places else None
+    def _head(self) -> PendingCall | None:
+        while self._positions and self._positions[0] not in self._queue:
+            heapq.heappop(self._positions)
+        return self._queue[self._positions[0]] if self._positions else None
 
-    def _note_if_clear(self) -> None:
-        self.is_clear = not (self._writes or self._reads or self._line or self._beside)
+    def _update_is_clear(self) -> None:
+        self.is_clear = not (self._writes or self._reads or self._queue or self._blocking_reads)
 
 
-def _is_shipped(call: PendingCall) -> bool:
+def _is_builtin(call: PendingCall) -> bool:
     """Return whether a call is to a method of a built-in class. Only user-defined methods have a help text."""
     return call.about is not None and type(call.command) is Call and call.command.method not in call.about.about.help
 

@@ -17,7 +17,7 @@ from concoord_ray.protocol.callers import CallSite
 _BETWEEN = (__file__.rsplit(os.sep, 2)[0] + os.sep, contextlib.__file__)
 _ENTERING = ("__enter__", "__aenter__")
 #: A site is stored in the log and in the state, so each of its strings is truncated to this many final characters.
-_MOST_CHARACTERS = 200
+_MAX_CHARACTERS = 200
 #: The instruction with which ``await`` begins.
 _GET_AWAITABLE = bytes([opcode.opmap["GET_AWAITABLE"]])
 #: From Python 3.11 on, a call instruction is followed by an inline cache of zeros, shorter than this.
@@ -59,7 +59,7 @@ def warn_if_awaited(method: str, result: object) -> None:
         warnings.warn(text, RuntimeWarning, stacklevel=3)
 
 
-def own_site() -> CallSite:
+def current_site() -> CallSite:
     """Return the site of the line that has called into this package, for a command that does not wait."""
     return call_site(calling_line(), "", "", is_blocked=False, has_timeout=False)
 
@@ -69,7 +69,7 @@ def call_site(line: SourceLine, task: str, actor: str, *, is_blocked: bool, has_
     """Return a ``CallSite`` that can always be encoded, even if a file's name is not valid UTF-8."""
     file, number, function, in_block = line
     file, function, task, actor = (
-        text[-_MOST_CHARACTERS:].encode(errors="backslashreplace").decode() for text in (file, function, task, actor)
+        text[-_MAX_CHARACTERS:].encode(errors="backslashreplace").decode() for text in (file, function, task, actor)
     )
     return CallSite(
         file=file,

@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from concoord_ray.client.pending_call import DONE, GIVES_BACK, NEW, PendingCall
+from concoord_ray.client.pending_call import DONE, NEW, RELEASES, PendingCall
 from concoord_ray.client.request_retries import RequestSender
 from concoord_ray.config import Config
 from concoord_ray.errors import CallTimeout, ConcoordError, OutcomeUnknown
@@ -30,13 +30,13 @@ from concoord_ray.protocol.commands import Cancel, Command, EndWait
 
 #: The fraction of ``cancel_timeout_s`` after which a timed-out call is abandoned. The remainder allows for late timers,
 #: and for waking the caller.
-_GIVE_UP_AT = 0.9
+_ABANDON_AT = 0.9
 #: A call that is unanswered after its method's timeout is abandoned after this many checks, which are spread over that
 #: fraction of ``cancel_timeout_s``. Counting checks instead of seconds excludes any time in which this process is
 #: paused, or another thread holds the GIL.
 _WAIT_CHECKS = 5
 #: The limit on ``EndWait`` commands in flight. A burst of timeouts fires late by design, and must not flood the log.
-_MOST_END_WAITS = 500
+_MAX_END_WAITS = 500
 
 _UNCONFIRMED = (
     "The call timed out, and the ensemble did not confirm its cancellation within cancel_timeout_s: it may have been "
@@ -55,8 +55,8 @@ class CallTimeouts:
         requests: RequestSender,
         *,
         run_step: Callable[[Callable[[], None]], None],
-        send_own: Callable[[Command, int], PendingCall | None],
-        give_up: Callable[[PendingCall], None],
+        send_internal: Callable[[Command, int], PendingCall | None],
+        abandon: Callable[[PendingCall], None],
     ) -> None:
         """The three functions are those of the ``CallTracker``.
 
@@ -66,16 +66,16 @@ class CallTimeouts:
         self._config = config
         self._requests = requests
         self._run_step = run_step
-        self._send_own = send_own
-        self._give_up = give_up
+        self._send_internal = send_internal
+        self._abandon = abandon
         #: ``SENT`` calls that have timed out, the earliest first, each with the time at which it is abandoned if the
         #: log has not confirmed its cancellation.
         self._timed_out: dict[PendingCall, float] = {}
         #: No overdue call is abandoned before this time, so that the first leader after a hand-over can answer it.
-        self._patient_until_s = 0.0
-        self._check_interval_s = _GIVE_UP_AT * config.cancel_timeout_s / _WAIT_CHECKS
+        self._grace_until_s = 0.0
+        self._check_interval_s = _ABANDON_AT * config.cancel_timeout_s / _WAIT_CHECKS
         #: The latest ``EndWait`` commands, the oldest first.
-        self._end_waits: deque[PendingCall] = deque(maxlen=_MOST_END_WAITS)
+        self._end_waits: deque[PendingCall] = deque(maxlen=_MAX_END_WAITS)
 
     # The caller's timeout.
 
@@ -92,22 +92,22 @@ class CallTimeouts:
         result or with CallTimeout. Otherwise fail the call at once. A release is never cancelled: its caller gets
         OutcomeUnknown, and the release is still retried.
         """
-        if call.ending is not None:
+        if call.outcome is not None:
             return
         entry = call.entry
         if call.state is NEW:  # The calling thread may still send it, so let it time out once the loop has begun it.
             call.deadline_s = time.monotonic()
-        elif call.flags & GIVES_BACK and time.monotonic() < self._patient_until_s:
-            call.deadline_s = self._patient_until_s
+        elif call.flags & RELEASES and time.monotonic() < self._grace_until_s:
+            call.deadline_s = self._grace_until_s
             call.timer = None
             self.watch_deadline(call)
-        elif call.flags & GIVES_BACK:
+        elif call.flags & RELEASES:
             call.fail(self.late_release_error())
         elif entry is not None and call.may_have_run(self._requests):
-            self._timed_out[call] = time.monotonic() + _GIVE_UP_AT * self._config.cancel_timeout_s
-            self._send_own(Cancel(entry.seq, timed_out=True), entry.session)
+            self._timed_out[call] = time.monotonic() + _ABANDON_AT * self._config.cancel_timeout_s
+            self._send_internal(Cancel(entry.seq, timed_out=True), entry.session)
         else:
-            self._give_up(call)
+            self._abandon(call)
 
     def has_timed_out(self, call: PendingCall) -> bool:
         """Return whether ``time_out`` has sent a ``Cancel`` for a call. A retry under a new seq would evade that."""
@@ -116,13 +116,13 @@ class CallTimeouts:
     def tick(self, now_s: float) -> None:
         """Abandon the calls whose cancellation the log has not confirmed in time."""
         if self._requests.leadership.is_handing_over(now_s):
-            self._patient_until_s = now_s + self._config.cancel_timeout_s
+            self._grace_until_s = now_s + self._config.cancel_timeout_s
         for call, until_s in list(self._timed_out.items()):
-            if max(until_s, self._patient_until_s) > now_s:
+            if max(until_s, self._grace_until_s) > now_s:
                 return
             del self._timed_out[call]
-            if call.ending is None:
-                self._give_up(call)
+            if call.outcome is None:
+                self._abandon(call)
 
     # A method's timeout argument.
 
@@ -131,7 +131,7 @@ class CallTimeouts:
         self._check_later(call, wait_s + self._check_interval_s, checks=0, end_wait=None)
 
     def _check_later(self, call: PendingCall, after_s: float, checks: int, end_wait: PendingCall | None) -> None:
-        if call.ending is None:
+        if call.outcome is None:
             call.wait_timer = self._call_later(after_s, partial(self._check_wait, call, checks + 1, end_wait))
 
     def _check_wait(self, call: PendingCall, checks: int, end_wait: PendingCall | None) -> None:
@@ -145,20 +145,20 @@ class CallTimeouts:
         requests = self._requests
         entry = (end_wait or call).entry
         since_s = time.monotonic() - self._check_interval_s
-        lacks_room = end_wait is None and self._has_too_many_end_waits()
+        is_throttled = end_wait is None and self._has_too_many_end_waits()
         # Reset the count while the ensemble is slow but not stuck. A call whose ``EndWait`` is throttled is part of a
         # burst of timeouts, and any reply shows that the leader is working through that burst.
         is_making_progress = (
             requests.leadership.is_handing_over(time.monotonic())
-            or (lacks_room and requests.replied_at_s >= since_s)
+            or (is_throttled and requests.replied_at_s >= since_s)
             or (entry is not None and requests.is_catching_up(entry.seq, since_s))
         )
         if is_making_progress:
             checks = 1
         elif checks == _WAIT_CHECKS:
-            self._give_up(call)
-        elif end_wait is None and entry is not None and not lacks_room:
-            end_wait = self._send_own(EndWait(entry.seq), entry.session)
+            self._abandon(call)
+        elif end_wait is None and entry is not None and not is_throttled:
+            end_wait = self._send_internal(EndWait(entry.seq), entry.session)
             if end_wait is not None:
                 self._end_waits.append(end_wait)
         self._check_later(call, self._check_interval_s, checks, end_wait)
@@ -179,8 +179,8 @@ class CallTimeouts:
             cause = "It waited for an ObjectRef among its arguments, or those of an earlier call to the same object."
         elif requests.leader is None:
             cause = str(requests.leadership.absence())
-        elif requests.in_the_way:
-            cause = f"It waited behind {requests.in_the_way}: an ensemble executes one call at a time."
+        elif requests.slow_method:
+            cause = f"It waited behind {requests.slow_method}: an ensemble executes one call at a time."
         else:
             cause = "concoord.status() shows the leader and what it is executing."
         return OutcomeUnknown(f"{_UNCONFIRMED} {cause}") if may_have_run else CallTimeout(f"{_NO_EFFECT} {cause}")

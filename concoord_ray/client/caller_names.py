@@ -26,13 +26,13 @@ _serials = itertools.count(1)
 _tasks: WeakKeyDictionary[asyncio.Task[object], int] = WeakKeyDictionary()
 
 
-class Bell(Protocol):
+class WakeSignal(Protocol):
     """A signal for which a Ray task can wait without occupying its CPU."""
 
     def wait(self, timeout_s: float | None) -> None:
         """Block until ``fire`` is called, or until ``timeout_s`` has elapsed."""
 
-    def ring(self) -> None:
+    def fire(self) -> None:
         """End the wait. Any thread may call this, and it does not block."""
 
 
@@ -51,7 +51,7 @@ class RayTasks(Protocol):
     def is_running(self, name: str) -> bool:
         """Return whether the Ray task called ``name`` is running. Any thread may call this."""
 
-    def new_bell(self) -> Bell | None:
+    def new_wake_signal(self) -> WakeSignal | None:
         """Return a ``WakeSignal`` for the calling thread, or None if that thread cannot release its task's CPU."""
 
 

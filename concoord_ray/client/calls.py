@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any
 
 from concoord_ray import errors
-from concoord_ray.client.request_retries import Ending
+from concoord_ray.client.request_retries import CallOutcome
 from concoord_ray.errors import ConcoordError
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
@@ -47,19 +47,19 @@ make_handle: MakeHandle = _description
 #: Overrides ``make_handle`` for the result of a proxy's call.
 make_for_proxy: ContextVar[MakeHandle] = ContextVar("make_for_proxy")
 #: ``caller.handle`` fills this: for some errors, a subclass that is also the error which Ray raises in that case.
-like_rays: dict[type[ConcoordError], type[ConcoordError]] = {}
+ray_equivalents: dict[type[ConcoordError], type[ConcoordError]] = {}
 
 
-def unpack(ending: Ending) -> Any:
+def unpack(call_outcome: CallOutcome) -> Any:
     """Return the call's result. Raises the method's exception, or the error that says why there is no result."""
-    if not isinstance(ending, Reply):
-        kind = like_rays.get(type(ending.error))
-        raise ending.error if kind is None else kind(str(ending.error))
-    if ending.outcome is PLAIN:
-        return decode_plain(ending.payload)
-    if ending.outcome == Outcome.VALUE:
-        return _unpickled(ending.payload, make_for_proxy.get(make_handle))
-    raise error_of(ending.outcome, ending.payload, make_handle)
+    if not isinstance(call_outcome, Reply):
+        kind = ray_equivalents.get(type(call_outcome.error))
+        raise call_outcome.error if kind is None else kind(str(call_outcome.error))
+    if call_outcome.outcome is PLAIN:
+        return decode_plain(call_outcome.payload)
+    if call_outcome.outcome == Outcome.VALUE:
+        return _unpickled(call_outcome.payload, make_for_proxy.get(make_handle))
+    raise error_of(call_outcome.outcome, call_outcome.payload, make_handle)
 
 
 def _unpickled(payload: bytes, handles: MakeHandle) -> Any:
@@ -76,42 +76,46 @@ def error_of(outcome: Outcome, payload: bytes, handles: MakeHandle) -> BaseExcep
 
         error = decode_exception(payload, handles)
         if type(error) is errors.NoSuchObject:  # The method has propagated the deletion of an object that it called.
-            passed_on = like_rays.get(errors.NoSuchObject, errors.NoSuchObject)(str(error))
+            passed_on = ray_equivalents.get(errors.NoSuchObject, errors.NoSuchObject)(str(error))
             passed_on.__cause__ = error.__cause__
             return passed_on
         return error
     refusal = decode_refusal(payload)
     kind = errors.error_called(refusal.error)
-    return like_rays.get(kind, kind)(refusal.message)
+    return ray_equivalents.get(kind, kind)(refusal.message)
 
 
-def is_result(ending: Ending | None) -> bool:
+def is_result(call_outcome: CallOutcome | None) -> bool:
     """Return whether a call has ended with a result, and not with an error."""
-    return isinstance(ending, Reply) and ending.outcome in (PLAIN, Outcome.VALUE)
+    return isinstance(call_outcome, Reply) and call_outcome.outcome in (PLAIN, Outcome.VALUE)
 
 
-def is_refused_as(ending: Ending, error: type[errors.ConcoordError]) -> bool:
+def is_refused_as(call_outcome: CallOutcome, error: type[errors.ConcoordError]) -> bool:
     """Return whether the ensemble refused the call with exactly this error."""
     return (
-        isinstance(ending, Reply)
-        and ending.outcome is REFUSED
-        and decode_refusal(ending.payload).error == error.__name__
+        isinstance(call_outcome, Reply)
+        and call_outcome.outcome is REFUSED
+        and decode_refusal(call_outcome.payload).error == error.__name__
     )
 
 
-def portable(ending: Ending) -> Result:
+def portable(call_outcome: CallOutcome) -> Result:
     """Return how a call ended, in a form that any process can decode."""
-    if not isinstance(ending, Reply):
-        ending = Reply(0, 0, REFUSED, encode_message(Refusal(type(ending.error).__qualname__, str(ending.error))))
-    return Result(ending.outcome, ending.payload, b"" if ending.outcome is PLAIN else pickle.dumps(make_handle))
+    if not isinstance(call_outcome, Reply):
+        call_outcome = Reply(
+            0, 0, REFUSED, encode_message(Refusal(type(call_outcome.error).__qualname__, str(call_outcome.error)))
+        )
+    return Result(
+        call_outcome.outcome, call_outcome.payload, b"" if call_outcome.outcome is PLAIN else pickle.dumps(make_handle)
+    )
 
 
-def has_handles(ending: Ending) -> bool:
+def has_handles(call_outcome: CallOutcome) -> bool:
     """Return whether a result or an exception may contain replicated objects or refs, without decoding it."""
     return (
-        isinstance(ending, Reply)
-        and ending.outcome is not PLAIN
-        and (mentions_objects(ending.payload) or mentions_refs(ending.payload))
+        isinstance(call_outcome, Reply)
+        and call_outcome.outcome is not PLAIN
+        and (mentions_objects(call_outcome.payload) or mentions_refs(call_outcome.payload))
     )
 
 

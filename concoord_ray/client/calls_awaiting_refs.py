@@ -16,8 +16,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Iterator
 
 from concoord_ray.client.calls import is_refused_as
-from concoord_ray.client.pending_call import GIVES_BACK, PARKS, PendingCall
-from concoord_ray.client.request_retries import Ending, Failed
+from concoord_ray.client.pending_call import PARKS, RELEASES, PendingCall
+from concoord_ray.client.request_retries import CallOutcome, Failed
 from concoord_ray.errors import OutcomeUnknown, SessionExpired
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo, WatchLoop
@@ -56,7 +56,7 @@ class HeldCalls:
         #: The calls that will be held but have not reached the loop yet, with the keys of their queues.
         self._expected: dict[PendingCall, Hashable] = {}
         #: The keys of the queues that contain a ``__ray_terminate__``.
-        self._ending: set[Hashable] = set()
+        self._terminating: set[Hashable] = set()
 
     def __iter__(self) -> Iterator[PendingCall]:
         return iter(self._key_of)
@@ -67,37 +67,37 @@ class HeldCalls:
     def holds_back(self, call: PendingCall) -> bool:
         """Return whether a new call has to wait behind a held call. Any thread may ask."""
         key = _queue_key(call)
-        return key in self.queues and not (key in self._ending and _passes_last_call(call))
+        return key in self.queues and not (key in self._terminating and _overtakes_terminate(call))
 
-    def follow_earlier(
-        self, last: PendingCall, unfinished: Iterable[PendingCall], cancel: Callable[..., None]
+    def wait_for_earlier(
+        self, terminate: PendingCall, unfinished: Iterable[PendingCall], cancel: Callable[..., None]
     ) -> set[PendingCall]:
         """Make a ``__ray_terminate__`` depend on its caller's earlier calls to the object that are held or may block.
 
         Return the live set of those calls, from which each is removed when it ends. If one ends with an unknown
         outcome, its method may still be running, so the deletion is cancelled.
         """
-        key = _queue_key(last)
+        key = _queue_key(terminate)
         # Only pipelined calls count: an unfinished blocking call must belong to another thread or task.
         waiting = (call for call in unfinished if call.is_pipelined and (call.flags & PARKS or call in self))
-        earlier = {call for call in waiting if call.ending is None and _queue_key(call) == key}
-        last.lacks_arguments = bool(earlier)
+        earlier = {call for call in waiting if call.outcome is None and _queue_key(call) == key}
+        terminate.awaits_dependencies = bool(earlier)
 
         def ended(call: PendingCall) -> None:
             earlier.remove(call)
-            last.lacks_arguments = bool(earlier)
-            self.completed(last)
-            if _may_go_on(call.ending):
-                cancel(last, OutcomeUnknown(_NOT_DELETED))
+            terminate.awaits_dependencies = bool(earlier)
+            self.completed(terminate)
+            if _may_still_run(call.outcome):
+                cancel(terminate, OutcomeUnknown(_NOT_DELETED))
 
         for call in earlier:
-            call.followers += (ended,)
+            call.end_listeners += (ended,)
         return earlier
 
     def expect(self, call: PendingCall) -> None:
         """Register a call with unready arguments before the loop can ``add`` it. Any thread may call this."""
         key = _queue_key(call)
-        if key is not None and not _may_be_passed(call):
+        if key is not None and not _may_be_overtaken(call):
             self._expected[call] = key
 
     def will_hold_back(self, call: PendingCall) -> bool:
@@ -109,10 +109,10 @@ class HeldCalls:
     def add(self, call: PendingCall) -> None:
         """Hold a call that awaits dependencies, or that must wait behind such a call."""
         key = _queue_key(call)
-        if key is None or (key not in self.queues and _may_be_passed(call)):
+        if key is None or (key not in self.queues and _may_be_overtaken(call)):
             key = call  # A private queue, which no later call joins.
-        if call.is_last:
-            self._ending.add(key)
+        if call.is_terminate:
+            self._terminating.add(key)
         self._key_of[call] = key
         self.queues.setdefault(key, OrderedDict())[call] = None
         self._expected.pop(call, None)
@@ -128,15 +128,15 @@ class HeldCalls:
         key = self._key_of.pop(call, None)
         if key is None:
             return
-        if call.is_last:
-            self._ending.discard(key)
+        if call.is_terminate:
+            self._terminating.discard(key)
         del self.queues[key][call]
         if self.queues[key]:
             self.changed.append(key)
         else:
             del self.queues[key]
 
-    def take_free(self) -> Iterator[PendingCall]:
+    def pop_ready(self) -> Iterator[PendingCall]:
         """Yield the calls that need not be held any longer, in order.
 
         Each call leaves its queue only after the consumer has processed it. Otherwise another thread could find the
@@ -145,31 +145,31 @@ class HeldCalls:
         while self.changed:
             queue = self.queues.get(self.changed.pop())
             call = next(iter(queue)) if queue else None
-            if call is not None and not call.lacks_arguments:
+            if call is not None and not call.awaits_dependencies:
                 yield call
                 self.remove(call)
 
 
-def _may_be_passed(call: PendingCall) -> bool:
+def _may_be_overtaken(call: PendingCall) -> bool:
     """Return whether later calls may overtake a held call. After a blocking call, they come from other callers."""
     return not call.is_pipelined or call.about is None or allows_out_of_order(call.about)
 
 
-def _may_go_on(ending: Ending | None) -> bool:
+def _may_still_run(outcome: CallOutcome | None) -> bool:
     """Return whether a call's method may still be running despite this outcome, as after an outage or an expiry."""
-    if isinstance(ending, Failed):
-        return isinstance(ending.error, (OutcomeUnknown, SessionExpired))
-    return ending is not None and is_refused_as(ending, OutcomeUnknown)
+    if isinstance(outcome, Failed):
+        return isinstance(outcome.error, (OutcomeUnknown, SessionExpired))
+    return outcome is not None and is_refused_as(outcome, OutcomeUnknown)
 
 
-def _passes_last_call(call: PendingCall) -> bool:
+def _overtakes_terminate(call: PendingCall) -> bool:
     """Return whether a call is a read, or a command such as ``delete``, which must not wait for an endless method."""
     return call.readonly if type(call.command) is Call else not call.is_pipelined
 
 
 def _queue_key(call: PendingCall) -> Hashable:
     """Return the key of a call's queue. Return None for a release, and for a command that is for no object."""
-    if call.about is None or call.flags & GIVES_BACK:
+    if call.about is None or call.flags & RELEASES:
         return None
     # Queue per Ray task: tasks share a worker only by chance, and the next task may be the one that produces the ref.
     _, _, ray_task = call.caller.partition(IN_TASK)

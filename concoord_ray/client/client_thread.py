@@ -35,12 +35,12 @@ from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.caller_names import is_resident
 from concoord_ray.client.calls import is_result
 from concoord_ray.client.fast_path import FastPath, in_background
-from concoord_ray.client.in_flight_limit import CoroutineLine, Window
+from concoord_ray.client.in_flight_limit import AdmissionQueue, Window
 from concoord_ray.client.pacing import Mark, Pacer
-from concoord_ray.client.pending_call import GIVES_BACK, NO_RESULT, PARKS, REGAINS_LOCK, PendingCall
+from concoord_ray.client.pending_call import NO_RESULT, PARKS, REGAINS_LOCK, RELEASES, PendingCall
 from concoord_ray.client.printed_text_display import Printer
 from concoord_ray.client.request_retries import Failed
-from concoord_ray.client.sleep_and_wake import KEEP_CPU_S, PausingTimeout, Sleeper
+from concoord_ray.client.sleep_and_wake import HOLD_CPU_S, PausingTimeout, Sleeper
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, QuorumLost
 from concoord_ray.interpreter.thread_pool import ThreadPool
 from concoord_ray.paxos.messages import View
@@ -62,7 +62,7 @@ _SUPERVISE_INTERVAL_S = 0.5
 #: Interval of checks whether the session is open, and whether the last refs have resolved.
 _POLL_S = 0.005
 #: A warning is logged if a blocking call stalls a running event loop for this long.
-_LOOP_HELD_UP_S = 0.5
+_LOOP_BLOCKED_S = 0.5
 #: In a burst, the caller lets the client's thread send after this many calls. The leader can then work on these calls
 #: while the caller makes more.
 _BURST_CALLS = 128
@@ -75,7 +75,7 @@ _IN_FINALIZER = (
 _warned: set[tuple[str, int]] = set()
 
 
-def _warn_of_loop(called: ObjectInfo | None) -> None:
+def _warn_blocked_loop(called: ObjectInfo | None) -> None:
     """Warn, once for each line of user code, about a call that blocks an event loop."""
     if called is not None and called.about.module == MAP_MODULE:  # ``durable_map`` is meant to block, and has no aio.
         return
@@ -160,13 +160,13 @@ class Client:
             on_stop=self._stop,
             on_tick=self._tick,
         )
-        line = CoroutineLine()
+        admission_queue = AdmissionQueue()
         #: The limits on calls in flight, by ``flags & PARKS``.
         self.windows = {
-            flag: Window(boot.config, line, self.tracker.is_handing_over, is_for_parking=bool(flag))
+            flag: Window(boot.config, admission_queue, self.tracker.is_handing_over, is_for_parking=bool(flag))
             for flag in (0, PARKS)
         }
-        self.pacer = Pacer(self._place_mark)
+        self.pacer = Pacer(self._enqueue_mark)
         self.tracker.show_output = self._show_output
         self._printer = Printer()
         self._fast_path = FastPath(self.tracker, self.on_loop)
@@ -265,31 +265,31 @@ class Client:
             self._run_call(call)
         finally:
             if span is not None:
-                span.end(call.ending)
+                span.end(call.outcome)
 
-    def attempt(self, call: PendingCall, wait_s: float) -> bool:
+    def try_fast_path(self, call: PendingCall, wait_s: float) -> bool:
         """Try a new call on the fast path, and return whether it has ended. If not, it still has to ``begin``."""
-        if not self._inbox and self.tracker.may_pass(call):  # Else it could overtake an earlier call.
+        if not self._inbox and self.tracker.may_bypass_loop(call):  # Else it could overtake an earlier call.
             self._fast_path.attempt(call, wait_s)
-        return call.ending is not None
+        return call.outcome is not None
 
     def _run_call(self, call: PendingCall) -> None:
         """Block until a call has ended: try the fast path, then hand the call to the loop and wait."""
-        if not self._inbox and self.tracker.may_pass(call):  # This is ``try_fast_path``, inlined for speed.
+        if not self._inbox and self.tracker.may_bypass_loop(call):  # This is ``try_fast_path``, inlined for speed.
             self._fast_path.attempt(call)
-            if call.ending is not None:
+            if call.outcome is not None:
                 return
         self.begin(call)
         if self.is_on_loop:  # A finalizer has made this call. If it waited, the loop could never send it.
-            is_release = call.flags & GIVES_BACK
+            is_release = call.flags & RELEASES
             call.end(NO_RESULT if is_release else Failed(0, 0, OutcomeUnknown(_IN_FINALIZER)))
             self.cancel(call)
         elif call.flags & PARKS and asyncio._get_running_loop() is not None:
-            has_ended = call.wait(_LOOP_HELD_UP_S)
+            has_ended = call.wait(_LOOP_BLOCKED_S)
             if not has_ended:
-                _warn_of_loop(call.about)
+                _warn_blocked_loop(call.about)
         call.wait()
-        if type(call.ending) is Reply and call.ending.output and not self.is_on_loop:
+        if type(call.outcome) is Reply and call.outcome.output and not self.is_on_loop:
             self._printer.flush()  # Print the method's output before anything that the caller prints next.
 
     def run_briefly(self, call: PendingCall, wait_s: float) -> bool:
@@ -298,13 +298,13 @@ class Client:
         This never blocks a running event loop. Nor does it wait while an earlier pipelined call is outstanding, so only
         the first call of a burst waits.
         """
-        would_overtake = (self._inbox and self._has_called) or not self.tracker.may_pass(call)
+        would_overtake = (self._inbox and self._has_called) or not self.tracker.may_bypass_loop(call)
         if would_overtake or asyncio._get_running_loop():
             self.begin(call)
             return False
         until_s = time.monotonic() + wait_s
-        self._fast_path.attempt(call, wait_s if is_resident() else min(wait_s, KEEP_CPU_S))
-        if call.ending is not None:
+        self._fast_path.attempt(call, wait_s if is_resident() else min(wait_s, HOLD_CPU_S))
+        if call.outcome is not None:
             return True
         self.begin(call)
         return call.wait(max(0.0, until_s - time.monotonic()))
@@ -376,8 +376,8 @@ class Client:
             while not ended.done():
                 with contextlib.suppress(asyncio.CancelledError):
                     await asyncio.shield(ended)
-            wait.needs_no_cancel = wait.is_taken = True
-            was_notified = is_result(wait.ending) and wait.result()
+            wait.needs_no_cancel = wait.is_received = True
+            was_notified = is_result(wait.outcome) and wait.result()
             if was_notified:  # This caller will not act on the notification, so pass it to the next waiter.
                 notify = replace(cast("Call", wait.command), method="notify", args=b"")
                 self.begin(PendingCall(notify, is_blocked=False, about=wait.about))
@@ -408,12 +408,12 @@ class Client:
         """Return whether calls can end while this thread waits for them."""
         return not self.is_on_loop
 
-    def _place_mark(self) -> Mark | None:
+    def _enqueue_mark(self) -> Mark | None:
         """Queue a pacing mark behind the calls that have begun. Return None instead if there is nothing to wait for."""
         mark = Mark()
-        if self.is_on_loop or (not self._inbox and self.tracker.may_pass(mark)):
+        if self.is_on_loop or (not self._inbox and self.tracker.may_bypass_loop(mark)):
             return None
-        self.on_loop(self.tracker.place_mark, mark)
+        self.on_loop(self.tracker.enqueue_mark, mark)
         return mark
 
     # The session.
@@ -432,14 +432,14 @@ class Client:
         tracker = self.tracker
         sessions = tracker.sessions
         sleeper = Sleeper()
-        patience = PausingTimeout(timeout_s, self.tracker.is_handing_over)
+        timeout = PausingTimeout(timeout_s, self.tracker.is_handing_over)
         while tracker.session_id is None:
             self.check_open()
             if isinstance(sessions.refusal, ConfigurationError):
                 refusal = sessions.refusal
                 sessions.refusal = None  # The next wait asks again.
                 raise refusal
-            if patience.is_over():
+            if timeout.is_over():
                 if isinstance(sessions.refusal, Overloaded):
                     raise sessions.refusal
                 slow = "Its leader does not answer: concoord.status() shows what it is executing. Retry later."
@@ -511,9 +511,9 @@ class Client:
         return finalizer
 
     def _drain(self) -> None:
-        self.tracker.messenger.fail_stop.step(self._take_steps)  # If a step raises, all waiting calls fail.
+        self.tracker.messenger.fail_stop.step(self._run_inbox)  # If a step raises, all waiting calls fail.
 
-    def _take_steps(self) -> None:
+    def _run_inbox(self) -> None:
         """Run the steps in ``_inbox``, then send what they have queued and report the calls that have ended."""
         # Clear the flag first, so that a step that is queued from now on wakes the loop again.
         self._is_drain_scheduled = False
@@ -523,7 +523,7 @@ class Client:
             step, arguments = inbox[0]
             step(*arguments)
             inbox.popleft()
-        self.tracker.perform()
+        self.tracker.flush()
 
     def _tick(self) -> None:
         """Run the finalizers that are due.
@@ -533,13 +533,15 @@ class Client:
         """
         self._fast_path.tick()
         due = [self._due.popleft() for _ in range(len(self._due))]
-        self._take_steps()
+        self._run_inbox()
         for finalizer in due:
             self.finalizers.discard(finalizer)
             finalizer.step()
 
     def _fail_closed(self, call: PendingCall) -> None:
-        call.fail(self.tracker.closed_error(may_have_run=call.may_be_sent, gives_back=bool(call.flags & GIVES_BACK)))
+        call.fail(
+            self.tracker.closed_error(may_have_run=call.sent_by_fast_path, is_release=bool(call.flags & RELEASES))
+        )
 
     def _fail_inbox(self) -> None:
         """Fail the calls that are still queued for the client's event loop after that loop has ended."""

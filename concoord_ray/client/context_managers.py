@@ -33,7 +33,7 @@ from concoord_ray.client.caller_names import current_owner
 from concoord_ray.client.calls import unpack
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.current_grant import BlockContext
-from concoord_ray.client.pending_call import AWAITS_LOSS, GIVES_BACK, NO_RESULT, PARKS, PendingCall
+from concoord_ray.client.pending_call import AWAITS_LOSS, NO_RESULT, PARKS, RELEASES, PendingCall
 from concoord_ray.errors import (
     LOST_BY,
     CallTimeout,
@@ -153,7 +153,7 @@ class _BlockState:
         self.context.leave()
         if not self.acquire.needs_no_cancel:
             client.tracker.cancel(self.release or self.acquire)
-        self.acquire.is_taken = True
+        self.acquire.is_received = True
 
 
 class _LastLookup(threading.local):
@@ -222,7 +222,7 @@ class ContextManager:
         error = exception[1] if len(exception) > 1 else None
         client, block, release = self._prepare_exit(block, error)
         try:
-            if release.ending is None:
+            if release.outcome is None:
                 client.run(release)
         except BaseException:
             client.cancel(release)
@@ -234,7 +234,7 @@ class ContextManager:
         error = exception[1] if len(exception) > 1 else None
         client, block, release = self._prepare_exit(block, error)
         ended = None
-        if release.ending is None:
+        if release.outcome is None:
             ended = release.awaitable()
             client.begin(release)
         return self._await_end(ended, block, release, error)
@@ -261,8 +261,8 @@ class ContextManager:
         client = taking.client
         window = client.windows[PARKS]
         try:
-            if window.is_full or window.line.callers:
-                await window.turn(block.acquire.caller, is_small=True)
+            if window.is_full or window.admission_queue.callers:
+                await window.wait_async(block.acquire.caller, is_small=True)
             window.enter(block.acquire)
             ended = block.acquire.awaitable()
             client.begin(block.acquire)
@@ -300,10 +300,10 @@ class ContextManager:
 
         Raises CallTimeout if nothing was granted.
         """
-        ending = block.acquire.ending
-        assert ending is not None
+        outcome = block.acquire.outcome
+        assert outcome is not None
         try:
-            grant = unpack(ending)
+            grant = unpack(outcome)
         except Exception:
             # Do not cancel the delivery of a work item that cannot be unpickled here, so that the attempt counts as
             # failed. Cancelling would return the item to the front of its queue, to fail again forever.
@@ -312,16 +312,16 @@ class ContextManager:
         if not block_calls.is_grant(taking.calls, grant):
             block.acquire.needs_no_cancel = True  # Nothing was granted.
             raise block_calls.not_entered(self, taking.kwargs)
-        release = PendingCall(taking.release(block.context.id, grant, _INTERRUPTED), flags=GIVES_BACK)
+        release = PendingCall(taking.release(block.context.id, grant, _INTERRUPTED), flags=RELEASES)
         release.about = block.acquire.about
-        release.session = ending.session  # In a later session it could release another caller's grant.
+        release.session = outcome.session  # In a later session it could release another caller's grant.
         if not taking.calls.leave:  # The grant is consumed, as with a rate limiter, so the block needs no release.
             release.end(NO_RESULT)
             block.acquire.needs_no_cancel = True
         block.release = release
         block.grant = grant
         block.release_each = taking.release_each
-        block.acquire.is_taken = True
+        block.acquire.is_received = True
         if not block.is_bare:
             block.context.enter()
             if not block.is_watched:
@@ -386,14 +386,17 @@ class ContextManager:
                 raise LOST_BY[OutcomeUnknown](f"{self!r} may have been lost during its block. {late}") from None
             logger.warning("%r was not yet released when its with block ended: %s", self, late)
         except Exception as error:
-            release_rest = None if block.release_each is None else partial(block.release_each, block.grant)
+            release_remaining = None if block.release_each is None else partial(block.release_each, block.grant)
             _raise_if_lost(
-                error, block.context.id, f"{self!r} was no longer held at the end of its block: {error}", release_rest
+                error,
+                block.context.id,
+                f"{self!r} was no longer held at the end of its block: {error}",
+                release_remaining,
             )
             raise
 
 
-def _raise_if_lost(error: Exception, grant: BlockId, text: str, release_rest: Callable[[], None] | None) -> None:
+def _raise_if_lost(error: Exception, grant: BlockId, text: str, release_remaining: Callable[[], None] | None) -> None:
     """Raise GrantLost if a call's error shows that its grant has ended.
 
     For a grant over several objects, ``release_remaining`` releases the remaining objects if one was deleted.
@@ -401,9 +404,9 @@ def _raise_if_lost(error: Exception, grant: BlockId, text: str, release_rest: Ca
     if isinstance(error, SessionExpired) and not grant.is_detached:
         raise LOST_BY[SessionExpired](text) from None
     is_deleted = isinstance(error, NoSuchObject) and not isinstance(error, GrantLost)
-    if is_deleted and (error.__cause__ is None or release_rest is not None):
-        if release_rest is not None:
-            release_rest()
+    if is_deleted and (error.__cause__ is None or release_remaining is not None):
+        if release_remaining is not None:
+            release_remaining()
         raise LOST_BY[NoSuchObject](text) from None
     if type(error) is RuntimeError and "is_not_held" in vars(error):
         raise GrantLost(text) from None
@@ -557,7 +560,7 @@ class GrantValue(Acquisition):
     acquire = _with_aio(_acquire, _acquire_async)
     extend = _with_aio(_call, _call_async, "extend", 0)
     lost = _with_aio(_call, _call_async, "lost", PARKS | AWAITS_LOSS)
-    release = _with_aio(_call, _call_async, "release", GIVES_BACK)
+    release = _with_aio(_call, _call_async, "release", RELEASES)
 
     @contextlib.contextmanager
     def _command_for(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[tuple[Taking, Call]]:
@@ -573,13 +576,13 @@ class GrantValue(Acquisition):
         if self._is_released and not self._id.is_detached:
             raise GrantLost(f"This grant of {self!r} was released already.")
         is_release = method == "release"
-        release_rest = None
+        release_remaining = None
         if is_release and (args or kwargs):
             raise TypeError("release() of a grant takes no arguments: it releases all of the grant")
         try:
             taking = self._taking()
             if taking.release_each is not None:
-                release_rest = partial(taking.release_each, self._result) if is_release else lambda: None
+                release_remaining = partial(taking.release_each, self._result) if is_release else lambda: None
             if is_release:
                 command = taking.release(self._id, self._result, None)
             else:
@@ -589,7 +592,7 @@ class GrantValue(Acquisition):
             yield taking, self._name_grant_in(self._id, taking.client, command, is_release=is_release)
             self._is_released |= is_release
         except Exception as error:
-            _raise_if_lost(error, self._id, f"{self!r} is no longer held: {error}", release_rest)
+            _raise_if_lost(error, self._id, f"{self!r} is no longer held: {error}", release_remaining)
             raise
 
     def _name_grant_in(self, grant: BlockId, client: Client, command: Call, *, is_release: bool) -> Call:

@@ -23,7 +23,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from concoord_ray.client.client_thread import Client
-from concoord_ray.client.pending_call import TAKES
+from concoord_ray.client.pending_call import ACQUIRES
 from concoord_ray.protocol.callers import IN_TASK, NO_JOB, BlockId
 from concoord_ray.protocol.commands import ObjectInfo
 
@@ -38,7 +38,7 @@ class _KnownJob(NamedTuple):
 
 
 #: Ended blocks accumulate in a chain of tasks. Only this many of the innermost are retained.
-_MOST_ENDED = 64
+_MAX_ENDED_BLOCKS = 64
 
 #: The numbers of blocks and jobs. They start at the current time, because a recovered ensemble may reuse a session id.
 _numbers = itertools.count(time.time_ns() // 1000)
@@ -69,9 +69,9 @@ class BlockContext:
     def enter(self) -> None:
         """Make the running code, and the tasks that it starts from now on, belong to this block."""
         outer = _blocks.get()
-        if len(outer) > _MOST_ENDED:
-            still_open = (block for block in outer[:-_MOST_ENDED] if block.id.is_open)
-            outer = (*still_open, *outer[-_MOST_ENDED:])
+        if len(outer) > _MAX_ENDED_BLOCKS:
+            still_open = (block for block in outer[:-_MAX_ENDED_BLOCKS] if block.id.is_open)
+            outer = (*still_open, *outer[-_MAX_ENDED_BLOCKS:])
         _blocks.set((*outer, self))
 
     def leave(self) -> None:
@@ -100,7 +100,7 @@ def origin_of(client: Client, info: ObjectInfo, caller: str, flags: int) -> Bloc
     is in no such block and has had no job.
     """
     key = _key(client, info)
-    job = job_of(caller, is_acquire=flags & TAKES != 0)
+    job = job_of(caller, is_acquire=flags & ACQUIRES != 0)
     around = [block.id for block in _blocks.get() if key in block.objects and not block.is_left_by(caller)]
     if around:
         inner = around.pop()

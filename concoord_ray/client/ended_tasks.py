@@ -19,7 +19,7 @@ class TasksWithGrants:
         #: loop iterates over a copy.
         self.idle_ticks: dict[str, int] = {}
 
-    def note_caller(self, owner: str) -> None:
+    def watch_caller(self, owner: str) -> None:
         """Watch a caller's Ray task, if any, since its next command may acquire a grant. Any thread may call this."""
         if IN_TASK in owner:
             self.idle_ticks[owner.partition(IN_TASK)[2]] = 0

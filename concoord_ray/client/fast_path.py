@@ -24,7 +24,7 @@ from collections.abc import Callable
 from concoord_ray.client.call_lifecycle import CallTracker
 from concoord_ray.client.caller_names import is_resident
 from concoord_ray.client.pending_call import MAY_SAVE, PARKS, PendingCall
-from concoord_ray.client.sleep_and_wake import KEEP_CPU_S
+from concoord_ray.client.sleep_and_wake import HOLD_CPU_S
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError
 from concoord_ray.interpreter.thread_pool import is_exit_error
@@ -46,9 +46,9 @@ _OPEN_AFTER_CALLS = 3
 #: The pause before a new connection is opened, after one has failed.
 _OPEN_AGAIN_S = 1.0
 #: How long a thread waits for its reply. Then the loop takes over, which handles timeouts and changes of leader.
-PATIENCE_S = 0.1
+REPLY_TIMEOUT_S = 0.1
 #: ``end_if_late`` shuts the connection down if a call has waited on it for this long.
-_LATE_S = 2 * PATIENCE_S
+_LATE_S = 2 * REPLY_TIMEOUT_S
 
 
 class FastConnection(BlockingConnection):
@@ -63,7 +63,7 @@ class FastConnection(BlockingConnection):
         super().__init__(address, handshake, config.max_frame_bytes, HANDSHAKE_TIMEOUT_S)
         # From now on the kernel times out the reads. Python's socket timeout would cost an extra system call per read.
         self._sock.settimeout(None)
-        read_s = PATIENCE_S if is_resident() else KEEP_CPU_S  # A Ray task that blocks here still occupies its CPU.
+        read_s = REPLY_TIMEOUT_S if is_resident() else HOLD_CPU_S  # A Ray task that blocks here still occupies its CPU.
         self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 0, int(read_s * 1e6)))
         self._readable = select.poll()
         self._readable.register(self._sock, select.POLLIN)
@@ -88,7 +88,7 @@ class FastConnection(BlockingConnection):
                 payloads = self._read() if wait_s is None else self._read_until(began_s + wait_s)
             except BlockingIOError:  # The read timed out.
                 # In a Ray task the socket's timeout is only ``HOLD_CPU_S``, so a call that cannot park reads again.
-                if may_park or wait_s is not None or time.monotonic() - began_s > PATIENCE_S - KEEP_CPU_S:
+                if may_park or wait_s is not None or time.monotonic() - began_s > REPLY_TIMEOUT_S - HOLD_CPU_S:
                     return None
                 continue
             for payload in payloads:
@@ -150,7 +150,7 @@ class FastPath:
         If ``call.outcome`` is still None afterwards, the call has to be passed to the client's event loop.
         """
         tracker = self._tracker
-        if call.deadline_s is not None and call.deadline_s - time.monotonic() < PATIENCE_S:
+        if call.deadline_s is not None and call.deadline_s - time.monotonic() < REPLY_TIMEOUT_S:
             return  # Only the loop has a timer for the deadline.
         if not self._free:
             self._calls_without += 1
@@ -184,7 +184,7 @@ class FastPath:
         if entry is None or len(entry.command) > connection.max_command_bytes:
             return True
         if not call.readonly:
-            call.may_be_sent = True
+            call.sent_by_fast_path = True
         elif call.flags & MAY_SAVE:  # This read may write a file, so it must not run again if the loop takes over.
             return True
         may_park = call.flags & PARKS != 0
@@ -195,7 +195,7 @@ class FastPath:
         if reply is None:  # A late reply indicates a bad connection only if the full timeout has elapsed.
             return may_park or wait_s is not None
         if not isinstance(reply, Reply):  # The leader is ``Busy``, and has not accepted the entry.
-            call.may_be_sent = False
+            call.sent_by_fast_path = False
             return False
         if reply.outcome is not REFUSED:  # Leave refusals to the loop, which resends the call and gets the same reply.
             self._tracker.answered(call, reply)

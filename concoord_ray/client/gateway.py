@@ -27,7 +27,7 @@ from typing_extensions import override
 from concoord_ray.client.calls import EncodedError, for_reader
 from concoord_ray.client.leader_connection import LeaderConnection
 from concoord_ray.client.process_watching import Watches
-from concoord_ray.client.request_retries import Ending, Failed
+from concoord_ray.client.request_retries import CallOutcome, Failed
 from concoord_ray.errors import OutcomeUnknown
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import Reply, Request
@@ -190,7 +190,7 @@ class GatewayRole(LeaderConnection):
             elif type(message) is Request:  # A new client asks for its session.
                 self._opening[message.entry.seq] = source
                 self.requests.submit(message, time.monotonic())
-                self.perform()
+                self.flush()
 
     @override
     def tick(self, now_s: float) -> None:
@@ -200,7 +200,7 @@ class GatewayRole(LeaderConnection):
             self._discard_orphans(now_s)
         if self._clients:
             self._retire_at_s = now_s + _RETIRE_AFTER_S
-        elif self._collecting or self._dying or self._is_beside_members():
+        elif self._collecting or self._dying or self._shares_node_with_members():
             self._retire_at_s = max(self._retire_at_s, now_s + _RETIRE_AFTER_S)
         elif now_s >= self._retire_at_s:
             self._greeting = None
@@ -210,12 +210,12 @@ class GatewayRole(LeaderConnection):
             self.messenger.tick_in(_IDLE_TICK_S)
 
     @override
-    def ended(self, ending: Ending) -> None:
-        client = self._opening.pop(ending.seq, None)
-        session = self._dying.pop(ending.seq, None)
-        if client is not None and isinstance(ending, Reply):
-            self.messenger.send(client, ending)
-        elif session is not None and isinstance(ending, Failed):  # No leader: retry.
+    def ended(self, outcome: CallOutcome) -> None:
+        client = self._opening.pop(outcome.seq, None)
+        session = self._dying.pop(outcome.seq, None)
+        if client is not None and isinstance(outcome, Reply):
+            self.messenger.send(client, outcome)
+        elif session is not None and isinstance(outcome, Failed):  # No leader: retry.
             self._client_died(session)
 
     def _mailbox(self, key: str) -> _RefMailbox:
@@ -244,7 +244,7 @@ class GatewayRole(LeaderConnection):
             if unwanted_until_s - mailbox.wanted_at_s > _ORPHANED_AFTER_S:
                 self._discard(key)
 
-    def _is_beside_members(self) -> bool:
+    def _shares_node_with_members(self) -> bool:
         """Return whether the gateway runs on the node that it serves, and members pin that node anyway."""
         nodes = (
             listed.node_id for listed in self.messenger.directory.members if listed.member.role is not Role.GATEWAY
@@ -258,4 +258,4 @@ class GatewayRole(LeaderConnection):
         self._dying[nonce] = session
         expiry = Entry(0, nonce, (), encode_message(ExpireSession(session, NO_SLOT_AFTER)))
         self.requests.submit(Request(expiry), time.monotonic())
-        self.messenger.fail_stop.step(self.perform)
+        self.messenger.fail_stop.step(self.flush)

@@ -72,8 +72,8 @@ class GatewayConnection:
         gateways = [listed for listed in self._messenger.directory.members if listed.member.role is Role.GATEWAY]
         if self._index is None:
             self._index = next((listed.member.index for listed in gateways if is_here(listed.address.host)), None)
-        own = [listed.member for listed in gateways if listed.member.index == self._index]
-        self._messenger.aim(Role.GATEWAY, [] if self._idle_at_s is None else own)
+        local = [listed.member for listed in gateways if listed.member.index == self._index]
+        self._messenger.set_targets(Role.GATEWAY, [] if self._idle_at_s is None else local)
 
     def served_by(self, gateway: Member) -> None:
         """Start to use a gateway that has accepted this process's connection.
@@ -83,7 +83,7 @@ class GatewayConnection:
         self.boot = self._messenger.boot
         self.member = gateway
         self._to_announce = list(self.calls)
-        self._to_post = deque(key for key, call in self.calls.items() if call.ending is not None)
+        self._to_post = deque(key for key, call in self.calls.items() if call.outcome is not None)
         self.watch(self._session)
         self._send_posts()
 
@@ -106,7 +106,7 @@ class GatewayConnection:
         """
 
         def ended(call: PendingCall) -> None:
-            if send_by_ray is not None and call.ending is not None and has_handles(call.ending):
+            if send_by_ray is not None and call.outcome is not None and has_handles(call.outcome):
                 self._sent_by_ray.add(key)
                 send_by_ray()
             else:
@@ -115,7 +115,7 @@ class GatewayConnection:
 
         self.calls[key] = call
         self._to_announce.append(key)
-        if call.ending is None:
+        if call.outcome is None:
             call.on_end = ended
         else:
             ended(call)
@@ -148,13 +148,13 @@ class GatewayConnection:
     def _send_posts(self) -> None:
         """Send queued results to the gateway until the send buffer is full, and resume when it has drained."""
         while self._to_post and self.member is not None:
-            if not self._messenger.peers.has_room(self.member):
-                self._messenger.peers.when_room(self.member, self._send_posts)
+            if not self._messenger.peers.has_capacity(self.member):
+                self._messenger.peers.when_drained(self.member, self._send_posts)
                 return
             key = self._to_post.popleft()
             call = self.calls.get(key)
-            if call is not None and call.ending is not None and key not in self._sent_by_ray:
+            if call is not None and call.outcome is not None and key not in self._sent_by_ray:
                 try:
-                    self._messenger.send(self.member, Post(key, portable(call.ending)))
+                    self._messenger.send(self.member, Post(key, portable(call.outcome)))
                 except FrameTooLarge as error:  # The error of an ObjectRef argument can have any size.
                     self._messenger.send(self.member, Post(key, portable(Failed(0, 0, error))))

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from weakref import WeakValueDictionary
 
-from concoord_ray.client.pending_call import GIVES_BACK, PendingCall
+from concoord_ray.client.pending_call import RELEASES, PendingCall
 from concoord_ray.client.sleep_and_wake import Sleeper
 from concoord_ray.config import Config
 from concoord_ray.errors import Overloaded
@@ -26,7 +26,7 @@ _POLL_S = 0.002
 _SMALL_BYTES = 1 << 10
 
 
-class CoroutineLine:
+class AdmissionQueue:
     """The coroutines that wait for capacity. A client's windows share it, so that a caller's calls stay in order."""
 
     def __init__(self) -> None:
@@ -37,7 +37,7 @@ class CoroutineLine:
         )
 
     @contextlib.contextmanager
-    def place(self, caller: str) -> Iterator[asyncio.Future[None]]:
+    def join(self, caller: str) -> Iterator[asyncio.Future[None]]:
         """Join this event loop's FIFO queue for the ``with`` block. Yield a future that resolves at the head."""
         loop = asyncio.get_running_loop()
         queue = self._queues.setdefault(loop, deque())
@@ -68,7 +68,12 @@ class Window:
     """
 
     def __init__(
-        self, config: Config, line: CoroutineLine, is_handing_over: Callable[[], bool], *, is_for_parking: bool
+        self,
+        config: Config,
+        admission_queue: AdmissionQueue,
+        is_handing_over: Callable[[], bool],
+        *,
+        is_for_parking: bool,
     ) -> None:
         self._config = config
         self._is_handing_over = is_handing_over
@@ -77,10 +82,10 @@ class Window:
         self._sizes: dict[PendingCall, int] = {}
         self._bytes = 0
         #: When a call last freed capacity that other calls may have been waiting for.
-        self._moved_at_s = -math.inf
+        self._progress_at_s = -math.inf
         #: When a call has last found the window stuck.
         self._stuck_at_s = -math.inf
-        self.line = line
+        self.admission_queue = admission_queue
         #: The queued coroutines that found this window full.
         self._waiters: set[object] = set()
 
@@ -117,22 +122,22 @@ class Window:
         self._bytes -= size_bytes
         # Small calls alone are no progress: they may come and go forever while the large calls are stuck.
         if was_at_limit or size_bytes > _SMALL_BYTES:
-            self._moved_at_s = time.monotonic()
+            self._progress_at_s = time.monotonic()
 
     def wait(self, call: PendingCall, may_block: Callable[[], bool] = lambda: True) -> None:
         """Block until the limit allows another call. A release never waits.
 
         Raises Overloaded if the window is stuck, at the call's deadline, or at once unless the thread ``may_block``.
         """
-        if not self.is_full or call.flags & GIVES_BACK:
+        if not self.is_full or call.flags & RELEASES:
             return
         is_small = type(call.command) is not Call or len(call.command.args) <= _SMALL_BYTES
         since_s = time.monotonic()
         sleeper = Sleeper()
         blocks_loop = asyncio._get_running_loop() is not None
-        while not self._has_room(is_small=is_small):
+        while not self._has_capacity(is_small=is_small):
             # Do not block an event loop repeatedly: the calls in flight may be waiting for one of its coroutines.
-            if not may_block() or (blocks_loop and self._stuck_at_s > self._moved_at_s):
+            if not may_block() or (blocks_loop and self._stuck_at_s > self._progress_at_s):
                 raise self._refusal()
             if self._is_stuck(since_s) or time.monotonic() > (call.deadline_s or math.inf):
                 raise self._refusal()
@@ -140,7 +145,7 @@ class Window:
             if blocks_loop:
                 self._drop_ended()
 
-    async def turn(self, caller: str, *, is_small: bool = False, timeout_s: float | None = None) -> None:
+    async def wait_async(self, caller: str, *, is_small: bool = False, timeout_s: float | None = None) -> None:
         """Wait until the window has capacity, and the caller's earlier calls have been admitted to either window.
 
         The coroutines of one event loop proceed in FIFO order, and only the first polls. Calls that cannot park always
@@ -150,32 +155,32 @@ class Window:
         if not self._is_for_parking:
             is_small = False
             timeout_s = None
-        lacks_room = not self._has_room(is_small=is_small) or (self._waiters and not is_small)
-        if not lacks_room and caller not in self.line.callers:
+        is_at_limit = not self._has_capacity(is_small=is_small) or (self._waiters and not is_small)
+        if not is_at_limit and caller not in self.admission_queue.callers:
             return
         since_s = time.monotonic()
         deadline_s = since_s + (timeout_s or math.inf)
-        with self.line.place(caller) as is_first:
+        with self.admission_queue.join(caller) as is_first:
             try:
-                if lacks_room:
+                if is_at_limit:
                     self._waiters.add(is_first)
                 await asyncio.wait([is_first], timeout=timeout_s)
-                while not (is_first.done() and self._has_room(is_small=is_small)):
+                while not (is_first.done() and self._has_capacity(is_small=is_small)):
                     if self._is_for_parking and (self._is_stuck(since_s) or time.monotonic() > deadline_s):
                         raise self._refusal()
                     await asyncio.sleep(_POLL_S)
             finally:
                 self._waiters.discard(is_first)
 
-    def _has_room(self, *, is_small: bool) -> bool:
+    def _has_capacity(self, *, is_small: bool) -> bool:
         return len(self._sizes) < self._config.max_calls_per_process if is_small else not self.is_full
 
     def _is_stuck(self, since_s: float) -> bool:
         """Return whether a call that has waited since ``since_s`` has seen no progress for ``quorum_timeout_s``."""
         now_s = time.monotonic()
         if self._is_handing_over():
-            self._moved_at_s = now_s
-        if now_s - max(since_s, self._moved_at_s) < self._config.quorum_timeout_s:
+            self._progress_at_s = now_s
+        if now_s - max(since_s, self._progress_at_s) < self._config.quorum_timeout_s:
             return False
         self._stuck_at_s = now_s
         return True
@@ -183,7 +188,7 @@ class Window:
     def _drop_ended(self) -> None:
         """Stop counting the calls that have ended. Their coroutines cannot do that while their loop is blocked."""
         for call in self._sizes.copy():
-            if call.ending is not None:
+            if call.outcome is not None:
                 self.leave(call)
 
     def _refusal(self) -> Overloaded:

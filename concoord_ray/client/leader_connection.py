@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing_extensions import override
 
 from concoord_ray.client.leader_tracking import Absence
-from concoord_ray.client.request_retries import Ending, RequestSender, ToReplica
+from concoord_ray.client.request_retries import CallOutcome, RequestSender, ToReplica
 from concoord_ray.errors import OtherVersion
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import Busy, HandingOver, HeldUp, Kept, Leading, NotLeader, Reply, ShowOutput
@@ -59,9 +59,9 @@ class LeaderConnection(MessageHandler):
         """Close all connections."""
         await self.messenger.stop()
 
-    def ended(self, ending: Ending) -> None:
+    def ended(self, outcome: CallOutcome) -> None:
         """Handle the reply to a request, or the request's failure. Subclasses must implement this."""
-        raise TypeError(f"{type(self).__name__} does not say what to do with {ending!r}")
+        raise TypeError(f"{type(self).__name__} does not say what to do with {outcome!r}")
 
     def explain_unreachable(self) -> Absence:
         """Return why no replica is connected, with advice, for use in an error message."""
@@ -80,7 +80,7 @@ class LeaderConnection(MessageHandler):
                 f"{status} shows which of them are alive. Check that the network lets this process connect to them, "
                 f"and that its TLS settings are theirs; retry.",
             )
-        registries = self.messenger.registries_sought()
+        registries = self.messenger.describe_registries()
         return Absence(
             f"this process has heard of no replica of ensemble {name!r} at all, since no registry tells it of any: "
             f"{registries}. Replicas and acceptors may be healthy",
@@ -95,17 +95,17 @@ class LeaderConnection(MessageHandler):
                 return OtherVersion(f"This process cannot use the ensemble {self.messenger.boot.name!r}: {refusal}")
         return None
 
-    def kept(self, message: Kept) -> None:
+    def lease_renewed(self, message: Kept) -> None:
         """Handle the leader's confirmation that it has renewed a lease. By default this does nothing."""
 
     def handing_over(self, as_of_s: float, now_s: float) -> None:
         """Handle a sign that a hand-over to another cluster was making progress at ``as_of_s``."""
         self.requests.leadership.handing_over(as_of_s)
 
-    def perform(self) -> None:
+    def flush(self) -> None:
         """Send the request sender's outbox and pass its outcomes to ``ended``, until neither has anything left."""
         requests = self.requests
-        while requests.outbox or requests.endings:
+        while requests.outbox or requests.outcomes:
             outbox = requests.outbox
             requests.outbox = []
             for addressed in in_bursts(outbox, self.messenger.boot.config) if len(outbox) > 1 else outbox:
@@ -115,10 +115,10 @@ class LeaderConnection(MessageHandler):
                 elif (replica := self._replicas.get(index)) is not None:
                     self.messenger.send(replica, message)
             self._send_held()
-            endings = requests.endings
-            requests.endings = []
-            for ending in endings:
-                self.ended(ending)
+            outcomes = requests.outcomes
+            requests.outcomes = []
+            for outcome in outcomes:
+                self.ended(outcome)
 
     def _send_held(self) -> None:
         """Send queued messages to the leader until the send buffer is full, and resume when it has drained.
@@ -131,8 +131,8 @@ class LeaderConnection(MessageHandler):
         while held:
             index, message = held[0]
             if replica is not None and index == replica.index:
-                if not peers.has_room(replica):
-                    peers.when_room(replica, self._send_held)
+                if not peers.has_capacity(replica):
+                    peers.when_drained(replica, self._send_held)
                     return
                 self.messenger.send(replica, message)
             held.popleft()
@@ -145,7 +145,7 @@ class LeaderConnection(MessageHandler):
         now_s = time.monotonic()
         for message in messages:
             if type(message) is Kept:
-                self.kept(message)
+                self.lease_renewed(message)
             if isinstance(message, (Reply, Leading, NotLeader, Busy, Kept, HeldUp)):
                 self.requests.receive(source.index, message, now_s)
             elif type(message) is ShowOutput:
@@ -156,7 +156,7 @@ class LeaderConnection(MessageHandler):
                 self.requests.leadership.handing_over(now_s)
                 self.messenger.follow(message.registries)
                 break
-        self.perform()
+        self.flush()
 
     @override
     def connected(self, member: Member) -> None:
@@ -164,19 +164,19 @@ class LeaderConnection(MessageHandler):
         if member.role is Role.REPLICA:
             self._replicas[member.index] = member
             self.requests.connected(member.index, time.monotonic())
-            self.perform()
+            self.flush()
 
     @override
     def disconnected(self, member: Member) -> None:
         if self._replicas.get(member.index) == member and member.role is Role.REPLICA:
             del self._replicas[member.index]
             self.requests.disconnected(member.index, time.monotonic())
-            self.perform()
+            self.flush()
 
     @override
     def directory_changed(self, directory: Directory) -> None:
         self.requests.max_payload_bytes = self.messenger.boot.config.max_payload_bytes  # A restart may raise it.
-        self.messenger.aim(Role.REPLICA, self.messenger.directory.members_of(Role.REPLICA).values())
+        self.messenger.set_targets(Role.REPLICA, self.messenger.directory.members_of(Role.REPLICA).values())
 
     @override
     def tick(self, now_s: float) -> None:
@@ -184,4 +184,4 @@ class LeaderConnection(MessageHandler):
             self.requests.fail_unsent(refusal)
         self.requests.tick(now_s)
         self.messenger.is_leaderless = self.requests.leadership.leaderless_s(now_s) > SILENT_AFTER_S
-        self.perform()
+        self.flush()

@@ -89,18 +89,18 @@ class Leadership:
         if self.leader is None:
             self._progress_at_s = max(as_of_s, self._progress_at_s or as_of_s)
 
-    def note_connection(self, index: int, now_s: float) -> None:
+    def on_connection(self, index: int, now_s: float) -> None:
         """Record a new connection to a replica, and discard its earlier announcements: it may be a new incarnation."""
         self.forget(index, now_s)
         self._unheard[index] = None
 
-    def note_leader(self, index: int, now_s: float) -> None:
+    def on_leader(self, index: int, now_s: float) -> None:
         """Record that a replica has announced itself as leader."""
         self.forget(index, now_s)
         self._leading[index] = None
         self._choose_leader(now_s)
 
-    def note_follower(self, index: int, leader: int | None, now_s: float, *, has_quorum: bool) -> None:
+    def on_follower(self, index: int, leader: int | None, now_s: float, *, has_quorum: bool) -> None:
         """Record that the replica at ``index`` is a follower.
 
         ``leader`` is the replica that it follows, and ``has_quorum`` says whether it reaches a majority of acceptors.
@@ -116,7 +116,7 @@ class Leadership:
         self._leading.pop(index, None)
         self._choose_leader(now_s)
 
-    def note_message(self, index: int, now_s: float) -> None:
+    def on_message(self, index: int, now_s: float) -> None:
         """Record that a replica has sent a message, and so is alive.
 
         If the replica was dropped as leader because it was silent, it counts as the leader again, unless a different
@@ -129,26 +129,26 @@ class Leadership:
             self._leading = {index: None, **self._leading}
             self._choose_leader(now_s)
 
-    def note_renewal(self, index: int, now_s: float) -> None:
+    def on_renewal(self, index: int, now_s: float) -> None:
         """Record that a replica has renewed a lease, and treat it as the leader if no leader is known.
 
         Only a leader renews leases, so in that case its ``Leading`` message must have been lost.
         """
-        self.note_message(index, now_s)
+        self.on_message(index, now_s)
         if self.leader is None:
-            self.note_leader(index, now_s)
+            self.on_leader(index, now_s)
 
     def tick(self, now_s: float, *, is_awaited: bool) -> list[int]:
         """Advance time and return the replicas to probe. ``is_awaited`` says whether any call waits for an answer."""
-        was_away = now_s - self._ticked_at_s > self._config.election_timeout_s  # This process paused.
+        was_paused = now_s - self._ticked_at_s > self._config.election_timeout_s  # This process paused.
         self._ticked_at_s = now_s
-        if was_away or not is_awaited:  # Then silence says nothing about the leader.
+        if was_paused or not is_awaited:  # Then silence says nothing about the leader.
             self._heard_at_s = now_s
         if self.leader is not None and now_s - self._heard_at_s > self._silent_after_s:
             self._drop_silent_leader(self.leader, now_s)
-        return self._take_due_probes(now_s) if is_awaited else []
+        return self._due_probes(now_s) if is_awaited else []
 
-    def _take_due_probes(self, now_s: float) -> list[int]:
+    def _due_probes(self, now_s: float) -> list[int]:
         """Return the replicas to probe: a quiet leader, its followers too if it seems dead, or all if none leads."""
         interval_s = min(self._silent_after_s / _PROBES, self._config.election_timeout_s)
         if self._progress_at_s is not None:  # In a hand-over, the replies to probes stand in for lease renewals.

@@ -10,7 +10,7 @@ import enum
 from datetime import datetime, timezone
 
 from concoord_ray.client.calls import unpack
-from concoord_ray.client.pending_call import DONE, GIVES_BACK, PendingCall
+from concoord_ray.client.pending_call import DONE, RELEASES, PendingCall
 from concoord_ray.errors import LOST_BY, ConcoordError, NoSuchObject, OutcomeUnknown, QuorumLost, SessionExpired
 from concoord_ray.protocol.commands import OWN, Call, HasGrants, KeptUntil
 from concoord_ray.protocol.lineage import is_recovery
@@ -52,9 +52,9 @@ class _LossStage(enum.Enum):
     #: A query whether the previous session held a grant is in flight. All calls wait for the reply.
     POSSIBLE = enum.auto()
     #: The next call of a method is not sent, and gets the error.
-    UNTOLD = enum.auto()
+    UNREPORTED = enum.auto()
     #: That call waits for a query of the time up to which the state was recovered. Other calls continue.
-    TELLING = enum.auto()
+    REPORTING = enum.auto()
 
 
 NO_LOSS = _LossStage.NONE  # Every call checks for it, and a global is quicker than an enum's attribute.
@@ -69,26 +69,26 @@ class LossNotice:
     def __init__(self) -> None:
         self.stage = _LossStage.NONE
         #: The id of the ensemble in which this process has had the loss; empty if it has had none.
-        self.former_ensemble = ""
+        self.previous_ensemble = ""
         #: After a restart, the session that this process had before it; otherwise ``OWN``.
-        self.former_session = OWN
+        self.previous_session = OWN
 
-    def expect(self, former: str, left_session: int, *, ensemble: str) -> None:
+    def expect(self, previous: str, left_session: int, *, ensemble: str) -> None:
         """Record that this process has moved from the ensemble with id ``previous`` to ``ensemble``, and any loss."""
         if self.stage is not _LossStage.NONE:  # The first loss is the one to report.
             return
-        if is_recovery(former, ensemble):
-            self.former_ensemble = former
-            self.stage = _LossStage.UNTOLD
-        elif former == ensemble and left_session != OWN:
-            self.former_ensemble = former
-            self.former_session = left_session
+        if is_recovery(previous, ensemble):
+            self.previous_ensemble = previous
+            self.stage = _LossStage.UNREPORTED
+        elif previous == ensemble and left_session != OWN:
+            self.previous_ensemble = previous
+            self.previous_session = left_session
             self.stage = _LossStage.POSSIBLE
 
     def leave_behind(self, session: int) -> None:
         """Record the session that this process had when its ensemble went away, for the process's next client."""
-        if self.former_session == OWN:
-            self.former_session = session
+        if self.previous_session == OWN:
+            self.previous_session = session
 
     @property
     def is_possible(self) -> bool:
@@ -98,60 +98,60 @@ class LossNotice:
     def is_for(self, call: PendingCall) -> bool:
         """Return whether this call gets the error. ``repr`` and ``str`` never do, since a proxy would swallow it."""
         is_method = type(call.command) is Call and call.command.method not in ("__repr__", "__str__")
-        return self.stage is _LossStage.UNTOLD and is_method
+        return self.stage is _LossStage.UNREPORTED and is_method
 
     def holds_back(self, call: PendingCall) -> bool:
         """Return whether a call must not be sent, because it gets the error or may still get it."""
         # Internal commands are bound to a session. They are not held back, since the query is one of them.
         return self.is_for(call) or (self.stage is _LossStage.POSSIBLE and not call.session)
 
-    def ask_about_former_session(self, session: int) -> PendingCall:
+    def query_previous_session(self, session: int) -> PendingCall:
         """Return a read, to be sent in ``session``, that determines whether the previous session held a grant."""
 
-        def answered(question: PendingCall) -> None:
-            assert question.ending is not None
-            self.stage = _LossStage.UNTOLD
+        def answered(query: PendingCall) -> None:
+            assert query.outcome is not None
+            self.stage = _LossStage.UNREPORTED
             with contextlib.suppress(ConcoordError):  # If the query fails, assume that a grant was lost.
-                if not unpack(question.ending):
-                    self._forget()
+                if not unpack(query.outcome):
+                    self._reset()
 
-        question = PendingCall(HasGrants(self.former_session), readonly=True)
-        question.session = session
-        question.on_end = answered
-        return question
+        query = PendingCall(HasGrants(self.previous_session), readonly=True)
+        query.session = session
+        query.on_end = answered
+        return query
 
-    def ask_and_tell(self, call: PendingCall, *, name: str, ensemble: str) -> PendingCall:
+    def query_and_report(self, call: PendingCall, *, name: str, ensemble: str) -> PendingCall:
         """Return a read of the time up to which the state was recovered. Its reply fails ``call`` with the loss error.
 
         The error's message quotes that time. ``name`` and ``ensemble`` are the current ensemble's name and id.
         """
-        former = self.former_ensemble
+        previous = self.previous_ensemble
 
-        def answered(question: PendingCall) -> None:
+        def answered(query: PendingCall) -> None:
             """Fail ``call`` with the loss error, unless the query has failed or the call has already ended."""
-            assert question.ending is not None
-            self.stage = _LossStage.UNTOLD  # If this call does not get the error below, the next call will.
+            assert query.outcome is not None
+            self.stage = _LossStage.UNREPORTED  # If this call does not get the error below, the next call will.
             try:
-                kept_until_ns = unpack(question.ending)
+                kept_until_ns = unpack(query.outcome)
             except ConcoordError as error:
                 call.fail(error)
                 return
-            if call.ending is None:
-                text = _RESTARTED if former == ensemble else _recovery_text(name, kept_until_ns)
+            if call.outcome is None:
+                text = _RESTARTED if previous == ensemble else _recovery_text(name, kept_until_ns)
                 logger.warning("%s", text)  # The call's ObjectRef might never be read.
-                self._forget()
+                self._reset()
                 call.fail(expiry_error(call, text))
 
         call.state = DONE
-        self.stage = _LossStage.TELLING
-        question = PendingCall(KeptUntil(former), readonly=True)
-        question.on_end = answered
-        return question
+        self.stage = _LossStage.REPORTING
+        query = PendingCall(KeptUntil(previous), readonly=True)
+        query.on_end = answered
+        return query
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self.stage = _LossStage.NONE
-        self.former_ensemble = ""
-        self.former_session = OWN
+        self.previous_ensemble = ""
+        self.previous_session = OWN
 
 
 def _recovery_text(name: str, kept_until_ns: int) -> str:
@@ -165,7 +165,7 @@ def _recovery_text(name: str, kept_until_ns: int) -> str:
 
 def expiry_error(call: PendingCall, text: str) -> ConcoordError:
     """Return the error for a call whose session has expired. For a release it is also a GrantLost."""
-    return (LOST_BY[SessionExpired] if call.flags & GIVES_BACK else SessionExpired)(text)
+    return (LOST_BY[SessionExpired] if call.flags & RELEASES else SessionExpired)(text)
 
 
 def unsent_expiry_error(call: PendingCall) -> ConcoordError:
@@ -187,10 +187,10 @@ def closed_client_error(name: str, *, is_gone: bool, may_have_run: bool) -> Conc
     return (NoSuchObject if is_gone else SessionExpired)(f"{event}; the call was not executed. {advice}.")
 
 
-def replaced_ensemble_error(name: str, *, may_have_run: bool, gives_back: bool) -> ConcoordError:
+def replaced_ensemble_error(name: str, *, may_have_run: bool, is_release: bool) -> ConcoordError:
     """Return the error for a call that was meant for an ensemble which a recovered one has replaced."""
     event = f"The ensemble {name!r} was replaced after a sudden loss or by a recovery"
-    if gives_back:
+    if is_release:
         return LOST_BY[SessionExpired](f"{event}, which has released all that this process held.")
     if may_have_run:
         return OutcomeUnknown(

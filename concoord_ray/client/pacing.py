@@ -20,18 +20,18 @@ import threading
 import time
 from collections.abc import Callable
 
-from concoord_ray.client.pending_call import GIVES_BACK, PendingCall
+from concoord_ray.client.pending_call import RELEASES, PendingCall
 from concoord_ray.protocol.commands import Acknowledge, Call
 
 #: The target duration of two segments.
 _AHEAD_S = 0.1
 #: The bounds of a segment's length.
-_LEAST_CALLS = 2
-_MOST_CALLS = 128
+_MIN_CALLS = 2
+_MAX_CALLS = 128
 #: A loop's first segment gets this many segments' worth of extra budget, so that eight small calls never wait.
 _HEAD_START = 2.0
 #: This many bytes of arguments also fill a segment, since their size is known in advance.
-_MOST_BYTES = 4 << 20
+_MAX_BYTES = 4 << 20
 #: The fraction at which a segment is full. It is below 1 because six sixths add up to less in floating point.
 _FULL = 0.999
 #: A length grows by at most this factor while it is unknown whether the latency comes from the calls or the network.
@@ -40,7 +40,7 @@ _GROWTH = 1.5
 _LOOP_ENDS_S = 1.0
 #: The longest wait for a mark, which is enough for a failover. ``.remote()`` does not wait out an outage or a very slow
 #: method: calls then start unthrottled until that mark is reached.
-_PATIENCE_S = 3.0
+_MAX_WAIT_S = 3.0
 
 
 class Mark(PendingCall):
@@ -49,7 +49,7 @@ class Mark(PendingCall):
     def __init__(self) -> None:
         super().__init__(Acknowledge(), readonly=True)
         self.ended_at_s: float | None = None
-        self._give_up_at_s = math.inf
+        self._wait_until_s = math.inf
         # An ``Event`` would not do: the client's loop has to take its lock to set it.
         self._gate = threading.Lock()
         self._gate.acquire()
@@ -59,16 +59,16 @@ class Mark(PendingCall):
         self.ended_at_s = time.monotonic()
         self._gate.release()
 
-    def wait_for_turn(self, deadline_s: float) -> None:
+    def wait_until_reached(self, deadline_s: float) -> None:
         """Block until this mark has ended, or until the deadline. All threads share one timeout of ``_MAX_WAIT_S``."""
         now_s = time.monotonic()
-        self._give_up_at_s = min(self._give_up_at_s, now_s + _PATIENCE_S)
-        left_s = min(self._give_up_at_s, deadline_s) - now_s
+        self._wait_until_s = min(self._wait_until_s, now_s + _MAX_WAIT_S)
+        left_s = min(self._wait_until_s, deadline_s) - now_s
         if left_s > 0 and self._gate.acquire(timeout=left_s):
             self._gate.release()  # For the next thread.
 
 
-class _PacedCalls:
+class _CallSegment:
     """The calls between two marks."""
 
     def __init__(self, head_start: float = 0.0) -> None:
@@ -84,65 +84,65 @@ class _PacedCalls:
 class Pacer:
     """Paces the pipelined calls of one process. It needs no lock: a race only changes the length of a segment."""
 
-    def __init__(self, place_mark: Callable[[], Mark | None]) -> None:
+    def __init__(self, enqueue_mark: Callable[[], Mark | None]) -> None:
         """``enqueue_mark`` queues a mark behind all calls so far, or returns None if they have all been applied."""
-        self._place_mark = place_mark
+        self._enqueue_mark = enqueue_mark
         #: The previous segment, the mark behind it, and the current segment.
-        self._last = _PacedCalls()
+        self._last = _CallSegment()
         self._mark: Mark | None = None
-        self._stretch = _PacedCalls(_HEAD_START)
+        self._segment = _CallSegment(_HEAD_START)
         #: By method, how many calls fill a segment; and the baseline latency, as measured for the shortest segment.
         self._lengths: dict[str, int] = {}
-        self._least_s = math.inf
+        self._base_latency_s = math.inf
 
     def pace(self, call: PendingCall) -> None:
         """Charge a new call to the current segment. If that is full, first wait until its predecessor is applied."""
-        if time.monotonic() - self._stretch.called_at_s > _LOOP_ENDS_S:
+        if time.monotonic() - self._segment.called_at_s > _LOOP_ENDS_S:
             self._lengths = {}
-            self._last = _PacedCalls()
-            self._stretch = _PacedCalls(_HEAD_START)
-        elif self._stretch.used > _FULL:
-            self._begin_stretch(call)
-        stretch = self._stretch
-        stretch.called_at_s = time.monotonic()
-        stretch.n_calls += 1
+            self._last = _CallSegment()
+            self._segment = _CallSegment(_HEAD_START)
+        elif self._segment.used > _FULL:
+            self._begin_segment(call)
+        segment = self._segment
+        segment.called_at_s = time.monotonic()
+        segment.n_calls += 1
         command = call.command
         if type(command) is Call:
-            length = stretch.lengths[command.method] = self._lengths.get(command.method, _LEAST_CALLS)
-            stretch.used += 1 / length + sum(map(len, command.values), len(command.args)) / _MOST_BYTES
+            length = segment.lengths[command.method] = self._lengths.get(command.method, _MIN_CALLS)
+            segment.used += 1 / length + sum(map(len, command.values), len(command.args)) / _MAX_BYTES
         else:
-            stretch.used += 1 / _MOST_CALLS
+            segment.used += 1 / _MAX_CALLS
 
-    def _begin_stretch(self, call: PendingCall) -> None:
+    def _begin_segment(self, call: PendingCall) -> None:
         """Wait until the previous segment is applied, adapt the lengths to its latency, and start a new segment."""
         # Never delay a release, for which other callers may be waiting. Never block an event loop either.
-        if call.flags & GIVES_BACK or asyncio._get_running_loop() is not None:
+        if call.flags & RELEASES or asyncio._get_running_loop() is not None:
             return
         mark = self._mark
         if mark is not None:
-            mark.wait_for_turn(call.deadline_s or math.inf)
+            mark.wait_until_reached(call.deadline_s or math.inf)
             if (
                 mark.ended_at_s is None or self._mark is not mark
             ):  # The wait timed out, or another thread has started the segment.
                 return
             self._adjust_lengths(self._last, mark.ended_at_s - self._last.called_at_s)
-        self._last = self._stretch
-        self._stretch = _PacedCalls()
-        self._mark = self._place_mark()
+        self._last = self._segment
+        self._segment = _CallSegment()
+        self._mark = self._enqueue_mark()
 
-    def _adjust_lengths(self, stretch: _PacedCalls, took_s: float) -> None:
+    def _adjust_lengths(self, segment: _CallSegment, took_s: float) -> None:
         """Rescale the segment length of each method in ``segment``, whose last call waited ``took_s`` to be applied."""
-        n_calls = stretch.n_calls
+        n_calls = segment.n_calls
         if n_calls == 0:  # The segment was reset after a pause.
             return
         # Slow disks, or the calls of other processes, delay a short segment as much as a long segment. So only the
         # latency above the baseline counts, as in TCP Vegas.
-        if n_calls <= _LEAST_CALLS or took_s < self._least_s:
-            self._least_s = took_s
+        if n_calls <= _MIN_CALLS or took_s < self._base_latency_s:
+            self._base_latency_s = took_s
         n_wanted = _GROWTH * n_calls
-        if took_s > self._least_s:
-            n_wanted = min(n_wanted, _LEAST_CALLS + (n_calls - _LEAST_CALLS) * _AHEAD_S / (took_s - self._least_s))
+        if took_s > self._base_latency_s:
+            n_wanted = min(n_wanted, _MIN_CALLS + (n_calls - _MIN_CALLS) * _AHEAD_S / (took_s - self._base_latency_s))
         # Fast calls can skip the gradual growth: this factor meets the target even if they caused all the latency.
-        factor = max(n_wanted / n_calls, _AHEAD_S / max(took_s, _AHEAD_S / _MOST_CALLS))
-        for method, length in stretch.lengths.copy().items():
-            self._lengths[method] = max(_LEAST_CALLS, min(_MOST_CALLS, int(length * factor)))
+        factor = max(n_wanted / n_calls, _AHEAD_S / max(took_s, _AHEAD_S / _MAX_CALLS))
+        for method, length in segment.lengths.copy().items():
+            self._lengths[method] = max(_MIN_CALLS, min(_MAX_CALLS, int(length * factor)))

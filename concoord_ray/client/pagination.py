@@ -56,7 +56,7 @@ class KeyIterator(Keys):
             with self._progress.step(name):
                 self._add(self._client_of(name).call(command, readonly=True))
             self._pages.popleft()
-        return self._take(StopIteration)
+        return self._pop_key(StopIteration)
 
     async def __anext__(self) -> str | int:
         while self._pages and not self._fetched:
@@ -64,7 +64,7 @@ class KeyIterator(Keys):
             with self._progress.step(name):
                 self._add(await self._client_of(name).call_async(command, readonly=True))
             self._pages.popleft()
-        return self._take(StopAsyncIteration)
+        return self._pop_key(StopAsyncIteration)
 
     def _add(self, result: bytes) -> None:
         """Buffer the result of the first read in ``_pages``, and queue the same ensemble's next page behind it."""
@@ -74,7 +74,7 @@ class KeyIterator(Keys):
         if following is not None:
             self._pages.insert(1, (name, following))
 
-    def _take(self, end: type[Exception]) -> str | int:
+    def _pop_key(self, end: type[Exception]) -> str | int:
         """Return the next key. After the last, raise the error of an ensemble that has failed, or else ``end``."""
         if not self._fetched:
             self._progress.check()
@@ -83,7 +83,7 @@ class KeyIterator(Keys):
         return key_of(name)
 
 
-def all_uses(read: Callable[[ListUses], Any], command: ListUses, decode: Callable[[bytes], _Report]) -> _Report:
+def read_lock_table(read: Callable[[ListUses], Any], command: ListUses, decode: Callable[[bytes], _Report]) -> _Report:
     """Read all pages of holders and waiters, and merge them into a report of the ``limit`` most contended objects."""
     page, after = read(command)
     report: _Report = decode(page)

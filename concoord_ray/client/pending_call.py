@@ -21,7 +21,7 @@ from concoord_ray.client import caller_names
 from concoord_ray.client.call_sites import SourceLine, call_site, calling_line
 from concoord_ray.client.caller_names import current_owner
 from concoord_ray.client.calls import unpack
-from concoord_ray.client.request_retries import Ending, Failed, RequestSender
+from concoord_ray.client.request_retries import CallOutcome, Failed, RequestSender
 from concoord_ray.client.sleep_and_wake import Sleeper, waker_of
 from concoord_ray.errors import ConcoordError
 from concoord_ray.protocol.callers import IN_TASK
@@ -44,8 +44,8 @@ if TYPE_CHECKING:
 #: The flags as plain ints, because every call tests them and the & of an IntFlag is slow.
 PARKS = int(MethodFlag.PARKS)
 AWAITS_LOSS = int(MethodFlag.AWAITS_LOSS)
-GIVES_BACK = int(MethodFlag.GIVES_BACK)
-TAKES = int(MethodFlag.TAKES)
+RELEASES = int(MethodFlag.GIVES_BACK)
+ACQUIRES = int(MethodFlag.TAKES)
 MAY_SAVE = int(MethodFlag.MAY_SAVE)
 #: A client-only flag: the call is a condition's wait, whose caller expects to hold the lock again even if cancelled.
 REGAINS_LOCK = 1 << 28
@@ -53,13 +53,13 @@ REGAINS_LOCK = 1 << 28
 HAS_SITE = int(MethodFlag.PARKS | MethodFlag.AUDITED)
 
 
-def own_reply(result: object) -> Reply:
+def local_reply(result: object) -> Reply:
     """Return a synthetic reply, with which this process ends a call locally. The result must be a plain value."""
     return Reply(0, 0, PLAIN, encode_plain(result))
 
 
 #: The outcome of a call whose result is never read.
-NO_RESULT = own_reply(result=None)
+NO_RESULT = local_reply(result=None)
 
 
 class CallState(Enum):
@@ -106,14 +106,14 @@ class PendingCall:
     #: The command with its seq, once one is assigned.
     entry: Entry | None = None
     #: Whether a replica may have received the entry over the fast path.
-    may_be_sent = False
+    sent_by_fast_path = False
     #: The reply, or the reason why there is none. If the caller of a release has stopped waiting, this is set while
     #: the release is still ``SENT``.
-    ending: Ending | None = None
+    outcome: CallOutcome | None = None
     #: This function wakes the caller. It is called once, on the client's loop, so it must not block or take a lock.
     on_end: Callable[[PendingCall], object] | None = None
     #: Whether the caller has received the result, and with it any grant.
-    is_taken = False
+    is_received = False
     #: Whether to skip the ``Cancel``, because the caller got an error or because the grant must not be revoked.
     needs_no_cancel = False
     #: The caller's timeout, the time at which it ends by ``time.monotonic``, and the timer that is set for that time.
@@ -127,16 +127,16 @@ class PendingCall:
     #: The time until which the call is retried while the ensemble is overloaded. It is set at the first refusal.
     retry_until_s: float | None = None
     #: The call's position in its process's FIFO order (``call_order``), and when it was queued there.
-    place = 0
+    position = 0
     queued_at_s = 0.0
     #: Whether this is a read that was handled before an earlier call, and so has to be retried.
     was_early = False
     #: Whether the call waits for ``ObjectRef`` arguments, or for earlier calls if it ``is_terminate``.
-    lacks_arguments = False
+    awaits_dependencies = False
     #: Whether it is a ``__ray_terminate__`` that has to wait until its caller's earlier calls have ended.
-    is_last = False
+    is_terminate = False
     #: Callbacks that notify a waiting ``__ray_terminate__`` when this call ends.
-    followers: tuple[Callable[[PendingCall], None], ...] = ()
+    end_listeners: tuple[Callable[[PendingCall], None], ...] = ()
     #: The caller of a command that targets an object but is not a ``Call``, and so has no ``owner`` field.
     _caller = ""
 
@@ -159,7 +159,7 @@ class PendingCall:
         called object.
         """
         #: Whether later calls must be ordered after this one. A release continues after its caller has stopped waiting.
-        self.is_pipelined = not is_blocked or flags & GIVES_BACK != 0
+        self.is_pipelined = not is_blocked or flags & RELEASES != 0
         if about is not None and type(command) is not Call:
             self._caller = current_owner()
         if flags & HAS_SITE and type(command) is Call:
@@ -189,7 +189,7 @@ class PendingCall:
     def may_have_run(self, requests: RequestSender) -> bool:
         """Return whether a leader may have executed the call, as sent by the fast path or by ``requests``."""
         entry = self.entry
-        return self.may_be_sent or (entry is not None and requests.may_have_run(entry.session, entry.seq))
+        return self.sent_by_fast_path or (entry is not None and requests.may_have_run(entry.session, entry.seq))
 
     def send_through_log(self) -> None:
         """Turn the call of a ``@readonly`` method into a command for the log."""
@@ -210,10 +210,10 @@ class PendingCall:
             return CallSpan(command, self.about)
         return CallSpan(command, command) if type(command) is Create else None
 
-    def end(self, ending: Ending) -> None:
+    def end(self, outcome: CallOutcome) -> None:
         """Record the call's outcome, cancel its timers, and wake its caller. Only the first outcome counts."""
-        if self.ending is None:
-            self.ending = ending
+        if self.outcome is None:
+            self.outcome = outcome
             if self.timer is not None:
                 self.timer.cancel()
             if self.wait_timer is not None:
@@ -222,7 +222,7 @@ class PendingCall:
             self.on_end = None
             if on_end is not None:
                 on_end(self)
-            for notify in self.followers:
+            for notify in self.end_listeners:
                 notify(self)
 
     def fail(self, error: ConcoordError) -> None:
@@ -231,9 +231,9 @@ class PendingCall:
 
     def wait(self, timeout_s: float = -1) -> bool:
         """Block until the call has ended, or return False on timeout. Only one thread may wait at a time."""
-        sleeper = Sleeper(has_waited=self.may_be_sent)
+        sleeper = Sleeper(has_waited=self.sent_by_fast_path)
         self.on_end = sleeper.wake  # Before reading ``outcome``: ``end`` sets ``outcome``, then reads ``on_end``.
-        return self.ending is not None or sleeper.sleep(timeout_s)
+        return self.outcome is not None or sleeper.sleep(timeout_s)
 
     def awaitable(self) -> asyncio.Future[None]:
         """Return a future of the running loop that is done when the call has ended. Call it before the call starts."""
@@ -241,7 +241,7 @@ class PendingCall:
         future: asyncio.Future[None] = loop.create_future()
         self.on_end = partial(waker_of(loop).wake, future)
         if (span := self.start_span()) is not None:
-            future.add_done_callback(lambda _: span.end(self.ending))
+            future.add_done_callback(lambda _: span.end(self.outcome))
         return future
 
     def result(self) -> Any:
@@ -249,12 +249,12 @@ class PendingCall:
 
         This sets ``is_received``: the caller now holds any grant in the reply, so the client may acknowledge the reply.
         """
-        if self.ending is None:
+        if self.outcome is None:
             raise RuntimeError("the call has not ended")
         try:
-            result = unpack(self.ending)
+            result = unpack(self.outcome)
         except Exception:
-            self.needs_no_cancel = self.is_taken = True
+            self.needs_no_cancel = self.is_received = True
             raise
-        self.is_taken = True
+        self.is_received = True
         return result

@@ -55,5 +55,7 @@ class Printer:
                 self._write(output)
             if unreported_bytes := self._dropped_bytes - self._reported_bytes:
                 self._reported_bytes += unreported_bytes
-                note = f"{unreported_bytes} bytes of output were dropped, since this process did not write it in time."
-                self._write(encode_message([Printed("concoord", is_stderr=True, data=note.encode())]))
+                notice = (
+                    f"{unreported_bytes} bytes of output were dropped, since this process did not write it in time."
+                )
+                self._write(encode_message([Printed("concoord", is_stderr=True, data=notice.encode())]))

@@ -86,7 +86,7 @@ class Failed(NamedTuple):
 
 
 #: How a request has ended.
-Ending = Union[Reply, Failed]
+CallOutcome = Union[Reply, Failed]
 
 
 class _Pending(msgspec.Struct, gc=False):
@@ -106,13 +106,13 @@ class _Pending(msgspec.Struct, gc=False):
     #: Whether it is still retried after it has failed for a missing or busy leader, as a lock's release is.
     persists: bool = False
     #: Whether ``Entry.after`` is final. It is set when the request is first sent.
-    has_place: bool = False
+    has_predecessors_set: bool = False
     #: Whether it joins the chain when it is first sent.
     is_pipelined: bool = False
     #: Whether it has joined the chain, so that later requests may name it in ``Entry.after``.
     is_in_chain: bool = False
     #: Whether it was abandoned, and remains only as the no-op that keeps the chain intact.
-    is_void: bool = False
+    is_no_op: bool = False
     #: When it was first ``DEFERRED``.
     deferred_at_s: float = math.inf
 
@@ -122,7 +122,7 @@ class _Pending(msgspec.Struct, gc=False):
 
 
 #: The number of refused requests that the first round sends.
-_FIRST_OFFER = 16
+_INITIAL_ROUND_SIZE = 16
 _NO_OP = encode_message(Acknowledge())
 
 
@@ -138,7 +138,7 @@ class RequestSender:
     ) -> None:
         """``unreachable`` returns the explanation to use when no replica is connected."""
         self.outbox: list[ToReplica] = []
-        self.endings: list[Ending] = []
+        self.outcomes: list[CallOutcome] = []
         #: The replica that requests are sent to, None without a leader.
         self.leader: int | None = None
         #: Called before the unanswered requests go to a new leader. It may ``forget`` some of them.
@@ -155,7 +155,7 @@ class RequestSender:
         self.replied_at_s = -math.inf
         self._replied_seq = 0
         #: The slow method that each replica has last reported, by its index.
-        self._in_the_way: dict[int | None, str] = {}
+        self._slow_methods: dict[int | None, str] = {}
         self._config = config
         self.max_payload_bytes = config.max_payload_bytes
         self.leadership = Leadership(config, now_s, unreachable, name)
@@ -163,14 +163,14 @@ class RequestSender:
         #: The ``order`` of the latest request.
         self._last_order = 0
         #: By session, the seqs that the next request must follow. They imply all earlier requests in the chain.
-        self._chain_ends: dict[int, tuple[int, ...]] = {}
+        self._chain_tails: dict[int, tuple[int, ...]] = {}
         #: Whether a call was ``DEFERRED``, perhaps for the results that this process has not acknowledged yet.
         self.wants_acks = False
         #: Requests that a busy leader refused, and later ones, as a heap of (order, key).
         self._waiting: list[tuple[int, Key]] = []
         #: The size of the last retry round, when the next round is due, and whether a request was refused since.
-        self._offer = _FIRST_OFFER
-        self._offer_at_s = now_s
+        self._round_size = _INITIAL_ROUND_SIZE
+        self._next_round_at_s = now_s
         self._was_refused = False
         #: Acknowledgements that were piggybacked on abandoned or delayed entries, with their sessions.
         self._lost_acks: list[tuple[int, Acks]] = []
@@ -178,9 +178,9 @@ class RequestSender:
         self._busy_since_s: float | None = None
 
     @property
-    def in_the_way(self) -> str:
+    def slow_method(self) -> str:
         """The slow method that blocks other calls, as last reported by the leader; empty if there is none."""
-        return self._in_the_way.get(self.leader, "")
+        return self._slow_methods.get(self.leader, "")
 
     def refusal_of(self, command: Command | None) -> OtherVersion | None:
         """Return the error for a command that is incompatible with the leader's release, or None. Thread-safe.
@@ -223,7 +223,7 @@ class RequestSender:
                 f"concoord.restart(ENSEMBLE, ...)."
             )
             self.save_acks(message.entry)
-            self.endings.append(Failed(message.entry.session, message.entry.seq, FrameTooLarge(text)))
+            self.outcomes.append(Failed(message.entry.session, message.entry.seq, FrameTooLarge(text)))
             return
         self._last_order += 1
         key = message.entry.session, message.entry.seq
@@ -234,12 +234,12 @@ class RequestSender:
             sent=1 if was_sent else 0,
             command=command,
             persists=persists,
-            has_place=type(message) is Read and not follows,
+            has_predecessors_set=type(message) is Read and not follows,
             is_pipelined=message.entry.may_defer,
         )
         if self._waiting:
             self.save_acks(message.entry)  # The requests ahead of it may be waiting for its acknowledgements.
-            self._make_wait(key, pending)
+            self._queue_for_retry(key, pending)
         else:
             self._send(pending)
 
@@ -247,7 +247,7 @@ class RequestSender:
         """Send an ``Acknowledge`` outside the chain and the retry queue, since earlier requests may depend on it."""
         self._last_order += 1
         pending = self._pending[entry.session, entry.seq] = _Pending(
-            Request(entry), since_s=now_s, order=self._last_order, has_place=True
+            Request(entry), since_s=now_s, order=self._last_order, has_predecessors_set=True
         )
         self.wants_acks = False
         self._send(pending)
@@ -268,19 +268,19 @@ class RequestSender:
         That is so if the last reply arrived at ``since_s`` or later and was for a lower seq, and the leader reports no
         slow method.
         """
-        return self.replied_at_s >= since_s and self._replied_seq < seq and not self.in_the_way
+        return self.replied_at_s >= since_s and self._replied_seq < seq and not self.slow_method
 
     def forget(self, session: int, seq: int) -> None:
         """Abandon a request. If it is in the chain, replace it with a no-op, so that its successors can execute."""
         pending = self._pending.get((session, seq))
-        if pending is None or pending.is_void:
+        if pending is None or pending.is_no_op:
             return
         entry = pending.message.entry
         self.save_acks(entry)
         if pending.is_in_chain:
             pending.message = Request(Entry(session, seq, (), _NO_OP, entry.after))
             pending.command = None
-            pending.is_void = True
+            pending.is_no_op = True
         else:
             del self._pending[session, seq]
 
@@ -308,13 +308,13 @@ class RequestSender:
             return
         del self._pending[key]
         if pending.is_in_chain:  # The request has been executed, so the next request need not name it.
-            ends = self._chain_ends.get(reply.session, ())
-            if ends == (reply.seq,):
-                del self._chain_ends[reply.session]
-            elif reply.seq in ends:
-                self._chain_ends[reply.session] = tuple(seq for seq in ends if seq != reply.seq)
-        if not pending.is_void:
-            self.endings.append(reply)
+            tails = self._chain_tails.get(reply.session, ())
+            if tails == (reply.seq,):
+                del self._chain_tails[reply.session]
+            elif reply.seq in tails:
+                self._chain_tails[reply.session] = tuple(seq for seq in tails if seq != reply.seq)
+        if not pending.is_no_op:
+            self.outcomes.append(reply)
         self._busy_since_s = None
         if reply.seq > 0 and reply.session:  # The seqs of reads, and those outside of a session, are not comparable.
             self.replied_at_s = now_s
@@ -333,13 +333,13 @@ class RequestSender:
             self._handle_deferred(key, pending, now_s)
             return True
         if error == FrameTooLarge.__name__ and pending.is_in_chain:  # The leader did not propose the entry.
-            if not pending.is_void:
-                self.endings.append(refusal)
+            if not pending.is_no_op:
+                self.outcomes.append(refusal)
             self.forget(*key)  # This replaces the request with a no-op, which is sent below.
         elif error != OUT_OF_ORDER or type(pending.message) is Read:  # ``call_order`` says when to repeat a read.
             return False
         if self._waiting:
-            self._make_wait(key, pending)
+            self._queue_for_retry(key, pending)
         else:  # All its predecessors have been sent to this leader.
             self._send(pending)
         return True
@@ -349,28 +349,28 @@ class RequestSender:
         if isinstance(message, Reply):
             self.answered(message, now_s)
             if index == self.leader:  # Nothing changes about who leads.
-                self.leadership.note_message(index, now_s)
+                self.leadership.on_message(index, now_s)
                 return
         elif isinstance(message, Leading):
-            self._in_the_way.pop(index, None)
+            self._slow_methods.pop(index, None)
             self.leading = message
             self.is_other_release = message.release != RELEASE
-            self.leadership.note_leader(index, now_s)
+            self.leadership.on_leader(index, now_s)
         elif isinstance(message, HeldUp):
-            self._in_the_way[index] = message.method
+            self._slow_methods[index] = message.method
         elif isinstance(message, NotLeader):
-            self.leadership.note_follower(index, message.leader, now_s, has_quorum=message.has_quorum)
+            self.leadership.on_follower(index, message.leader, now_s, has_quorum=message.has_quorum)
         elif isinstance(message, Busy):
             self._handle_busy((message.session, message.seq), now_s)
         if isinstance(message, Kept):
-            self.leadership.note_renewal(index, now_s)
+            self.leadership.on_renewal(index, now_s)
         else:
-            self.leadership.note_message(index, now_s)
+            self.leadership.on_message(index, now_s)
         self._follow_leader()
 
     def connected(self, index: int, now_s: float) -> None:
         """Record a new connection to the replica at ``index``, whose first message will say whether it leads."""
-        self.leadership.note_connection(index, now_s)
+        self.leadership.on_connection(index, now_s)
         self._follow_leader()
 
     def disconnected(self, index: int, now_s: float) -> None:
@@ -384,7 +384,7 @@ class RequestSender:
             self.outbox.append((probed, KeepAlive(0, int(now_s * 1e9))))
         self._follow_leader()
         if self.leader is not None:
-            self._offer_again(now_s)
+            self._send_retry_round(now_s)
         elif self.leadership.is_handing_over(now_s):
             return
         elif self._pending and self.leadership.leaderless_s(now_s) > self._config.quorum_timeout_s:
@@ -405,15 +405,15 @@ class RequestSender:
     def fail_unsent(self, error: ConcoordError) -> None:
         """Fail the requests that no leader can have executed."""
         for key, pending in list(self._pending.items()):
-            if not (pending.may_have_run or pending.is_void):
+            if not (pending.may_have_run or pending.is_no_op):
                 self.forget(*key)
-                self.endings.append(Failed(*key, error))
+                self.outcomes.append(Failed(*key, error))
 
     def _time_out(self, key: Key, pending: _Pending, error: ConcoordError, now_s: float) -> None:
         """Report a request as ``Failed``, and abandon it unless it ``persists``."""
-        if pending.is_void:
+        if pending.is_no_op:
             return
-        self.endings.append(Failed(*key, error))
+        self.outcomes.append(Failed(*key, error))
         if pending.persists:
             pending.since_s = now_s
         else:
@@ -443,27 +443,27 @@ class RequestSender:
 
     def _back_off(self, key: Key, pending: _Pending, now_s: float) -> None:
         if not self._waiting:
-            self._offer_at_s = now_s + self._config.retransmit_interval_s
+            self._next_round_at_s = now_s + self._config.retransmit_interval_s
         self._was_refused = True
-        self._make_wait(key, pending)
+        self._queue_for_retry(key, pending)
 
-    def _make_wait(self, key: Key, pending: _Pending) -> None:
+    def _queue_for_retry(self, key: Key, pending: _Pending) -> None:
         if not pending.is_waiting:
             pending.is_waiting = True
             heapq.heappush(self._waiting, (pending.order, key))
 
-    def _offer_again(self, now_s: float) -> None:
+    def _send_retry_round(self, now_s: float) -> None:
         """Send the next round of retries to a busy leader if it is due, and fail requests that have waited too long."""
         if not self._waiting:
             return
         cutoff_s = now_s - self._config.quorum_timeout_s
         if self._busy_since_s is not None and self._busy_since_s <= cutoff_s:
-            self._give_up(now_s)
-        if now_s >= self._offer_at_s:
-            self._offer_at_s = now_s + self._config.retransmit_interval_s
-            self._offer = max(1, self._offer // 2) if self._was_refused else self._offer * 2
+            self._fail_overdue(now_s)
+        if now_s >= self._next_round_at_s:
+            self._next_round_at_s = now_s + self._config.retransmit_interval_s
+            self._round_size = max(1, self._round_size // 2) if self._was_refused else self._round_size * 2
             self._was_refused = False
-            self._send_waiting(self._offer)
+            self._send_waiting(self._round_size)
 
     def _send_waiting(self, count: int) -> None:
         while self._waiting and count > 0:
@@ -474,9 +474,9 @@ class RequestSender:
                 self._send(pending)
                 count -= 1
         if not self._waiting:
-            self._offer = _FIRST_OFFER
+            self._round_size = _INITIAL_ROUND_SIZE
 
-    def _give_up(self, now_s: float) -> None:
+    def _fail_overdue(self, now_s: float) -> None:
         """Fail the requests that have waited for ``quorum_timeout_s``, because the leader keeps answering ``Busy``.
 
         A slow replica may be stalling the log, or user code may be stalling the leader.
@@ -484,7 +484,7 @@ class RequestSender:
         cutoff_s = now_s - self._config.quorum_timeout_s
         for _, key in sorted(self._waiting):
             pending = self._pending.get(key)
-            if pending is not None and pending.since_s <= cutoff_s and not pending.is_void:
+            if pending is not None and pending.since_s <= cutoff_s and not pending.is_no_op:
                 self._time_out(key, pending, self._too_busy_error(may_have_run=pending.may_have_run), now_s)
         self._waiting = [(order, key) for order, key in self._waiting if key in self._pending]
         heapq.heapify(self._waiting)
@@ -508,38 +508,38 @@ class RequestSender:
         if self.leader is None:
             return
         if self.is_other_release and (refusal := self.refusal_of(pending.command)) is not None:
-            self._hold_back(pending, refusal)
+            self._fail_incompatible(pending, refusal)
             # A request in the chain is now a no-op. Send that, unless the leader refuses this process altogether.
-            if not pending.is_void or self.refusal_of(None) is not None:
+            if not pending.is_no_op or self.refusal_of(None) is not None:
                 return
-        if not pending.has_place:
-            self._give_place(pending)
+        if not pending.has_predecessors_set:
+            self._link_to_chain(pending)
         pending.sent += 1
         self.outbox.append((self.leader, pending.message))
 
-    def _hold_back(self, pending: _Pending, refusal: OtherVersion) -> None:
+    def _fail_incompatible(self, pending: _Pending, refusal: OtherVersion) -> None:
         """Fail a request that the leader's release would not understand."""
-        if pending.is_void:
+        if pending.is_no_op:
             return
         entry = pending.message.entry
         unknown = OutcomeUnknown(f"An earlier leader may have executed this call. It cannot be repeated: {refusal}")
-        self.endings.append(Failed(entry.session, entry.seq, unknown if pending.may_have_run else refusal))
+        self.outcomes.append(Failed(entry.session, entry.seq, unknown if pending.may_have_run else refusal))
         self.forget(entry.session, entry.seq)
 
-    def _give_place(self, pending: _Pending) -> None:
+    def _link_to_chain(self, pending: _Pending) -> None:
         """Set a request's predecessors to the chain's tail, and make the request the new tail if it is pipelined.
 
         This is delayed until the first send, so that requests which fail while there is no leader leave no no-ops.
         """
-        pending.has_place = True
+        pending.has_predecessors_set = True
         entry = pending.message.entry
-        ends = self._chain_ends.get(entry.session, ())
-        if ends:
-            pending.message = type(pending.message)(replace(entry, after=ends))
+        tails = self._chain_tails.get(entry.session, ())
+        if tails:
+            pending.message = type(pending.message)(replace(entry, after=tails))
         if pending.is_pipelined:
             pending.is_in_chain = True
             # A copy sent by the fast path has no predecessors and may execute first, so keep the old tail as well.
-            self._chain_ends[entry.session] = (*ends, entry.seq) if pending.sent else (entry.seq,)
+            self._chain_tails[entry.session] = (*tails, entry.seq) if pending.sent else (entry.seq,)
 
     def _follow_leader(self) -> None:
         """If the leader has changed, reset the backoff and resend all unanswered requests to the new leader."""

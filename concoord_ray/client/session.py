@@ -12,7 +12,7 @@ import itertools
 from collections import deque
 from collections.abc import Callable
 
-from concoord_ray.client.request_retries import Acks, Ending, RequestSender
+from concoord_ray.client.request_retries import Acks, CallOutcome, RequestSender
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError
 from concoord_ray.protocol.client_messages import (
@@ -72,7 +72,7 @@ class ClientSession:
         #: The lease is one heartbeat shorter than the TTL. The leader needs that time to notice the expiry and log it.
         self.lease_s = config.session_ttl_s - config.heartbeat_interval_s
         #: A lower bound for the time of the last lease renewal.
-        self._kept_at_s = now_s
+        self._renewed_at_s = now_s
 
     def open(self, now_s: float, log_level: int = 0) -> None:
         """Ask the leader to open the session. ``is_opened_by`` recognizes the reply; pass its session id to ``opened``.
@@ -82,7 +82,7 @@ class ClientSession:
         ``lease_s`` minus one keepalive interval.
         """
         opening = OpenSession(int(self.lease_s * 1e9), self._description, shows_output=True, log_level=log_level)
-        self._kept_at_s = now_s
+        self._renewed_at_s = now_s
         self.opening = Request(Entry(0, self._nonce, (), encode_message(opening)))
         self._requests.submit(self.opening, now_s)
 
@@ -91,9 +91,9 @@ class ClientSession:
         self.id = session_id
         self.opening = None
 
-    def is_opened_by(self, ending: Ending) -> bool:
+    def is_opened_by(self, outcome: CallOutcome) -> bool:
         """Return whether this is the reply to ``open``."""
-        return ending.session == 0 and ending.seq == self._nonce
+        return outcome.session == 0 and outcome.seq == self._nonce
 
     def entry(self, command: Command, *, readonly: bool = False, is_pipelined: bool = False) -> Entry:
         """Assign the session's next seq to a command, and return an entry that also carries pending acknowledgements.
@@ -108,9 +108,9 @@ class ClientSession:
             return Entry(self.id, next(self._reads), (), encoded)
         if type(command) in _CHANGES:
             self._requests.is_flushed = False
-        return Entry(self.id, next(self._seqs), self._take_acknowledgements(), encoded, (), is_pipelined)
+        return Entry(self.id, next(self._seqs), self._drain_acks(), encoded, (), is_pipelined)
 
-    def _take_acknowledgements(self) -> Acks:
+    def _drain_acks(self) -> Acks:
         """Remove the unsent acknowledgements, and return them merged into ranges. Lock-free, for use by any thread."""
         self._acknowledge_at_s = None  # First, or this could erase a time that another thread has just set.
         if not self._unacknowledged:
@@ -139,26 +139,26 @@ class ClientSession:
         if self._acknowledge_at_s is None:
             self._acknowledge_at_s = now_s + self._acknowledge_after_s
 
-    def kept(self, message: Kept) -> None:
+    def on_renewed(self, message: Kept) -> None:
         """Record that the leader renewed the lease."""
         if message.session == self.id:
-            self._kept_at_s = max(self._kept_at_s, message.sent_ns / 1e9)
+            self._renewed_at_s = max(self._renewed_at_s, message.sent_ns / 1e9)
 
     def handing_over(self, as_of_s: float, now_s: float) -> None:
         """Treat a hand-over's progress at ``as_of_s`` as a renewal, unless the lease may already have expired."""
         if not self.may_be_lost(now_s):
-            self._kept_at_s = max(self._kept_at_s, as_of_s)
+            self._renewed_at_s = max(self._renewed_at_s, as_of_s)
 
     def may_be_lost(self, now_s: float) -> bool:
         """Return whether the lease may have expired, counted from when it was last known to be renewed."""
-        return self.id is not None and now_s - self._kept_at_s > self.lease_s
+        return self.id is not None and now_s - self._renewed_at_s > self.lease_s
 
     def tick(self, now_s: float, limits: Callable[[], dict[str, float]] = dict) -> None:
         """Send a keepalive if one is due, and an explicit ``Acknowledge`` if no call has carried the acks in time.
 
         ``limits`` returns the usage of this process's in-flight limits, which keepalives report for the status.
         """
-        is_late = self.id is not None and now_s - self._kept_at_s > 2 * self._keep_alive_interval_s
+        is_late = self.id is not None and now_s - self._renewed_at_s > 2 * self._keep_alive_interval_s
         self._requests.is_renewal_late = is_late and not self.may_be_lost(now_s)
         if self.id is None or self._requests.leader is None:
             return
@@ -174,7 +174,7 @@ class ClientSession:
             self._requests.submit_acks(self.entry(Acknowledge()), now_s)
 
 
-class SessionKeeper:
+class ClientSessions:
     """The successive sessions of a process in one ensemble: a new session is opened after an expiry."""
 
     def __init__(self, requests: RequestSender, config: Config, description: str) -> None:

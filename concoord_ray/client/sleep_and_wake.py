@@ -14,11 +14,11 @@ from collections.abc import Callable
 from weakref import WeakKeyDictionary
 
 from concoord_ray.client import caller_names
-from concoord_ray.client.caller_names import Bell
+from concoord_ray.client.caller_names import WakeSignal
 
 #: A Ray task releases its CPU once it has waited this long. It holds the CPU during shorter waits, because Ray may
 #: start a whole worker process to use a released CPU.
-KEEP_CPU_S = 0.01
+HOLD_CPU_S = 0.01
 
 
 class Sleeper:
@@ -30,21 +30,21 @@ class Sleeper:
     wait for an item could prevent its producer from ever starting.
     """
 
-    __slots__ = ("_asleep", "_bell", "_keep_cpu_s")
+    __slots__ = ("_asleep", "_hold_cpu_s", "_signal")
 
     def __init__(self, *, has_waited: bool = False) -> None:
         """With ``has_waited``, a Ray task releases its CPU at once: it has already waited on the fast path."""
         self._asleep = threading.Lock()  # The cheapest way to wait, and it can be interrupted.
         self._asleep.acquire()
-        self._keep_cpu_s = 0.0 if has_waited else KEEP_CPU_S
-        self._bell: Bell | None = None
+        self._hold_cpu_s = 0.0 if has_waited else HOLD_CPU_S
+        self._signal: WakeSignal | None = None
 
     def wake(self, _: object = None) -> None:
         """End the current ``sleep``, or the next if the thread is not asleep. Call this only once, from any thread."""
         self._asleep.release()  # Before reading ``_signal``: ``sleep`` sets ``_signal``, then checks this lock.
-        bell = self._bell
-        if bell is not None:
-            bell.ring()
+        signal = self._signal
+        if signal is not None:
+            signal.fire()
 
     def sleep(self, timeout_s: float = -1) -> bool:
         """Block until ``wake`` is called, or return False after ``timeout_s``; -1 means no limit. Can be repeated."""
@@ -52,22 +52,22 @@ class Sleeper:
         if ray_tasks is None or ray_tasks.is_actor:
             return self._asleep.acquire(timeout=timeout_s)
         # A Ray task waits in two phases: on the lock, holding its CPU; then on a signal, while Ray reclaims the CPU.
-        first_s = self._keep_cpu_s if timeout_s < 0 else min(self._keep_cpu_s, timeout_s)
+        first_s = self._hold_cpu_s if timeout_s < 0 else min(self._hold_cpu_s, timeout_s)
         if self._asleep.acquire(timeout=first_s):
             return True
-        self._keep_cpu_s -= first_s
+        self._hold_cpu_s -= first_s
         if first_s == timeout_s:
             return False
-        rest_s = -1 if timeout_s < 0 else timeout_s - first_s
-        bell = ray_tasks.new_bell()
-        if bell is None:
-            return self._asleep.acquire(timeout=rest_s)
+        remaining_s = -1 if timeout_s < 0 else timeout_s - first_s
+        signal = ray_tasks.new_wake_signal()
+        if signal is None:
+            return self._asleep.acquire(timeout=remaining_s)
         try:
-            self._bell = bell
+            self._signal = signal
             if self._asleep.locked():  # Otherwise ``wake`` ran before there was a signal to fire.
-                bell.wait(None if rest_s < 0 else rest_s)
+                signal.wait(None if remaining_s < 0 else remaining_s)
         finally:
-            self._bell = None
+            self._signal = None
         return self._asleep.acquire(blocking=False)
 
 

@@ -12,7 +12,7 @@ from functools import partial
 
 from opentelemetry import trace
 
-from concoord_ray.client.request_retries import Ending
+from concoord_ray.client.request_retries import CallOutcome
 from concoord_ray.errors import CallCancelled
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Call, Create, ObjectInfo, Outcome, decode_refusal
@@ -32,7 +32,9 @@ class CallSpan:
         #: The span, until it ends. Two threads may end it, and only one of them can pop it from a list.
         self._open = [tracer.start_span(f"{about.class_name}.{method}", None, trace.SpanKind.CLIENT, attributes)]
 
-    def end(self, ending: Ending | None, run: Callable[[Callable[[], None]], None] = lambda step: step()) -> None:
+    def end(
+        self, call_outcome: CallOutcome | None, run: Callable[[Callable[[], None]], None] = lambda step: step()
+    ) -> None:
         """End the span now, unless it has ended. A ``call_outcome`` of None means that the caller stopped waiting.
 
         Exporters may block, so a thread that must not block passes a ``run`` that does the work on another thread.
@@ -41,11 +43,11 @@ class CallSpan:
             span = self._open.pop()
         except IndexError:
             return
-        run(partial(_finish, span, ending, time.time_ns()))
+        run(partial(_finish, span, call_outcome, time.time_ns()))
 
 
-def _finish(span: trace.Span, ending: Ending | None, end_ns: int) -> None:
-    outcome, error_type = _outcome_of(ending)
+def _finish(span: trace.Span, call_outcome: CallOutcome | None, end_ns: int) -> None:
+    outcome, error_type = _outcome_of(call_outcome)
     span.set_attribute("concoord.outcome", outcome)
     if error_type:
         span.set_attribute("error.type", error_type)
@@ -53,16 +55,16 @@ def _finish(span: trace.Span, ending: Ending | None, end_ns: int) -> None:
     span.end(end_ns)
 
 
-def _outcome_of(ending: Ending | None) -> tuple[str, str]:
+def _outcome_of(call_outcome: CallOutcome | None) -> tuple[str, str]:
     """Return the span's outcome label, and the name of the error's class or "". This unpickles nothing."""
-    if ending is None:
+    if call_outcome is None:
         return "cancelled", ""
-    if not isinstance(ending, Reply):
-        if isinstance(ending.error, CallCancelled):
+    if not isinstance(call_outcome, Reply):
+        if isinstance(call_outcome.error, CallCancelled):
             return "cancelled", ""
-        return "failed", type(ending.error).__name__
-    if ending.outcome == Outcome.RAISED:
-        return "raised", re.split(r"[:\s]", error_summary(ending.payload))[0]
-    if ending.outcome == Outcome.REFUSED:
-        return "failed", decode_refusal(ending.payload).error
+        return "failed", type(call_outcome.error).__name__
+    if call_outcome.outcome == Outcome.RAISED:
+        return "raised", re.split(r"[:\s]", error_summary(call_outcome.payload))[0]
+    if call_outcome.outcome == Outcome.REFUSED:
+        return "failed", decode_refusal(call_outcome.payload).error
     return "returned", ""

@@ -24,8 +24,8 @@ V = TypeVar("V")
 
 #: Each ``changes`` call asks for as many changes as the user consumes in a second, within these bounds. So a fast
 #: consumer catches up with a burst in few calls, and a slow consumer still calls often enough to count as active.
-_FEWEST = 100
-_MOST = 10_000
+_MIN_CHANGES = 100
+_MAX_CHANGES = 10_000
 
 
 class _WatchByCalls(Watch[K, V]):
@@ -45,21 +45,21 @@ class _WatchByCalls(Watch[K, V]):
         self._n_received = 0
         self._received_s = 0.0
         #: The maximum number of changes to ask for. It is lowered if they do not fit into a reply.
-        self._most = _MOST
+        self._max_changes = _MAX_CHANGES
 
     @override
     def __next__(self) -> Change[K, V]:
         while not self._received:
             with self._next_command() as (client, command):
                 self._receive(client.call(command, flags=PARKS, wait_s=seconds_of(self._timeout_s)))
-        return self._take()
+        return self._pop_change()
 
     @override
     async def __anext__(self) -> Change[K, V]:
         while not self._received:
             with self._next_command() as (client, command):
                 self._receive(await client.call_async(command, flags=PARKS, wait_s=seconds_of(self._timeout_s)))
-        return self._take()
+        return self._pop_change()
 
     @contextlib.contextmanager
     def _next_command(self) -> Iterator[tuple[Client, Call]]:
@@ -71,7 +71,7 @@ class _WatchByCalls(Watch[K, V]):
         began_s = time.monotonic()
         wait_s = seconds_of(self._timeout_s)
         consumed_per_s = self._n_received / max(began_s - self._received_s, 1e-6)
-        limit = min(max(_FEWEST, int(consumed_per_s)), self._most)
+        limit = min(max(_MIN_CHANGES, int(consumed_per_s)), self._max_changes)
         client, make = self._watched.concoord_caller()
         if client.boot.ensemble != self._ensemble:  # After a recovery, the version numbers of lost changes are reused.
             raise HistoryLost(
@@ -83,7 +83,7 @@ class _WatchByCalls(Watch[K, V]):
         except ResultTooLarge:
             if limit == 1:
                 raise
-            self._most = max(1, limit // 4)
+            self._max_changes = max(1, limit // 4)
         except OutcomeUnknown as error:  # The outcome does not matter, since the call changes nothing.
             if wait_s is None or time.monotonic() - began_s < wait_s:
                 raise
@@ -97,7 +97,7 @@ class _WatchByCalls(Watch[K, V]):
         self._n_received = len(changes)
         self._received_s = time.monotonic()
 
-    def _take(self) -> Change[K, V]:
+    def _pop_change(self) -> Change[K, V]:
         self.version = self._received[0].version
         return self._received.popleft()
 

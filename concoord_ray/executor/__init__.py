@@ -21,7 +21,7 @@ The replica runs consensus, the log and the leases, so these continue whatever u
    just before that entry, in its last good state. A replica that is past the slot rolls back, or restores another
    replica's snapshot.
 
-A fault in a comparison only disables the checks of that object (``state_machine.tables.given_up_checks``). A fault in
+A fault in a comparison only disables the checks of that object (``state_machine.tables.abandoned_checks``). A fault in
 unpickling the result of an outgoing call only fails that ref (``effects.outgoing_calls``).
 
 A fault in a read or in a snapshot leads to a fault record too, which applies from the slot that carries it. Calls that

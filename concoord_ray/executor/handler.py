@@ -19,7 +19,7 @@ from concoord_ray.executor.sandbox.sandbox import SANDBOX
 from concoord_ray.executor.state_machine.quarantine.quarantine import CannotExecute
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.interpreter.allocator import Trimmer
-from concoord_ray.protocol.applied import TurnTaken
+from concoord_ray.protocol.applied import SliceExecuted
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import Reply
@@ -41,7 +41,7 @@ from concoord_ray.protocol.executor_messages import (
 from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS
 from concoord_ray.protocol.snapshots import SnapshotUnusable
 from concoord_ray.protocol.user_code_faults import OUTSIDE_LOG, FaultRecord
-from concoord_ray.runtime.pickling.garbage_collector import without_collections
+from concoord_ray.runtime.pickling.garbage_collector import gc_disabled
 from concoord_ray.runtime.pickling.state.state import named
 from concoord_ray.runtime.safe_repr import text_of
 
@@ -56,10 +56,10 @@ class RequestHandler:
 
     def __init__(self, ensemble: str, config: Config) -> None:
         self.machine = StateMachine(ensemble, config, on_user_code=SANDBOX.seed_generators)
-        self.machine.offer_sizes.is_timed = True
+        self.machine.batch_sizer.is_timed = True
         self._pieces: list[bytes] = []
         self._trimmer = Trimmer()
-        self._has_kept_garbage = False
+        self._is_gc_frozen = False
 
     def handle(self, request: ExecutorRequest, respond: Callable[[ExecutorResponse], None]) -> None:
         """Handle a request, and pass its responses to ``respond``. Any exception becomes a ``RequestFailed``."""
@@ -81,7 +81,7 @@ class RequestHandler:
         Deleted objects and replaced classes form cycles, which an idle Python would not collect, so this collects them.
         """
         deletion = self.machine.deletion
-        is_trimmed = self._trimmer.trim(collects=deletion.has_garbage and not self._has_kept_garbage)
+        is_trimmed = self._trimmer.trim(collects=deletion.has_garbage and not self._is_gc_frozen)
         if is_trimmed:
             deletion.has_garbage = False
         return is_trimmed
@@ -98,9 +98,9 @@ class RequestHandler:
         replies: list[Reply | None] = []
         end_slot = state.next_slot + len(job.values)
         names = self._describe_sampled(job.sampled) if job.sampled else None
-        if job.keeps_garbage:
+        if job.freezes_gc:
             # A finalizer has crashed or hung in a collection. The objects of this job must never be collected.
-            self._has_kept_garbage = True
+            self._is_gc_frozen = True
             gc.freeze()
             gc.disable()
         if job.values:
@@ -109,11 +109,11 @@ class RequestHandler:
             for value in job.values:
                 batch = decode_batch(value)
                 if batch.turn:
-                    self._take_turn(batch, len(batch.turn), job)
-                elif len(batch.entries) > 1 and _is_of_objects(batch):
-                    began_s = time.monotonic()
+                    self._run_time_slice(batch, len(batch.turn), job)
+                elif len(batch.entries) > 1 and _is_outbox_batch(batch):
+                    started_s = time.monotonic()
                     machine.apply_batch(state.next_slot, batch, job.fault_records)
-                    machine.offer_sizes.note_time(batch.entries, time.monotonic() - began_s)
+                    machine.batch_sizer.record_time(batch.entries, time.monotonic() - started_s)
                 else:
                     machine.apply_batch(state.next_slot, batch, job.fault_records)
                 if state.next_slot < end_slot and time.monotonic() > until_s:
@@ -127,21 +127,21 @@ class RequestHandler:
             for MARKER.entry, reading in enumerate(job.reads):
                 MARKER.session = reading.entry.session
                 replies.append(machine.read(reading.entry, reading.since_slot))
-        if job.keeps_garbage:
+        if job.freezes_gc:
             gc.freeze()
             gc.enable()
         mark(0, "")
         return Executed(applied=applied, replies=replies, names=names)
 
-    def _take_turn(self, batch: Batch, n_timers: int, job: Execute) -> None:
+    def _run_time_slice(self, batch: Batch, n_timers: int, job: Execute) -> None:
         """Apply a slot with a time slice of repeated timers, and report its duration, so the leader can pace them."""
         machine = self.machine
         applied = machine.outbox.applied
         n_earlier_replies = len(applied.replies)
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         machine.apply_batch(machine.next_slot, batch, job.fault_records)
-        took_ns = int((time.monotonic() - began_s) * 1e9)
-        applied.events.append(TurnTaken(n_timers, took_ns, len(applied.replies) - n_earlier_replies))
+        took_ns = int((time.monotonic() - started_s) * 1e9)
+        applied.events.append(SliceExecuted(n_timers, took_ns, len(applied.replies) - n_earlier_replies))
 
     def _describe_sampled(self, sampled: list[tuple[int, int]]) -> tuple[dict[int, str], dict[int, str]]:
         """Return descriptions of the objects and sessions that the slow log has sampled, if they still exist."""
@@ -155,7 +155,7 @@ class RequestHandler:
                 sessions[session] = effects.describe(session)
         return objects, sessions
 
-    @without_collections()  # A collection would scan the whole state before ``gc.freeze`` exempts it.
+    @gc_disabled()  # A collection would scan the whole state before ``gc.freeze`` exempts it.
     def _restore(self, request: Restore) -> Executed:
         """Replace the state with the snapshot whose pieces have been received."""
         data = ChunkedBytes(self._pieces)
@@ -200,7 +200,7 @@ class RequestHandler:
         return texts
 
 
-def _is_of_objects(batch: Batch) -> bool:
+def _is_outbox_batch(batch: Batch) -> bool:
     """Return whether a batch contains object-to-object calls, or their replies."""
     first = batch.entries[0]
     return first.session > OBJECT_SESSIONS or (first.session == NO_SESSION and type(command_of(first)) is Deliver)

@@ -30,7 +30,7 @@ from concoord_ray.executor.handler import RequestHandler
 from concoord_ray.executor.sandbox.captured_stdout import capture_output
 from concoord_ray.executor.sandbox.sandbox import SANDBOX
 from concoord_ray.executor.sandbox.side_effects import warn_of_side_effects
-from concoord_ray.interpreter.allocator import keep_until_trimmed
+from concoord_ray.interpreter.allocator import retain_until_trimmed
 from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.execution_marker import MARKER, SIZE_BYTES
 from concoord_ray.protocol.executor_messages import (
@@ -85,7 +85,7 @@ class _ReplicaConnection:
             if ancillary:
                 _level, _kind, descriptors = ancillary[0]
                 self._descriptors = struct.unpack("2i", descriptors)
-            self._received = self._parser.feed(data) or self._parser.read_rest(self._socket.recv_into)
+            self._received = self._parser.feed(data) or self._parser.read_remainder(self._socket.recv_into)
         payload = self._received.pop(0)
         request: ExecutorRequest = _decode(payload if isinstance(payload, bytes) else payload.head)
         if not isinstance(payload, bytes):
@@ -142,7 +142,7 @@ def _has_ended(pid: int) -> bool:
     return ended_pid != 0
 
 
-def _note_collection(phase: str, _: Any) -> None:
+def _on_gc(phase: str, _: Any) -> None:
     """Record in the marker whether the garbage collector runs, since a finalizer may crash or hang in any call."""
     MARKER.collecting(is_running=phase == "start")
 
@@ -161,14 +161,14 @@ def main(socket_descriptor: int, marker_descriptor: int) -> None:
     sys.breakpointhook = lambda *_, **__: None  # A debugger has no terminal here, and would block all calls.
     Inside.is_executor = True
     capture_output()
-    keep_until_trimmed()
+    retain_until_trimmed()
     with SANDBOX, contextlib.suppress(EOFError, OSError):
         handler = RequestHandler(*pickle.load(sys.stdin.buffer))
         connection = _ReplicaConnection(socket_descriptor, marker_descriptor)
         os.register_at_fork(after_in_child=lambda: connection.leave())  # noqa: PLW0108  # Forks rebind ``connection``.
         warn_of_side_effects(handler.machine)
         gc.freeze()
-        gc.callbacks.append(_note_collection)
+        gc.callbacks.append(_on_gc)
         while True:
             request = connection.receive()
             if type(request) is Fork:

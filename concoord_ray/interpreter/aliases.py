@@ -91,8 +91,8 @@ def name_modules_by_class(package: str) -> None:
     only in the package, not in the module that defines the class. So ``threadingobject.drlock`` becomes an alias of the
     package itself.
     """
-    home = sys.modules[package]
-    for name in vars(home)["__all__"]:
-        module = sys.modules[getattr(home, name).__module__]
-        alias = sys.modules.setdefault(f"{package}.{name.lower()}", module if hasattr(module, name) else home)
-        setattr(home, name.lower(), alias)
+    parent = sys.modules[package]
+    for name in vars(parent)["__all__"]:
+        module = sys.modules[getattr(parent, name).__module__]
+        alias = sys.modules.setdefault(f"{package}.{name.lower()}", module if hasattr(module, name) else parent)
+        setattr(parent, name.lower(), alias)

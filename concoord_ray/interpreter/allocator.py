@@ -20,18 +20,18 @@ _M_MMAP_THRESHOLD = -3
 _LARGEST_BLOCK_BYTES = 32 << 20
 #: The free space that is retained at the top of a heap. A thread's heap grows in segments of this size, and with less
 #: padding, glibc would unmap each segment as soon as it is empty.
-_KEPT_BYTES = 64 << 20
+_TOP_PAD_BYTES = 64 << 20
 #: glibc looks at the top of a heap only when a block of 64 kB or more is freed.
-_NOTICED_BYTES = 128 << 10
+_TRIM_TRIGGER_BYTES = 128 << 10
 
 
-def keep_until_trimmed() -> None:
+def retain_until_trimmed() -> None:
     """Make glibc retain freed memory for reuse, until ``Trimmer.trim`` or ``shrink_heap_of_thread`` releases it.
 
     Each large value would otherwise arrive in fresh pages, and a page fault costs more than filling the page.
     """
     _set_option(_M_MMAP_THRESHOLD, _LARGEST_BLOCK_BYTES)
-    _set_option(_M_TOP_PAD, _KEPT_BYTES)
+    _set_option(_M_TOP_PAD, _TOP_PAD_BYTES)
 
 
 def shrink_heap_of_thread() -> None:
@@ -40,8 +40,8 @@ def shrink_heap_of_thread() -> None:
     ``Trimmer.trim`` does that only for the main thread's heap.
     """
     _set_option(_M_TOP_PAD, 0)
-    bytearray(_NOTICED_BYTES)
-    _set_option(_M_TOP_PAD, _KEPT_BYTES)
+    bytearray(_TRIM_TRIGGER_BYTES)
+    _set_option(_M_TOP_PAD, _TOP_PAD_BYTES)
 
 
 def _set_option(parameter: int, value: int) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numbers
 import operator
 
-from concoord_ray.runtime.timer import LONGEST_DELAY_S
+from concoord_ray.runtime.timer import MAX_DELAY_S
 
 #: ``threading.TIMEOUT_MAX`` of 64-bit Linux. It is fixed here, since replicas must agree on it.
 TIMEOUT_MAX_S = 9223372036.0
@@ -53,12 +53,12 @@ def queue_timeout_s(timeout: float | None, *, block: bool) -> float | None:
 def duration_s(seconds: float, name: str) -> float:
     """Check a duration, and return it as a float. ``name`` is the parameter's name, for error messages.
 
-    Raises TypeError if ``seconds`` is not a number, and ValueError if it is not between 0 and ``LONGEST_DELAY_S``.
+    Raises TypeError if ``seconds`` is not a number, and ValueError if it is not between 0 and ``MAX_DELAY_S``.
     """
     if isinstance(seconds, bool) or not issubclass(type(seconds), numbers.Real):
         raise TypeError(f"{name}={seconds!r}: give a number of seconds")
-    if not 0 <= seconds <= LONGEST_DELAY_S:
-        raise ValueError(f"{name}={seconds!r}: give a number of seconds from 0 to {LONGEST_DELAY_S:.0e}")
+    if not 0 <= seconds <= MAX_DELAY_S:
+        raise ValueError(f"{name}={seconds!r}: give a number of seconds from 0 to {MAX_DELAY_S:.0e}")
     return float(seconds)
 
 
@@ -95,7 +95,7 @@ def _check_not_too_large(timeout: float) -> float:
     return timeout
 
 
-def whole_number(value: int, name: str) -> int:
+def as_integer(value: int, name: str) -> int:
     """Return an integer, converted from other integer types such as NumPy's. Raises TypeError for a fraction."""
     try:
         return operator.index(value)
@@ -105,7 +105,7 @@ def whole_number(value: int, name: str) -> int:
 
 def at_least_one(n: int) -> int:
     """Return the argument ``n`` as an integer. Raises ValueError if it is below one."""
-    n = whole_number(n, "n")
+    n = as_integer(n, "n")
     if n < 1:
         raise ValueError("n must be one or more")
     return n

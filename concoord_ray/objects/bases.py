@@ -20,8 +20,8 @@ from concoord_ray.protocol.reports import Inspection
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import CallContext, Primitive, executing
 from concoord_ray.runtime.inspection import inspect
-from concoord_ray.runtime.last_act import check_may_change
 from concoord_ray.runtime.methods import COMMAND, is_readonly, readonly, refuse_block
+from concoord_ray.runtime.tail_calls import check_may_change
 from concoord_ray.runtime.typed import Options, Typed, TypedCreator, TypedMethod, method
 from concoord_ray.runtime.waiting import WaitQueue
 
@@ -33,7 +33,7 @@ class NoSuchMethod:
     """The type that type checkers give to a misspelled method of a built-in object. It appears in their errors."""
 
 
-class Shipped(Typed):
+class Builtin(Typed):
     """Base of all built-in objects. It adds no behaviour, and only describes their handles to type checkers."""
 
     if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class Shipped(Typed):
         def __getattr__(self, name: str) -> NoSuchMethod: ...
 
 
-class ShippedContainer(Shipped):
+class BuiltinContainer(Builtin):
     """Base of the built-in objects that have type parameters, such as ``Queue[T]``.
 
     Their constructor arguments are not type-checked, because this class replaces the precise signatures of ``Typed``.
@@ -119,7 +119,7 @@ def attribute(getter: Callable[[Any], T]) -> TypedMethod[[], T]:
     return cast("TypedMethod[[], T]", property(readonly(getter)))
 
 
-class ShippedPrimitive(Primitive, Shipped):
+class BuiltinPrimitive(Primitive, Builtin):
     """Base of the built-in objects in which calls can wait. ``Primitive`` has the hooks that a subclass overrides."""
 
     #: The waiting calls. A class with several queues overrides ``_wait_queues`` instead.

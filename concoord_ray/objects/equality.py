@@ -20,10 +20,10 @@ _EQUAL_THEIR_COPIES = frozenset({str, int, bytes, bool, type(None)})
 
 def check_keys(container: object, keys: Iterable[Any]) -> None:
     """Raise TypeError for a key that no later call could find."""
-    doubtful = [key for key in keys if type(key) not in _EQUAL_THEIR_COPIES]
-    if doubtful and _gets_copies(container):
-        copies = set(_sent_again(doubtful))
-        for key in doubtful:
+    to_check = [key for key in keys if type(key) not in _EQUAL_THEIR_COPIES]
+    if to_check and _gets_copies(container):
+        copies = set(_round_tripped(to_check))
+        for key in to_check:
             if key not in copies:
                 raise TypeError(
                     f"This {type(key).__name__} does not equal a copy of itself, so no call could find it in the "
@@ -37,7 +37,7 @@ def comparable(container: object, value: Any) -> Any:
     value = opened(value)
     if type(value) in _EQUAL_THEIR_COPIES or not _gets_copies(container):
         return value
-    copy = _sent_again(value)
+    copy = _round_tripped(value)
     cause = None
     try:
         if copy == value:
@@ -59,7 +59,7 @@ def _gets_copies(container: object) -> bool:
     return info is not None and info.class_name == type(container).__name__
 
 
-def _sent_again(value: Any) -> Any:
+def _round_tripped(value: Any) -> Any:
     """Copy a value by pickling, as a call does. ``deepcopy`` would reuse a NaN, which a list matches by identity."""
     data = builtin_pickle(value)
     return opened(make_opaque(value)) if data is None else pickle.loads(data)

@@ -17,8 +17,8 @@ from typing import Any, cast
 from typing_extensions import override
 
 from concoord_ray.errors import BrokenBarrierError
-from concoord_ray.objects.arguments import at_least_one, wait_timeout_s, whole_number
-from concoord_ray.objects.bases import ShippedPrimitive, attribute
+from concoord_ray.objects.arguments import as_integer, at_least_one, wait_timeout_s
+from concoord_ray.objects.bases import BuiltinPrimitive, attribute
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Waiter, current
 from concoord_ray.runtime.methods import blocking, readonly
@@ -27,7 +27,7 @@ from concoord_ray.runtime.waiting import Raised, WaitQueue
 
 
 @stored("Event")
-class Event(ShippedPrimitive):
+class Event(BuiltinPrimitive):
     """A distributed event, like ``threading.Event``: a flag that callers can wait for.
 
     The flag stays set after the process that set it exits.
@@ -57,7 +57,7 @@ class Event(ShippedPrimitive):
     @method
     def set(self) -> None:
         """Set the flag, and wake all waiting calls."""
-        current().effects.changing()
+        current().effects.check_writable()
         self._is_set = True
         while (waiter := self._queue.pop()) is not None:
             self._queue.wake(waiter, result=True)
@@ -65,7 +65,7 @@ class Event(ShippedPrimitive):
     @method
     def clear(self) -> None:
         """Clear the flag."""
-        current().effects.changing()
+        current().effects.check_writable()
         self._is_set = False
 
     @method
@@ -90,7 +90,7 @@ class Event(ShippedPrimitive):
 
 
 @stored("CountDownLatch")
-class CountDownLatch(ShippedPrimitive):
+class CountDownLatch(BuiltinPrimitive):
     """A distributed latch that opens when its count reaches zero.
 
     It stays open until ``try_set_count`` sets a new count.
@@ -125,7 +125,7 @@ class CountDownLatch(ShippedPrimitive):
             The new count.
         """
         n = at_least_one(n)
-        current().effects.changing()
+        current().effects.check_writable()
         self._count = max(0, self._count - n)
         while self._count == 0 and (waiter := self._queue.pop()) is not None:
             self._queue.wake(waiter, result=True)
@@ -147,7 +147,7 @@ class CountDownLatch(ShippedPrimitive):
         count = _checked_count(count)
         if self._count > 0:
             return False
-        current().effects.changing()
+        current().effects.check_writable()
         self._count = count
         return True
 
@@ -174,14 +174,14 @@ class CountDownLatch(ShippedPrimitive):
 
 
 def _checked_count(count: int) -> int:
-    count = whole_number(count, "count")
+    count = as_integer(count, "count")
     if count < 0:
         raise ValueError("count must be >= 0")
     return count
 
 
 @stored("Barrier")
-class Barrier(ShippedPrimitive):
+class Barrier(BuiltinPrimitive):
     """A reusable distributed barrier, like ``threading.Barrier``.
 
     There is no ``action`` parameter. Instead, let the caller that gets 0 from ``wait`` run the action.
@@ -199,7 +199,7 @@ class Barrier(ShippedPrimitive):
     """
 
     def __init__(self, parties: int, timeout: float | None = None) -> None:
-        parties = whole_number(parties, "parties")
+        parties = as_integer(parties, "parties")
         if parties < 1:
             raise ValueError("parties must be >= 1")
         wait_timeout_s(timeout)  # Raise now rather than at the first wait.
@@ -282,6 +282,6 @@ class Barrier(ShippedPrimitive):
         self._broken = True
 
     def _fail_waiters(self) -> None:
-        current().effects.changing()
+        current().effects.check_writable()
         while (waiter := self._queue.pop()) is not None:
             self._queue.wake(waiter, Raised(BrokenBarrierError()))

@@ -27,7 +27,7 @@ from concoord_ray.runtime.context import Alarm, Primitive, current
 
 #: The maximum number of expired grants that are remembered per scope; beyond it the oldest is evicted. Without a limit,
 #: the records of a holder that never calls ``release`` would accumulate.
-_MOST_EXPIRED = 10_000
+_MAX_EXPIRED = 10_000
 
 TTL_OVER = "its ttl was over. Give a longer ttl, or renew it in time with extend()"
 NO_GRANT = "the grant that it means was released, or its holder has ended. If you mean another, pass its name="
@@ -105,7 +105,7 @@ class Expiries(Primitive):
 
     def extend(self, numbers: Iterable[int], seconds: float) -> None:
         """Reschedule these grants to expire ``seconds`` from now. Grants without a ``ttl`` are skipped."""
-        current().effects.changing()
+        current().effects.check_writable()
         for number in numbers:
             if number in self._alarms:
                 owner = self._running[self._alarms[number]].owner
@@ -130,7 +130,7 @@ class Expiries(Primitive):
             return list(self._expired.get(scope, {}).values())
         return [grant for grants in self._expired.values() for grant in grants.values()]
 
-    def take_late(self, grants: Iterable[UnreleasedGrant], amount: int) -> int:
+    def consume_expired(self, grants: Iterable[UnreleasedGrant], amount: int) -> int:
         """Match a release of ``amount`` to grants in order. Forget the expired part, and return that part's amount."""
         late = 0
         for grant in grants:
@@ -149,14 +149,14 @@ class Expiries(Primitive):
             return 0
         grants = self._expired[grant.owner.scope]
         effects = current().effects
-        effects.changing()
+        effects.check_writable()
         if amount is not None and amount < grant.amount:
             grants[number] = grant._replace(amount=grant.amount - amount)
             return amount
         del grants[number]
         if not grants:
             del self._expired[grant.owner.scope]
-            effects.holds_no_more(grant.owner.scope, self)
+            effects.remove_holder(grant.owner.scope, self)
         return grant.amount
 
     def remember(self, grant: UnreleasedGrant) -> None:
@@ -167,12 +167,12 @@ class Expiries(Primitive):
             grant = grant._replace(owner=replace(grant.owner, label=None))  # A later grant may have the same name.
         grants = self._expired.setdefault(grant.owner.scope, {})
         grants[grant.number] = grant
-        if len(grants) > _MOST_EXPIRED:
+        if len(grants) > _MAX_EXPIRED:
             del grants[next(iter(grants))]
-        current().effects.holds(grant.owner.scope, self)
+        current().effects.record_holder(grant.owner.scope, self)
 
     @override
-    def _rings(self, alarm: Alarm) -> None:
+    def _on_alarm(self, alarm: Alarm) -> None:
         grant = self._running[alarm]
         self.stop(grant.number)
         amount = self._granter._expire(grant.owner, grant.number)

@@ -150,24 +150,24 @@ def _select_by_name(candidates: _Candidates, name: str, *, is_release: bool) -> 
 
 def _select_for_release(candidates: _Candidates) -> list[UnreleasedGrant]:
     """Return the grants for a release that names none. An empty list makes the release a signal."""
-    if own := candidates.of_job():
-        return own
-    doubt = f". This call names no grant, so it counts as the late one. {_NAME_IT}"
-    return [grant._replace(why=grant.why + doubt) for grant in candidates.of_scope() if grant.has_expired]
+    if job_grants := candidates.of_job():
+        return job_grants
+    hint = f". This call names no grant, so it counts as the late one. {_NAME_IT}"
+    return [grant._replace(why=grant.why + hint) for grant in candidates.of_scope() if grant.has_expired]
 
 
 def _select_only_one(candidates: _Candidates, caller: Owner, in_blocks: list[UnreleasedGrant]) -> UnreleasedGrant:
     """Return the grant for an ``extend`` or ``lost`` that names none. Raises unless exactly one is plausible."""
     block = block_of(caller)
-    own = candidates.of_job()
+    job_grants = candidates.of_job()
     # The caller that entered a block prefers that block's grant. A task started inside it prefers its job's grants.
     is_holder = block.holder == caller.name
-    if in_blocks and (is_holder or not own):
+    if in_blocks and (is_holder or not job_grants):
         grants = in_blocks
         # Code inside several blocks may be a generator in any of them, so even the newest grant is ambiguous.
         rivals = grants if len(grants) > 1 else []
     else:
-        grants = own
+        grants = job_grants
         rivals = grants[1:]  # Older grants cause no ambiguity if they have expired.
 
     if not grants and not block.holder and len(candidates.of_scope()) == 1:

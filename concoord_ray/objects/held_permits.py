@@ -57,7 +57,7 @@ class OutstandingGrant:
 
 
 #: The limit on displaced holders per scope. It is needed because threads and asyncio tasks end without notice.
-_MOST_DISPLACED = 1000
+_MAX_DISPLACED = 1000
 
 
 @stored("DisplacedHolders")
@@ -74,19 +74,19 @@ class DisplacedHolders(Primitive):
             return
         amounts = self._amounts.setdefault(holder.scope, {})
         amounts[holder] = amounts.get(holder, 0) + amount
-        if len(amounts) > _MOST_DISPLACED:
+        if len(amounts) > _MAX_DISPLACED:
             del amounts[next(iter(amounts))]
-        current().effects.holds(holder.scope, self)
+        current().effects.record_holder(holder.scope, self)
 
-    def take(self, holder: Owner, most: int) -> int:
+    def take(self, holder: Owner, max_amount: int) -> int:
         """Subtract up to ``max_amount`` from a holder's displaced permits, and return the amount subtracted."""
         amounts = self._amounts.get(holder.scope, {})
         amount = amounts.pop(holder, 0)
-        if amount > most:
-            amounts[holder] = amount - most
+        if amount > max_amount:
+            amounts[holder] = amount - max_amount
         elif amount and not amounts:
             self._forget(holder.scope)
-        return min(amount, most)
+        return min(amount, max_amount)
 
     def clear(self) -> None:
         """Forget all holders."""
@@ -95,7 +95,7 @@ class DisplacedHolders(Primitive):
 
     def _forget(self, scope: Scope) -> None:
         del self._amounts[scope]
-        current().effects.holds_no_more(scope, self)
+        current().effects.remove_holder(scope, self)
 
     @override
     def _release_scope(self, scope: Scope) -> None:
@@ -152,7 +152,7 @@ class Holdings:
         if ttl_s is not None:
             self.expiries = self.expiries or Expiries(cast("Expiring", self._primitive))
             self.expiries.start(owner, hold.number, ttl_s)
-        effects.holds(owner.scope, self._primitive)
+        effects.record_holder(owner.scope, self._primitive)
         return hold
 
     def has_any(self, key: GrantKey) -> bool:
@@ -176,7 +176,7 @@ class Holdings:
                 return True
         return False
 
-    def give_back(self, owner: Owner, amount: int, first: Sequence[int] = ()) -> int:
+    def match_release(self, owner: Owner, amount: int, first: Sequence[int] = ()) -> int:
         """Deduct a release of ``amount`` from outstanding grants, and return the unmatched amount to ``settle``.
 
         The grants numbered in ``first`` are matched first. While permits are reclaimed, a release may be left unmatched
@@ -187,9 +187,9 @@ class Holdings:
             hold = self._best_match(owner, first)
             part = min(amount, hold.left)
             if self.reclaimed > to_settle and hold.owner != owner and hold.number not in first:
-                if spared := self._spare(hold, owner, min(amount, self.reclaimed - to_settle)):
-                    to_settle += spared
-                    amount -= spared
+                if settled := self._amount_to_settle(hold, owner, min(amount, self.reclaimed - to_settle)):
+                    to_settle += settled
+                    amount -= settled
                     continue
                 self._displaced = self._displaced or DisplacedHolders(self._primitive.object_id)
                 self._displaced.add(hold.owner, part)
@@ -198,11 +198,11 @@ class Holdings:
             self._reduce(hold, part)
         return to_settle + amount
 
-    def _spare(self, hold: OutstandingGrant, releaser: Owner, most: int) -> int:
+    def _amount_to_settle(self, hold: OutstandingGrant, releaser: Owner, max_amount: int) -> int:
         """Return how much of a release should settle reclaimed permits instead of matching another holder's grant."""
         if block_of(hold.owner).is_named:
-            return most
-        return 0 if self._displaced is None else self._displaced.take(releaser, most)
+            return max_amount
+        return 0 if self._displaced is None else self._displaced.take(releaser, max_amount)
 
     def _best_match(self, owner: Owner, first: Sequence[int]) -> OutstandingGrant:
         """Return the grant to deduct a release from, preferring ``first``, then the caller's. One must exist."""
@@ -211,20 +211,20 @@ class Holdings:
         if preferred:
             choices: list[dict[int, OutstandingGrant]] = [preferred]
         else:
-            own, of_scope, of_all = _keys(owner)
+            of_caller, of_scope, of_all = _keys(owner)
             # Prefer detached grants, which are meant to be released by others. Other grants have a holder to free them.
-            keys = (own, of_scope, _OF_DETACHED, of_all) if self._by_anyone else (own, of_scope)
+            keys = (of_caller, of_scope, _OF_DETACHED, of_all) if self._by_anyone else (of_caller, of_scope)
             choices = [self._by_key[key] for key in keys if key in self._by_key]
         # Named grants come last, since each will get a release of its own.
         for grants in choices:
-            hold = self._first_to_end(hold for hold in grants.values() if not block_of(hold.owner).is_named)
+            hold = self._first_to_expire(hold for hold in grants.values() if not block_of(hold.owner).is_named)
             if hold is not None:
                 return hold
-        hold = self._first_to_end(choices[0].values())
+        hold = self._first_to_expire(choices[0].values())
         assert hold is not None, "no dict of grants is empty"
         return hold
 
-    def _first_to_end(self, holds: Iterable[OutstandingGrant]) -> OutstandingGrant | None:
+    def _first_to_expire(self, holds: Iterable[OutstandingGrant]) -> OutstandingGrant | None:
         """Return the grant that expires first; or the first one, if none has a ``ttl``."""
         if self.expiries is None or not self.expiries.is_running:
             return next(iter(holds), None)  # Avoid scanning all grants, of which there may be many.
@@ -250,7 +250,7 @@ class Holdings:
         self._reduce(hold, hold.left)
         for owner, returned in returns.items():
             undone += returned
-            unmatched += returned if was_settled else self.give_back(owner, returned)
+            unmatched += returned if was_settled else self.match_release(owner, returned)
         return undone, unmatched
 
     def end(self, scope: Scope) -> int:
@@ -266,7 +266,7 @@ class Holdings:
         """Settle reclaimed permits against ``amount`` unmatched releases, and return the number settled."""
         settled = min(amount, self.reclaimed)
         if settled:
-            current().effects.changing()
+            current().effects.check_writable()
             self.reclaimed -= settled
             if not self.reclaimed and self._displaced is not None:
                 self._displaced.clear()
@@ -293,7 +293,7 @@ class Holdings:
         self.total -= amount
         if hold.left > 0:
             return
-        current().effects.released(hold.since_ns)
+        current().effects.record_release(hold.since_ns)
         if self.expiries is not None:
             self.expiries.stop(hold.number)
         for key in _keys(hold.owner):
@@ -302,9 +302,9 @@ class Holdings:
             if not grants:
                 del self._by_key[key]
         if (hold.owner.scope,) not in self._by_key:
-            current().effects.holds_no_more(hold.owner.scope, self._primitive)
+            current().effects.remove_holder(hold.owner.scope, self._primitive)
         if self._pin is not None and _OF_DETACHED not in self._by_key:
-            current().effects.turn_off(self._pin)
+            current().effects.cancel_alarm(self._pin)
             self._pin = None
 
 

@@ -37,8 +37,8 @@ from msgspec import structs
 from typing_extensions import override
 
 from concoord_ray.errors import GrantLost, not_held
-from concoord_ray.objects.arguments import lock_timeout_s, time_limit_s, wait_timeout_s, whole_number
-from concoord_ray.objects.bases import Enterable, Shipped, ShippedPrimitive, operation
+from concoord_ray.objects.arguments import as_integer, lock_timeout_s, time_limit_s, wait_timeout_s
+from concoord_ray.objects.bases import Builtin, BuiltinPrimitive, Enterable, operation
 from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, prepare_extension, too_late
 from concoord_ray.objects.grant_selection import block_of, not_owned, select_grants
 from concoord_ray.protocol.callers import Owner, Scope, detached
@@ -47,7 +47,6 @@ from concoord_ray.protocol.reports import Holder, Inspection, Waiting
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Contention, Held, Pin, Primitive, Waiter, current
 from concoord_ray.runtime.inspection import inspect
-from concoord_ray.runtime.last_act import check_may_acquire
 from concoord_ray.runtime.methods import (
     Block,
     FencedGrant,
@@ -61,6 +60,7 @@ from concoord_ray.runtime.methods import (
     with_block,
 )
 from concoord_ray.runtime.pickling.references import Reference
+from concoord_ray.runtime.tail_calls import check_may_acquire
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
 
@@ -103,7 +103,7 @@ class _LockGrant(NamedTuple):
 
 
 @stored("Lock")
-class Lock(ShippedPrimitive, Enterable[int]):
+class Lock(BuiltinPrimitive, Enterable[int]):
     """A distributed lock, like ``threading.Lock``, that is granted in FIFO order.
 
     If the holder's process or Ray task ends, the lock is released automatically: at once if the end is detected, and
@@ -184,7 +184,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
             ValueError: If ``detach`` is combined with ``linger``, or is used on an ``RLock``.
         """
         request = self._checked(_REQUEST, linger, ttl, detach=detach)
-        return cast("bool", self._ask(lock_timeout_s(timeout, blocking=blocking), request, name))
+        return cast("bool", self._acquire_named(lock_timeout_s(timeout, blocking=blocking), request, name))
 
     @method
     @acquires
@@ -214,7 +214,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
             The fencing token, a positive integer that increases with each grant, or 0 if the lock was not acquired.
         """
         request = self._checked(_FENCED_REQUEST, linger, ttl, detach=detach)
-        return self._ask(lock_timeout_s(timeout, blocking=blocking), request, name)
+        return self._acquire_named(lock_timeout_s(timeout, blocking=blocking), request, name)
 
     @method
     @with_block("acquire_fenced", "release", grant="token")
@@ -328,12 +328,12 @@ class Lock(ShippedPrimitive, Enterable[int]):
         if self._holder is None:
             return False
         effects = current().effects
-        effects.changing()
+        effects.check_writable()
         if self._lingering is None:  # Otherwise the holder has ended, and no late release can come.
             self._expiries = self._expiries or Expiries(self)
             reason = f"{_FORCED}, called by {current().describe_caller()}"
             self._expiries.remember(UnreleasedGrant(self._holder, self._holders_token(), self._depth, reason))
-        self._end_grant(taken=True)
+        self._end_grant(is_lost=True)
         self._token = effects.next_token()
         self._admit()
         return True
@@ -394,15 +394,15 @@ class Lock(ShippedPrimitive, Enterable[int]):
         self._refuse_if_late(token, name)
         if self._holder is None:
             raise not_held("release unlocked lock")
-        self._end_grant(taken=False)
+        self._end_grant(is_lost=False)
 
     def _undo(self, grant: _LockGrant) -> None:
         """Undo the grant of a cancelled call without granting the lock to the next call yet."""
         if self._holder is not None and self._token == grant.token:
-            current().effects.changing()
+            current().effects.check_writable()
             self._depth -= grant.depth
             if self._depth <= 0:
-                self._end_grant(taken=False)
+                self._end_grant(is_lost=False)
         elif self._expiries is not None:
             self._expiries.forget(grant.token, grant.depth)
 
@@ -419,10 +419,10 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     def _next_waiter(self) -> Waiter | None:
         """Return the first call in the queue, skipping multi-lock calls that also need a lock that is still held."""
-        first = self._queue.turn()
+        first = self._queue.head()
         if first is None or not first.note.locks:
             return first
-        waits = current().effects.waits
+        waits = current().effects.is_parked
         return next((waiter for waiter in self._queue if _is_free(waiter.note.locks) and waits(waiter)), None)
 
     def _grant(self, call: CallContext | Waiter, request: _LockRequest, primitive: Primitive) -> int:
@@ -431,13 +431,13 @@ class Lock(ShippedPrimitive, Enterable[int]):
         If the call is cancelled later, ``primitive._undo_grant`` undoes the grant.
         """
         effects = current().effects
-        effects.changing()
+        effects.check_writable()
         token = effects.next_token()
         for lock in request.locks or (self,):
             lock._begin_grant(call.owner, request, token)
         # Only a ``Condition.wait`` has a known token, and its result is True if it was notified.
         notified = request.known_token is not None and request.result
-        effects.granted(call.session, call.seq, primitive, _LockGrant(token, request.depth, notified))
+        effects.record_grant(call.session, call.seq, primitive, _LockGrant(token, request.depth, notified))
         return token if request.fenced else request.result
 
     def _begin_grant(self, owner: Owner, request: _LockRequest, token: int) -> None:
@@ -456,7 +456,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         if request.ttl_s is not None:
             self._expiries = self._expiries or Expiries(self)
             self._expiries.start(owner, self._holders_token(), request.ttl_s)
-        effects.holds(owner.scope, self)
+        effects.record_holder(owner.scope, self)
 
     # Steps that ``Condition`` applies to its lock.
 
@@ -464,7 +464,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         """Return whether this caller holds the lock."""
         return self._holder == owner
 
-    def _give_up(self) -> _LockRequest:
+    def _release_fully(self) -> _LockRequest:
         """Release the lock completely, even if it was acquired several times.
 
         Return a request that reacquires the lock for the same holder, with the same count and options.
@@ -472,10 +472,10 @@ class Lock(ShippedPrimitive, Enterable[int]):
         request = _LockRequest(
             depth=self._depth, known_token=self._holders_token(), linger_s=self._linger_s, ttl_s=self._ttl_s
         )
-        self._free(taken=False)
+        self._free(is_lost=False)
         return request
 
-    def _readmit(self, waiter: Waiter, request: _LockRequest) -> Any:
+    def _reacquire(self, waiter: Waiter, request: _LockRequest) -> Any:
         """Grant the lock to a waiter that has left a condition's queue, and return the result of its call.
 
         If the lock is held, append the waiter to the lock's queue instead, and return PARKED.
@@ -487,9 +487,9 @@ class Lock(ShippedPrimitive, Enterable[int]):
         self._queue.append(waiter)
         return PARKED
 
-    def _free(self, *, taken: bool) -> None:
+    def _free(self, *, is_lost: bool) -> None:
         """End the current grant, and grant the lock to the next call."""
-        self._end_grant(taken=taken)
+        self._end_grant(is_lost=is_lost)
         self._admit()
 
     # The hooks of ``Primitive``.
@@ -516,7 +516,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return Contention(self, ((waiter, self._depth) for waiter in queue), has_ttl, may_be_signal=asks_again)
 
     @override
-    def _would_hold(self, waiter: Waiter) -> bool:
+    def _is_acquiring(self, waiter: Waiter) -> bool:
         is_acquire = waiter.note is not None  # Else it is a call of ``lost``.
         return is_acquire and not waiter.note.is_detached
 
@@ -526,14 +526,14 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return 0 if waiter.note.fenced else False
 
     @override
-    def _give_back(self, grant: Any) -> None:
+    def _undo_grant(self, grant: Any) -> None:
         self._undo(grant)
         self._admit()
 
     @override
-    def _losing(self, scope: Scope) -> None:
+    def _notify_loss(self, scope: Scope) -> None:
         if self._holder is not None and self._holder.scope == scope:
-            self._tell_watchers(taken=True)
+            self._notify_watchers(is_lost=True)
 
     @override
     def _release_scope(self, scope: Scope) -> None:
@@ -541,20 +541,20 @@ class Lock(ShippedPrimitive, Enterable[int]):
         if self._holder is None or self._holder.scope != scope:
             return
         if not self._linger_s:
-            self._free(taken=True)
+            self._free(is_lost=True)
             return
-        waits = current().effects.waits
+        waits = current().effects.is_parked
         for waiter in self._queue:
             if self._may_take_over(waiter.owner, waiter.note) and waits(waiter):  # The restarted program is waiting.
-                self._end_grant(taken=True)
+                self._end_grant(is_lost=True)
                 self._hand_to(waiter)
                 return
         self._lingering = current().effects.alarm(self, self._linger_s)
 
     @override
-    def _rings(self, alarm: Alarm) -> None:
+    def _on_alarm(self, alarm: Alarm) -> None:
         """Free the lock when its ``linger`` time has elapsed."""
-        self._free(taken=True)
+        self._free(is_lost=True)
 
     @override
     def _is_as_new(self, new: Any) -> bool:
@@ -568,7 +568,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         The result is 0 during the ``linger`` time, because the holder has ended.
         """
         unreleased = self._depth if self._lingering is None else 0
-        self._free(taken=True)
+        self._free(is_lost=True)
         return unreleased
 
     def _holders_token(self) -> int:
@@ -606,28 +606,28 @@ class Lock(ShippedPrimitive, Enterable[int]):
             if is_current or (token is None and not block_of(current().owner).is_exact):
                 return
         grants = self._select_grants(token, name, is_release=True)
-        if self._expiries is not None and self._expiries.take_late(grants[:1], 1):
+        if self._expiries is not None and self._expiries.consume_expired(grants[:1], 1):
             raise too_late("release", grants[0].why)
         if token is not None and not grants:
             raise too_late("release", f"token {token} is stale, because {_RELEASED}")
 
-    def _end_grant(self, *, taken: bool) -> None:
+    def _end_grant(self, *, is_lost: bool) -> None:
         """Clear the holder and its alarms, without granting the lock again. Calls of ``lost`` return ``is_lost``."""
         effects = current().effects
-        effects.changing()
+        effects.check_writable()
         if self._expiries is not None:
             self._expiries.stop(self._holders_token())
         if self._holder is not None:
-            effects.holds_no_more(self._holder.scope, self)
-            effects.released(self._since_ns)
+            effects.remove_holder(self._holder.scope, self)
+            effects.record_release(self._since_ns)
         if self._lingering is not None:
             self._lingering.deadline_ns = None
         if self._pin is not None:
-            effects.turn_off(self._pin)
+            effects.cancel_alarm(self._pin)
             self._pin = None
         self._holder = self._lingering = None
         self._depth = 0
-        self._tell_watchers(taken=taken)
+        self._notify_watchers(is_lost=is_lost)
 
     def _hand_to(self, waiter: Waiter) -> None:
         """Grant the lock to a waiting call. For a multi-lock call, ``waiter.queue`` covers all its locks' queues."""
@@ -654,7 +654,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         linger_s = wait_timeout_s(linger) or 0.0
         return request._replace(linger_s=linger_s, ttl_s=time_limit_s(ttl, "ttl"), is_detached=bool(detach))
 
-    def _ask(self, timeout_s: float | None, request: _LockRequest, name: str | None) -> int:
+    def _acquire_named(self, timeout_s: float | None, request: _LockRequest, name: str | None) -> int:
         """Record the caller's ``name``, check that the call may wait, and then ``_acquire``."""
         call = current()
         call.name_caller(name)
@@ -664,19 +664,19 @@ class Lock(ShippedPrimitive, Enterable[int]):
     def _acquire(self, timeout_s: float | None, request: _LockRequest) -> int:
         """Grant the lock to the current call, or park the call. A ``timeout_s`` of 0 does not wait."""
         if self._lingering is not None and self._may_take_over(current().owner, request):
-            self._end_grant(taken=True)
+            self._end_grant(is_lost=True)
         if self._holder is None:
             return self._grant(current(), request, self)
         if timeout_s == 0:
             return 0 if request.fenced else False
-        parked: int = self._queue.park(self, timeout_s=timeout_s, note=request)
+        parked: int = self._queue.park(self, timeout_s=timeout_s, payload=request)
         return parked
 
-    def _tell_watchers(self, *, taken: bool) -> None:
+    def _notify_watchers(self, *, is_lost: bool) -> None:
         """Reply to all calls of ``lost``. A call that watches several locks also leaves the other locks' queues."""
-        while (watcher := self._watchers.turn()) is not None:
+        while (watcher := self._watchers.head()) is not None:
             watcher.queue.remove(watcher)
-            self._watchers.wake(watcher, taken)
+            self._watchers.wake(watcher, is_lost)
 
 
 @stored("RLock")
@@ -724,10 +724,10 @@ class RLock(Lock):
         call = current()
         if not self._is_owned_by(call.owner):
             raise not_owned("cannot release un-acquired lock", [self._holder])
-        call.effects.changing()
+        call.effects.check_writable()
         self._depth -= 1
         if self._depth == 0:
-            self._end_grant(taken=False)
+            self._end_grant(is_lost=False)
 
     @override
     def _acquire(self, timeout_s: float | None, request: _LockRequest) -> int:
@@ -742,10 +742,10 @@ class RLock(Lock):
     def _grant_again(self, call: CallContext | Waiter, request: _LockRequest) -> int:
         """Count a reentrant ``acquire`` by the holder, and return the call's result."""
         effects = current().effects
-        effects.changing()
+        effects.check_writable()
         self._depth += 1
         self._linger_s = max(self._linger_s, request.linger_s)
-        effects.granted(call.session, call.seq, self, _LockGrant(self._token, 1, notified=False))
+        effects.record_grant(call.session, call.seq, self, _LockGrant(self._token, 1, notified=False))
         return self._token if request.fenced else True
 
     @override
@@ -754,7 +754,7 @@ class RLock(Lock):
         if waiter.owner not in self._acquires:  # Keeps releases fast when many calls wait.
             return
         others = [other for other in self._queue if other.owner == waiter.owner and other.primitive is self]
-        for other in filter(current().effects.waits, others):
+        for other in filter(current().effects.is_parked, others):
             self._queue.remove(other)
             self._uncount_acquire(other)
             self._queue.wake(other, self._grant_again(other, other.note))
@@ -827,7 +827,7 @@ class DMultiLock(Primitive, Enterable[int]):
         return True
 
     @override
-    def _would_hold(self, waiter: Waiter) -> bool:
+    def _is_acquiring(self, waiter: Waiter) -> bool:
         return True
 
     @override
@@ -835,7 +835,7 @@ class DMultiLock(Primitive, Enterable[int]):
         return 0 if waiter.note.fenced else False
 
     @override
-    def _give_back(self, grant: Any) -> None:
+    def _undo_grant(self, grant: Any) -> None:
         for lock in self._locks:
             lock._undo(grant)
         self._admit()
@@ -862,7 +862,7 @@ class DMultiLock(Primitive, Enterable[int]):
         if timeout_s == 0:
             return 0 if request.fenced else False
         queues = SeveralQueues(lock._queue for lock in self._locks)
-        parked: int = queues.park(self, timeout_s=timeout_s, note=request)
+        parked: int = queues.park(self, timeout_s=timeout_s, payload=request)
         return parked
 
 
@@ -883,7 +883,7 @@ def _checked_lock(lock: Any) -> Lock:
 
 
 @stored("Condition")
-class Condition(ShippedPrimitive, Enterable[bool]):
+class Condition(BuiltinPrimitive, Enterable[bool]):
     """A distributed condition variable, like ``threading.Condition``.
 
     Waiting calls are notified in FIFO order.
@@ -984,7 +984,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
         parked = self._queue.park(self, timeout_s=timeout_s)
         waiter = next(reversed(self._queue))  # The call that was just parked.
         waiter.owner = structs.replace(call.owner, block=holder.block)  # The new grant belongs to the same block.
-        waiter.note = self._lock._give_up()
+        waiter.note = self._lock._release_fully()
         return cast("bool", parked)
 
     @method
@@ -1012,8 +1012,8 @@ class Condition(ShippedPrimitive, Enterable[bool]):
             RuntimeError: If the caller does not hold the lock.
         """
         self._check_owned(current(), "notify on")
-        n = whole_number(n, "n")
-        current().effects.changing()
+        n = as_integer(n, "n")
+        current().effects.check_writable()
         while n > 0 and len(self._queue) > 0:
             n -= 1
             self._notify_first()
@@ -1038,7 +1038,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
     # The hooks of ``Primitive``.
 
     @override
-    def _lenders(self) -> Iterable[Primitive]:
+    def _underlying_primitives(self) -> Iterable[Primitive]:
         return (self._lock,)
 
     @override
@@ -1047,16 +1047,16 @@ class Condition(ShippedPrimitive, Enterable[bool]):
         return self._lock._awaited_by(self._queue)
 
     @override
-    def _would_hold(self, waiter: Waiter) -> bool:
+    def _is_acquiring(self, waiter: Waiter) -> bool:
         return True
 
     @override
     def _timed_out(self, waiter: Waiter) -> Any:
         """Make the waiter reacquire the lock. Its call then returns False."""
-        return self._lock._readmit(waiter, waiter.note._replace(result=False))
+        return self._lock._reacquire(waiter, waiter.note._replace(result=False))
 
     @override
-    def _cut_short(self, waiter: Waiter) -> bool:
+    def _end_wait_early(self, waiter: Waiter) -> bool:
         """End the wait as a timeout would. A waiter that is already in the lock's queue stays there."""
         if waiter.queue is self._queue:
             self._queue.remove(waiter)
@@ -1070,9 +1070,9 @@ class Condition(ShippedPrimitive, Enterable[bool]):
             self._notify_first()
 
     @override
-    def _give_back(self, grant: Any) -> None:
+    def _undo_grant(self, grant: Any) -> None:
         """Release the lock that a cancelled wait had reacquired, and pass on its notification."""
-        self._lock._give_back(grant)
+        self._lock._undo_grant(grant)
         if grant.notified:
             self._notify_first()
 
@@ -1093,13 +1093,13 @@ class Condition(ShippedPrimitive, Enterable[bool]):
     def _end_wait(self, waiter: Waiter, *, is_notified: bool) -> None:
         """Move a waiter that has left the queue to the lock's queue, or answer its call if the lock is free."""
         waiter.deadline_ns = None
-        result = self._lock._readmit(waiter, waiter.note._replace(result=is_notified))
+        result = self._lock._reacquire(waiter, waiter.note._replace(result=is_notified))
         if result is not PARKED:
             self._queue.wake(waiter, result)
 
 
 @stored("Election")
-class Election(Shipped):
+class Election(Builtin):
     """Leader election among your processes, with fencing tokens.
 
     Candidates are elected in FIFO order. A leader stays in office until it resigns, or until its process or Ray task

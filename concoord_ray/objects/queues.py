@@ -22,8 +22,8 @@ from typing import Any, Generic, NamedTuple, cast
 from typing_extensions import TypeVar, override
 
 from concoord_ray.errors import ShutDown
-from concoord_ray.objects.arguments import at_least_one, queue_timeout_s, whole_number
-from concoord_ray.objects.bases import ShippedContainer, ShippedPrimitive
+from concoord_ray.objects.arguments import as_integer, at_least_one, queue_timeout_s
+from concoord_ray.objects.bases import BuiltinContainer, BuiltinPrimitive
 from concoord_ray.objects.sorted_blocks import SortedBlocks
 from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.tags import stored
@@ -89,7 +89,7 @@ class _TakenItems(NamedTuple):
 
 @stored("Queue")
 @stores(item=Shape.WHOLE, items=Shape.EACH)
-class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
+class Queue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
     """A distributed FIFO queue, like ``queue.Queue``.
 
     Each item is delivered exactly once, even across a failover, and is then gone, even if its consumer dies. To
@@ -112,7 +112,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     _GETS_ITEMS_BACK = True
 
     def __init__(self, maxsize: int = 0) -> None:
-        self._maxsize = whole_number(maxsize, "maxsize")
+        self._maxsize = as_integer(maxsize, "maxsize")
         #: The items in the order in which they will be taken. A LIFO queue takes them from the end.
         self._items: deque[_QueueItem] = deque()
         self._puts = 0
@@ -147,7 +147,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
             queue.Full: If there is no room within ``timeout``, or immediately if ``block`` is False.
             ShutDown: If the queue was shut down. Since Python 3.13, this is ``queue.ShutDown``.
         """
-        return self._offer((item,), queue_timeout_s(timeout, block=block))
+        return self._put_or_park((item,), queue_timeout_s(timeout, block=block))
 
     @method
     @undoable
@@ -167,7 +167,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         values = tuple(items)
         if 0 < self._maxsize < len(values):
             raise never_fit(len(values), self._maxsize)
-        return self._offer(values, queue_timeout_s(timeout, block=block))
+        return self._put_or_park(values, queue_timeout_s(timeout, block=block))
 
     @method
     @acquires
@@ -213,7 +213,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @undoable
     def put_nowait(self, item: T) -> None:
         """Add an item without waiting, or raise ``queue.Full``. Equivalent to ``put(item, block=False)``."""
-        self._offer((item,), 0.0)
+        self._put_or_park((item,), 0.0)
 
     @method
     @acquires
@@ -235,7 +235,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         n = at_least_one(n)
         if n > self._unfinished:
             raise ValueError("task_done() called too many times")
-        current().effects.changing()
+        current().effects.check_writable()
         self._unfinished -= n
         self._serve()
 
@@ -258,7 +258,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         Args:
             immediate: Whether to discard the remaining items.
         """
-        current().effects.changing()
+        current().effects.check_writable()
         self._is_shut_down = True
         if immediate:
             self._is_drained = True
@@ -309,8 +309,8 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return not is_used and self._maxsize == new._maxsize
 
     @override
-    def _give_back(self, grant: Any) -> None:
-        current().effects.changing()
+    def _undo_grant(self, grant: Any) -> None:
+        current().effects.check_writable()
         # In reverse order, each item is usually at an end of the queue, where no search is needed.
         for item in reversed(grant.items):
             if isinstance(grant, _PutItems):
@@ -327,36 +327,36 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
             self._drop(item)
         item.is_withdrawn = True
 
-    def _offer(self, values: tuple[Any, ...], timeout_s: float | None) -> None:
+    def _put_or_park(self, values: tuple[Any, ...], timeout_s: float | None) -> None:
         """Add items if they fit and no earlier put waits. Otherwise park the call, or raise Full if it cannot wait."""
         if self._is_shut_down:
             raise no_more_puts()
-        if self._putters.turn() is None and self._has_room(len(values)):
+        if self._putters.head() is None and self._has_capacity(len(values)):
             self._put(current(), values)
             self._serve()
             return None
         if timeout_s == 0:
             raise Full
-        return self._putters.park(self, timeout_s=timeout_s, note=values)  # type: ignore[no-any-return]
+        return self._putters.park(self, timeout_s=timeout_s, payload=values)  # type: ignore[no-any-return]
 
-    def _get(self, most: int | None, timeout_s: float | None) -> Any:
+    def _get(self, max_items: int | None, timeout_s: float | None) -> Any:
         """Take a list of up to ``max_items`` items, or one item if that is None. Park the call if there are none."""
         if self._items:
-            taken = self._take(current(), most)
+            taken = self._take(current(), max_items)
             self._serve()
             return taken
         if self._is_shut_down:
             raise no_more_items()
         if timeout_s == 0:
             raise Empty
-        return self._getters.park(self, timeout_s=timeout_s, note=most)
+        return self._getters.park(self, timeout_s=timeout_s, payload=max_items)
 
-    def _has_room(self, count: int) -> bool:
+    def _has_capacity(self, count: int) -> bool:
         return self._maxsize <= 0 or len(self._items) + count <= self._maxsize
 
     def _put(self, call: CallContext | Waiter, values: tuple[Any, ...]) -> None:
         """Add items atomically, and record them so that cancelling a blocking ``put`` can remove them again."""
-        current().effects.changing()
+        current().effects.check_writable()
         items: list[_QueueItem] = []
         try:
             for value in values:
@@ -371,24 +371,24 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
             raise
         self._unfinished += len(items)
         if isinstance(call, Waiter) or call.may_wait:
-            current().effects.granted(call.session, call.seq, self, _PutItems(tuple(items)))
+            current().effects.record_grant(call.session, call.seq, self, _PutItems(tuple(items)))
 
-    def _take(self, call: CallContext | Waiter, most: int | None) -> Any:
+    def _take(self, call: CallContext | Waiter, max_items: int | None) -> Any:
         """Remove items for a ``get``, and record them so that cancelling the call can put them back.
 
         Return a list of up to ``max_items`` values, or a single value if ``max_items`` is None.
         """
         effects = current().effects
-        effects.changing()
-        items = tuple(self._pop() for _ in range(min(most or 1, len(self._items))))
+        effects.check_writable()
+        items = tuple(self._pop() for _ in range(min(max_items or 1, len(self._items))))
         try:  # A parked call's result goes straight to its caller, bypassing user code, so it can stay opaque.
             values = [item.value if isinstance(call, Waiter) else self._for_reader(item.value) for item in items]
         except BaseException:  # A user's method asks for an item that cannot be unpickled.
             for item in items:
                 self._put_back(item)
             raise
-        effects.granted(call.session, call.seq, self, _TakenItems(items))
-        return values[0] if most is None else values
+        effects.record_grant(call.session, call.seq, self, _TakenItems(items))
+        return values[0] if max_items is None else values
 
     def _for_reader(self, value: Any) -> Any:
         return for_reader(self, value)
@@ -413,7 +413,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         while True:
             if self._items and (getter := self._getters.pop()) is not None:
                 self._getters.wake(getter, self._take(getter, getter.note))
-            elif (putter := self._putters.turn()) is not None and self._has_room(len(putter.note)):
+            elif (putter := self._putters.head()) is not None and self._has_capacity(len(putter.note)):
                 self._putters.remove(putter)
                 self._admit(putter)
             else:
@@ -545,10 +545,10 @@ class PriorityQueue(Queue[T]):
         """Return a sort key that breaks ties by item number, to locate the position of an item that was put earlier."""
         key = self._key()
 
-        def compare(ours: _QueueItem, theirs: _QueueItem) -> int:
-            if key(ours) < key(theirs):
+        def compare(left_item: _QueueItem, right_item: _QueueItem) -> int:
+            if key(left_item) < key(right_item):
                 return -1
-            return 1 if key(theirs) < key(ours) else ours.number - theirs.number
+            return 1 if key(right_item) < key(left_item) else left_item.number - right_item.number
 
         return cmp_to_key(compare)
 
@@ -585,15 +585,15 @@ class _Rank:
 
     def __lt__(self, other: _Rank) -> Any:
         """Compare two priority queue items like tuples, unpickling an opaque field only if all earlier fields tie."""
-        ours = self._value
-        theirs = other._value
-        are_tuples = isinstance(ours, tuple) and isinstance(theirs, tuple)
-        may_have_opaque = tuple in (type(ours), type(theirs))  # Only a plain tuple has opaque fields.
+        left_item = self._value
+        right_item = other._value
+        are_tuples = isinstance(left_item, tuple) and isinstance(right_item, tuple)
+        may_have_opaque = tuple in (type(left_item), type(right_item))  # Only a plain tuple has opaque fields.
         if not (are_tuples and may_have_opaque):
-            return ours < theirs
-        for our_field, their_field in zip(ours, theirs, strict=False):
+            return left_item < right_item
+        for our_field, their_field in zip(left_item, right_item, strict=False):
             left = opened(our_field, self._object_id)
             right = opened(their_field, self._object_id)
             if not (left is right or left == right):
                 return left < right
-        return len(ours) < len(theirs)
+        return len(left_item) < len(right_item)

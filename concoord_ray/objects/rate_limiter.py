@@ -17,22 +17,22 @@ from typing import Any
 
 from typing_extensions import override
 
-from concoord_ray.objects.arguments import at_least_one, duration_s, semaphore_timeout_s, whole_number
-from concoord_ray.objects.bases import Enterable, ShippedPrimitive
+from concoord_ray.objects.arguments import as_integer, at_least_one, duration_s, semaphore_timeout_s
+from concoord_ray.objects.bases import BuiltinPrimitive, Enterable
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Alarm, KeepsTimes, Waiter, current
-from concoord_ray.runtime.last_act import check_may_acquire
+from concoord_ray.runtime.context import Alarm, StoresTimes, Waiter, current
 from concoord_ray.runtime.methods import OnlyByHandle, acquires, readonly, with_block
-from concoord_ray.runtime.timer import LONGEST_DELAY_S
+from concoord_ray.runtime.tail_calls import check_may_acquire
+from concoord_ray.runtime.timer import MAX_DELAY_S
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue
 
 #: The bucket is a float, which represents integers exactly up to this limit.
-_MOST_PERMITS = 2**53
+_MAX_PERMITS = 2**53
 
 
 @stored("RateLimiter")
-class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
+class RateLimiter(BuiltinPrimitive, StoresTimes, Enterable[bool]):
     """A distributed token-bucket rate limiter that serves callers in FIFO order.
 
     In any ``t`` seconds it grants at most ``burst + rate * t`` permits, plus refunded permits, even across a failover.
@@ -96,12 +96,12 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         if n > self._burst:
             raise self._too_many(n)
         check_may_acquire(current(), self, timeout_s)
-        current().effects.changing()
-        if self._queue.turn() is None and self._take(n):
+        current().effects.check_writable()
+        if self._queue.head() is None and self._take(n):
             return True
         if timeout_s == 0:
             return False
-        parked: bool = self._queue.park(self, timeout_s=timeout_s, note=n)
+        parked: bool = self._queue.park(self, timeout_s=timeout_s, payload=n)
         self._serve()
         return parked
 
@@ -180,7 +180,7 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         """
         pause_ns = int(duration_s(seconds, "seconds") * 1e9)
         effects = current().effects
-        effects.changing()
+        effects.check_writable()
         self._left = self._permits()
         self._left_ns = max(self._left_ns, effects.time_ns + pause_ns)
         self._serve()
@@ -202,13 +202,13 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         rate = float(rate)
         burst = self._burst if burst is None else _checked_burst(burst)
         effects = current().effects
-        effects.changing()
+        effects.check_writable()
         self._left = min(self._permits(), float(burst))
         self._left_ns = max(self._left_ns, effects.time_ns)
         self._rate = rate
         self._burst = burst
         effects.settings_changed(self.object_id)
-        for waiter in self._queue.take_if(lambda waiter: waiter.note > burst):
+        for waiter in self._queue.pop_if(lambda waiter: waiter.note > burst):
             self._queue.wake(waiter, Raised(self._too_many(waiter.note)))
         self._serve()
 
@@ -222,7 +222,7 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         self._serve()
 
     @override
-    def _rings(self, alarm: Alarm) -> None:
+    def _on_alarm(self, alarm: Alarm) -> None:
         self._serve()
 
     @override
@@ -242,7 +242,7 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         if full_in_s > 0 and (self._alarm is None or self._alarm.deadline_ns is None):
             # An alarm costs a slot. Rounding up to a whole second lets the alarms of all limiters share that slot.
             now_s = effects.time_ns / 1e9
-            self._alarm = effects.alarm(self, math.floor(now_s + min(full_in_s, LONGEST_DELAY_S)) + 1 - now_s)
+            self._alarm = effects.alarm(self, math.floor(now_s + min(full_in_s, MAX_DELAY_S)) + 1 - now_s)
         return full_in_s <= 0
 
     def _permits(self) -> float:
@@ -260,7 +260,7 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
     def _add(self, n: int) -> None:
         """Add permits to the bucket, or take some if ``n`` is negative."""
         effects = current().effects
-        effects.changing()
+        effects.check_writable()
         self._left = min(self._permits() + n, self._burst)
         self._left_ns = max(self._left_ns, effects.time_ns)
         self._serve()
@@ -281,21 +281,21 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         """Grant permits to waiting calls while the bucket has enough, and set the alarm for the next waiter."""
         if self._alarm is not None:
             self._alarm.deadline_ns = None
-        while (waiter := self._queue.turn()) is not None and self._take(waiter.note):
+        while (waiter := self._queue.head()) is not None and self._take(waiter.note):
             self._queue.remove(waiter)
             self._queue.wake(waiter, result=True)
         if waiter is not None and self._rate > 0:
-            self._alarm = current().effects.alarm(self, min(self._wait_s(waiter.note), LONGEST_DELAY_S))
+            self._alarm = current().effects.alarm(self, min(self._wait_s(waiter.note), MAX_DELAY_S))
 
 
 def _checked_permits(n: int, opposite: str) -> int:
-    n = whole_number(n, "n")
-    if not 0 <= n <= _MOST_PERMITS:
+    n = as_integer(n, "n")
+    if not 0 <= n <= _MAX_PERMITS:
         raise ValueError(f"n={n}: give from 0 to 2**53 permits. To settle up the other way, call {opposite}().")
     return n
 
 
 def _checked_burst(burst: int) -> int:
-    if whole_number(burst, "burst") < 1:
+    if as_integer(burst, "burst") < 1:
         raise ValueError(f"burst={burst!r}: give one or more permits")
     return int(burst)

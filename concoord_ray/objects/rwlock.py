@@ -18,14 +18,14 @@ from typing import Any, NamedTuple, cast
 from typing_extensions import override
 
 from concoord_ray.objects.arguments import lock_timeout_s, time_limit_s
-from concoord_ray.objects.bases import ShippedPrimitive
+from concoord_ray.objects.bases import BuiltinPrimitive
 from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, prepare_extension, too_late
 from concoord_ray.objects.grant_selection import block_of, not_owned, select_grants
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current
-from concoord_ray.runtime.last_act import check_may_acquire
 from concoord_ray.runtime.methods import Grant, OnlyByHandle, acquires, awaits_loss, releases, with_block
+from concoord_ray.runtime.tail_calls import check_may_acquire
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import WaitQueue
 
@@ -64,7 +64,7 @@ class _RWGrant(NamedTuple):
 
 
 @stored("RWLock")
-class RWLock(ShippedPrimitive):
+class RWLock(BuiltinPrimitive):
     """A distributed readers-writer lock: either many readers hold it, or one writer.
 
     It is granted in strict FIFO order, so neither readers nor writers starve. Each thread or asyncio task is a separate
@@ -244,7 +244,7 @@ class RWLock(ShippedPrimitive):
         grant = grants[0]
         if grant.has_expired:
             return True
-        return cast("bool", self._watchers.park(self, note=grant.owner))
+        return cast("bool", self._watchers.park(self, payload=grant.owner))
 
     # The hooks of ``Primitive``.
 
@@ -267,7 +267,7 @@ class RWLock(ShippedPrimitive):
             must_wait = must_wait or (writes and not waiter.has_timeout)
 
     @override
-    def _would_hold(self, waiter: Waiter) -> bool:
+    def _is_acquiring(self, waiter: Waiter) -> bool:
         return waiter.queue is self._queue
 
     @override
@@ -283,7 +283,7 @@ class RWLock(ShippedPrimitive):
             self._admit()
 
     @override
-    def _give_back(self, grant: Any) -> None:
+    def _undo_grant(self, grant: Any) -> None:
         holder = self._holder_of(grant.owner)
         hold = self._holds.get(holder)
         if hold is not None and hold.number == grant.number:
@@ -293,13 +293,13 @@ class RWLock(ShippedPrimitive):
             self._expiries.forget(grant.number)
 
     @override
-    def _losing(self, scope: Scope) -> None:
-        self._tell_watchers(lambda owner: owner.scope == scope, taken=True)
+    def _notify_loss(self, scope: Scope) -> None:
+        self._notify_watchers(lambda owner: owner.scope == scope, is_lost=True)
 
     @override
     def _release_scope(self, scope: Scope) -> None:
         for holder in [holder for holder in self._holds if holder.owner.scope == scope]:
-            self._end_hold(holder, taken=True)
+            self._end_hold(holder, is_lost=True)
         self._admit()
 
     @override
@@ -309,7 +309,7 @@ class RWLock(ShippedPrimitive):
 
     def _expire(self, owner: Owner, number: int) -> int:
         """Revoke the lock from a holder whose ``ttl`` has expired."""
-        self._drop(self._holder_of(owner), taken=True)
+        self._drop(self._holder_of(owner), is_lost=True)
         self._admit()
         return 1
 
@@ -331,12 +331,12 @@ class RWLock(ShippedPrimitive):
         """Grant the lock if no call waits and the holders are compatible. Otherwise park the call, if it may wait."""
         call = current()
         check_may_acquire(call, self, timeout_s)
-        self._check_asks_once(call.owner, mode)
+        self._check_not_reentrant(call.owner, mode)
         if len(self._queue) == 0 and self._admits(mode):
             return self._grant(call, mode, ttl_s)
         if timeout_s == 0:
             return False
-        parked = self._queue.park(self, timeout_s=timeout_s, note=ttl_s)
+        parked = self._queue.park(self, timeout_s=timeout_s, payload=ttl_s)
         self._waiting[call.owner] = mode
         return cast("bool", parked)
 
@@ -352,7 +352,7 @@ class RWLock(ShippedPrimitive):
         # The caller may hold a newer grant than the one being released, as when an expired block exits.
         if hold is not None and (block.is_exact or self._expiries is not None):
             grants = select_grants(self._expiries, self._live_grants, None, is_release=True)
-            if self._expiries is not None and self._expiries.take_late(grants[:1], 1):
+            if self._expiries is not None and self._expiries.consume_expired(grants[:1], 1):
                 raise too_late("release", grants[0].why)
         if hold is None and self._expiries is not None and self._expiries.forget(self._newest_expired(owner)):
             raise too_late("release", TTL_OVER)
@@ -362,7 +362,7 @@ class RWLock(ShippedPrimitive):
         self._drop(holder)
         self._admit()
 
-    def _check_asks_once(self, owner: Owner, mode: _RWMode) -> None:
+    def _check_not_reentrant(self, owner: Owner, mode: _RWMode) -> None:
         """Raise RuntimeError if the caller already holds the lock or waits for it, in either mode."""
         held = self._holds.get(self._holder_of(owner))
         awaited = self._waiting.get(owner)
@@ -388,7 +388,7 @@ class RWLock(ShippedPrimitive):
 
     def _admit(self) -> None:
         """Grant the lock to the calls at the front of the queue, for as long as they can have it."""
-        while (waiter := self._queue.turn()) is not None and self._admits(self._waiting[waiter.owner]):
+        while (waiter := self._queue.head()) is not None and self._admits(self._waiting[waiter.owner]):
             self._queue.remove(waiter)
             mode = self._waiting.pop(waiter.owner)
             self._queue.wake(waiter, self._grant(waiter, mode, ttl_s=waiter.note))
@@ -396,7 +396,7 @@ class RWLock(ShippedPrimitive):
     def _grant(self, call: CallContext | Waiter, mode: _RWMode, ttl_s: float | None) -> bool:
         """Make the caller a holder, and register the grant for its ``ttl``, the caller's end, and cancellation."""
         effects = current().effects
-        effects.changing()
+        effects.check_writable()
         self._grants += 1
         block = block_of(call.owner)
         holder = _RWHolder(call.owner, block.job if block.is_named else None)
@@ -404,27 +404,27 @@ class RWLock(ShippedPrimitive):
         if ttl_s is not None:
             self._expiries = self._expiries or Expiries(self)
             self._expiries.start(call.owner, self._grants, ttl_s)
-        effects.holds(call.owner.scope, self)
-        effects.granted(call.session, call.seq, self, _RWGrant(call.owner, self._grants))
+        effects.record_holder(call.owner.scope, self)
+        effects.record_grant(call.session, call.seq, self, _RWGrant(call.owner, self._grants))
         return True
 
-    def _end_hold(self, holder: _RWHolder, *, taken: bool) -> None:
+    def _end_hold(self, holder: _RWHolder, *, is_lost: bool) -> None:
         if self._watchers:
-            self._tell_watchers(lambda watched: self._holder_of(watched) == holder, taken=taken)
+            self._notify_watchers(lambda watched: self._holder_of(watched) == holder, is_lost=is_lost)
         hold = self._holds.pop(holder)
-        current().effects.released(hold.since_ns)
+        current().effects.record_release(hold.since_ns)
         if self._expiries is not None:
             self._expiries.stop(hold.number)
 
-    def _tell_watchers(self, is_over: Callable[[Owner], bool], *, taken: bool) -> None:
+    def _notify_watchers(self, is_over: Callable[[Owner], bool], *, is_lost: bool) -> None:
         """Reply to the calls of ``lost`` that watch a holder whose grant ``is_over``."""
-        for watcher in self._watchers.take_if(lambda waiter: is_over(waiter.note)):
-            self._watchers.wake(watcher, taken)
+        for watcher in self._watchers.pop_if(lambda waiter: is_over(waiter.note)):
+            self._watchers.wake(watcher, is_lost)
 
-    def _drop(self, holder: _RWHolder, *, taken: bool = False) -> None:
+    def _drop(self, holder: _RWHolder, *, is_lost: bool = False) -> None:
         """End the hold of a caller whose scope is still alive, without granting the lock to the next call yet."""
-        current().effects.changing()
-        self._end_hold(holder, taken=taken)
+        current().effects.check_writable()
+        self._end_hold(holder, is_lost=is_lost)
         scope = holder.owner.scope
         if not any(other.owner.scope == scope for other in self._holds):
-            current().effects.holds_no_more(scope, self)
+            current().effects.remove_holder(scope, self)

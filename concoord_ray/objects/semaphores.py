@@ -16,8 +16,8 @@ from typing import Any, NamedTuple, cast
 from typing_extensions import override
 
 from concoord_ray.errors import GrantLost
-from concoord_ray.objects.arguments import at_least_one, semaphore_timeout_s, time_limit_s, whole_number
-from concoord_ray.objects.bases import Enterable, ShippedPrimitive
+from concoord_ray.objects.arguments import as_integer, at_least_one, semaphore_timeout_s, time_limit_s
+from concoord_ray.objects.bases import BuiltinPrimitive, Enterable
 from concoord_ray.objects.expiries import UnreleasedGrant, prepare_extension, too_late
 from concoord_ray.objects.grant_selection import block_of, select_grants
 from concoord_ray.objects.held_permits import GrantKey, Holdings, awaits_release
@@ -25,8 +25,8 @@ from concoord_ray.protocol.callers import Owner, Scope, detached
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current
-from concoord_ray.runtime.last_act import check_may_acquire
 from concoord_ray.runtime.methods import Grant, OnlyByHandle, acquires, awaits_loss, readonly, releases, with_block
+from concoord_ray.runtime.tail_calls import check_may_acquire
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue
 
@@ -49,7 +49,7 @@ class _PermitRequest(NamedTuple):
 
 
 @stored("Semaphore")
-class Semaphore(ShippedPrimitive, Enterable[bool]):
+class Semaphore(BuiltinPrimitive, Enterable[bool]):
     """A distributed counting semaphore, like ``threading.Semaphore``, that is granted in FIFO order.
 
     If a holder's process or Ray task ends, its permits are reclaimed: at once if the end is detected, and otherwise
@@ -141,12 +141,12 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         if detach and self._holders_only:
             raise ValueError("detach=True cannot be used with holders_only=True, since nobody could release the permit")
         check_may_acquire(call, self, timeout_s)
-        if self._queue.turn() is None and n <= self._value:
+        if self._queue.head() is None and n <= self._value:
             self._grant(call, n, ttl_s, is_detached=detach)
             return True
         if timeout_s == 0:
             return False
-        parked: bool = self._queue.park(self, timeout_s=timeout_s, note=_PermitRequest(n, ttl_s, bool(detach)))
+        parked: bool = self._queue.park(self, timeout_s=timeout_s, payload=_PermitRequest(n, ttl_s, bool(detach)))
         return parked
 
     @method
@@ -221,7 +221,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         if name is not None and grants[0].amount < n:
             raise RuntimeError(f"cannot release {n} permits: the grant {name!r} has {grants[0].amount}")
         # Permits of expired grants were already freed, so that part of the release is late and must free nothing.
-        n_late = 0 if expiries is None else expiries.take_late(grants, n)
+        n_late = 0 if expiries is None else expiries.consume_expired(grants, n)
         if n_late:
             n_reclaimed = sum(grant.amount for grant in grants if grant.has_expired and awaits_release(grant.owner))
             self._holdings.settle(min(n_late, n_reclaimed))
@@ -276,7 +276,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         if grant.has_expired:
             return True
         key: GrantKey = grant.owner.scope, grant.owner.name, grant.number
-        return cast("bool", self._watchers.park(self, note=key))
+        return cast("bool", self._watchers.park(self, payload=key))
 
     @method
     def resize(self, value: int) -> None:
@@ -289,12 +289,12 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
             value: The new total, including the permits that are currently held.
         """
         value = _checked_permits(value)
-        current().effects.changing()
+        current().effects.check_writable()
         current().effects.settings_changed(self.object_id)
         self._counts_signals = False
         if self._bound is not None:
             self._bound = value
-            for waiter in self._queue.take_if(lambda waiter: waiter.note.n > value):
+            for waiter in self._queue.pop_if(lambda waiter: waiter.note.n > value):
                 self._queue.wake(waiter, Raised(ValueError(_too_many(waiter.note.n, value))))
         self._value = value - self._holdings.total
         self._serve()
@@ -337,18 +337,18 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
 
     def _needs(self) -> Iterator[tuple[Waiter, int]]:
         """Yield each waiter's shortfall of permits, including that of larger requests ahead of it without a timeout."""
-        most_before = 0
+        max_ahead = 0
         for waiter in self._queue:
-            yield waiter, max(most_before, waiter.note.n) - self._value
+            yield waiter, max(max_ahead, waiter.note.n) - self._value
             if not waiter.has_timeout:
-                most_before = max(most_before, waiter.note.n)
+                max_ahead = max(max_ahead, waiter.note.n)
 
     @override
-    def _would_hold(self, waiter: Waiter) -> bool:
+    def _is_acquiring(self, waiter: Waiter) -> bool:
         return waiter.queue is self._queue and not waiter.note.is_detached
 
     @override
-    def _obstacle(self) -> tuple[Waiter, str] | None:
+    def _head_of_line_blocker(self) -> tuple[Waiter, str] | None:
         first = self._queue.first()
         total = self._value + self._holdings.total
         # A semaphore without any permits waits for signals, or is closed on purpose.
@@ -367,9 +367,9 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         self._serve()
 
     @override
-    def _give_back(self, grant: Any) -> None:
+    def _undo_grant(self, grant: Any) -> None:
         """Free the permits of a cancelled call, even if a release was matched to its grant meanwhile."""
-        current().effects.changing()
+        current().effects.check_writable()
         # The number of signals consumed. A later ``resize`` has set the total regardless of them.
         if type(grant) is int:
             self._free_permits(grant if self._counts_signals else 0)
@@ -381,8 +381,8 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         self._free_permits(permits - (unmatched if adds_none else settled))
 
     @override
-    def _losing(self, scope: Scope) -> None:
-        self._tell_watchers(lambda key: key[0] == scope, taken=True)
+    def _notify_loss(self, scope: Scope) -> None:
+        self._notify_watchers(lambda key: key[0] == scope, is_lost=True)
 
     @override
     def _release_scope(self, scope: Scope) -> None:
@@ -409,25 +409,25 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
             raise RuntimeError(f"cannot release {n} permits: this process or Ray task does not hold that many")
         if self._bound is not None and self._value + n - self._holdings.reclaimed > self._bound:
             raise ValueError("Semaphore released too many times")
-        call.effects.changing()
-        unmatched = self._holdings.give_back(call.owner, n, [grant.number for grant in reversed(grants)])
+        call.effects.check_writable()
+        unmatched = self._holdings.match_release(call.owner, n, [grant.number for grant in reversed(grants)])
         settled = self._holdings.settle(unmatched) if unmatched else 0
         if settled and not self._has_warned:
             self._has_warned = True
-            call.effects.take_output(call, _RELEASED_TOO_LATE.encode(), is_stderr=True, kind=TextKind.WARNING)
+            call.effects.capture_output(call, _RELEASED_TOO_LATE.encode(), is_stderr=True, kind=TextKind.WARNING)
         self._free_permits(n - settled)
 
     def _expire(self, owner: Owner, number: int) -> int:
         """Free the permits of a grant whose ``ttl`` has expired."""
-        self._tell_watchers(lambda key: key == (owner.scope, owner.name, number), taken=True)
+        self._notify_watchers(lambda key: key == (owner.scope, owner.name, number), is_lost=True)
         permits = self._holdings.expire(number)
         self._free_permits(permits)
         return permits
 
-    def _tell_watchers(self, is_over: Callable[[GrantKey], bool], *, taken: bool) -> None:
+    def _notify_watchers(self, is_over: Callable[[GrantKey], bool], *, is_lost: bool) -> None:
         """Reply to the calls of ``lost`` that watch a grant that ``is_over``."""
-        for watcher in self._watchers.take_if(lambda waiter: is_over(waiter.note)):
-            self._watchers.wake(watcher, taken)
+        for watcher in self._watchers.pop_if(lambda waiter: is_over(waiter.note)):
+            self._watchers.wake(watcher, is_lost)
 
     def _check_within_bound(self, n: int) -> None:
         if self._bound is not None and n > self._bound:
@@ -435,23 +435,23 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
 
     def _grant(self, call: CallContext | Waiter, n: int, ttl_s: float | None, *, is_detached: bool) -> None:
         effects = current().effects
-        effects.changing()
+        effects.check_writable()
         self._value -= n
         if self._counts_signals and ttl_s is None and not is_detached and not block_of(call.owner).is_named:
-            effects.granted(call.session, call.seq, self, n)
+            effects.record_grant(call.session, call.seq, self, n)
             return
         holder = detached(call.owner) if is_detached else call.owner
-        effects.granted(call.session, call.seq, self, self._holdings.add(holder, n, ttl_s))
+        effects.record_grant(call.session, call.seq, self, self._holdings.add(holder, n, ttl_s))
 
     def _free_permits(self, permits: int) -> None:
         self._value += permits
         if self._watchers:
-            self._tell_watchers(lambda key: not self._holdings.has_any(key), taken=False)
+            self._notify_watchers(lambda key: not self._holdings.has_any(key), is_lost=False)
         self._serve()
 
     def _serve(self) -> None:
         """Grant permits to the waiting calls in order, until one wants more than are free."""
-        while self._value > 0 and (waiter := self._queue.turn()) is not None and waiter.note.n <= self._value:
+        while self._value > 0 and (waiter := self._queue.head()) is not None and waiter.note.n <= self._value:
             self._queue.remove(waiter)
             self._grant(waiter, waiter.note.n, waiter.note.ttl_s, is_detached=waiter.note.is_detached)
             self._queue.wake(waiter, result=True)
@@ -481,7 +481,7 @@ class BoundedSemaphore(Semaphore):
 
 
 def _checked_permits(value: int) -> int:
-    value = whole_number(value, "value")
+    value = as_integer(value, "value")
     if value < 0:
         raise ValueError("semaphore initial value must be >= 0")
     return value

@@ -19,20 +19,20 @@ from typing import Any, Generic, cast
 from typing_extensions import TypeVar, override
 
 from concoord_ray.errors import IdempotencyError
-from concoord_ray.objects.arguments import whole_number
-from concoord_ray.objects.bases import Shipped, ShippedContainer
+from concoord_ray.objects.arguments import as_integer
+from concoord_ray.objects.bases import Builtin, BuiltinContainer
 from concoord_ray.objects.equality import check_keys, comparable
 from concoord_ray.objects.watch_history import Watchable
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import KeepsTimes, Primitive, current
+from concoord_ray.runtime.context import Primitive, StoresTimes, current
 from concoord_ray.runtime.methods import audited, readonly, stores
 from concoord_ray.runtime.pickling.references import Reference
 from concoord_ray.runtime.pickling.values.opaque_values import for_reader, opened
 from concoord_ray.runtime.pickling.values.values import builtin_pickle
-from concoord_ray.runtime.timer import LONGEST_DELAY_S, Timer, call_later
+from concoord_ray.runtime.timer import MAX_DELAY_S, Timer, call_later
 from concoord_ray.runtime.typed import method, method_with_default
 
 K = TypeVar("K", default=Any)
@@ -55,7 +55,7 @@ _TAKEN_OVER = (
 
 
 @stored("Counter")
-class Counter(Shipped):
+class Counter(Builtin):
     """A distributed integer counter.
 
     Each call is atomic, and is applied exactly once, even across a failover. Passing a non-integer raises TypeError.
@@ -71,7 +71,7 @@ class Counter(Shipped):
     """
 
     def __init__(self, value: int = 0) -> None:
-        self._value = whole_number(value, "value")
+        self._value = as_integer(value, "value")
 
     def __repr__(self) -> str:
         return f"<Counter value={self._value}>"
@@ -79,13 +79,13 @@ class Counter(Shipped):
     @method
     def increment(self, by: int = 1) -> int:
         """Add ``by`` to the counter, and return the new value."""
-        self._value += whole_number(by, "by")
+        self._value += as_integer(by, "by")
         return self._value
 
     @method
     def decrement(self, by: int = 1) -> int:
         """Subtract ``by`` from the counter, and return the new value."""
-        self._value -= whole_number(by, "by")
+        self._value -= as_integer(by, "by")
         return self._value
 
     @method
@@ -290,11 +290,11 @@ class _EphemeralKeys(Primitive):
             del self._keys[before][key]
             if not self._keys[before]:
                 del self._keys[before]
-                current().effects.holds_no_more(before, self)
+                current().effects.remove_holder(before, self)
         if writer is not None:
             self.writers[key] = writer
             self._keys.setdefault(writer, {})[key] = None
-            current().effects.holds(writer, self)
+            current().effects.record_holder(writer, self)
 
     @override
     def _release_scope(self, scope: Scope) -> None:
@@ -317,7 +317,7 @@ def _refusing_keywords_as_items(function: _F) -> _F:
 
 @stored("Map")
 @stores(value=Shape.WHOLE, new=Shape.WHOLE, default=Shape.WHOLE, items=Shape.VALUES)
-class Map(Watchable[K, V], KeepsTimes):
+class Map(Watchable[K, V], StoresTimes):
     """A distributed key-value store, with most methods of Python's ``dict`` and of Hazelcast's map.
 
     Each call is atomic, and reads return copies. ``keys``, ``values`` and ``items`` return lists in insertion order.
@@ -376,13 +376,13 @@ class Map(Watchable[K, V], KeepsTimes):
     @readonly
     def get(self, key: K, default: V | None = None) -> V | None:
         """Return the value of ``key``, or ``default`` if the key is missing."""
-        return for_reader(self, self._items[key] if self._has(key) else default)
+        return for_reader(self, self._items[key] if self._is_live(key) else default)
 
     @method
     @readonly
     def contains(self, key: K) -> bool:
         """Return whether the map has an item for ``key``."""
-        return self._has(key)
+        return self._is_live(key)
 
     @method
     @readonly
@@ -395,13 +395,13 @@ class Map(Watchable[K, V], KeepsTimes):
     @readonly
     def get_all(self, keys: Iterable[K]) -> dict[K, V]:
         """Return a dict with the items for ``keys``, omitting keys that are missing."""
-        return {key: for_reader(self, self._items[key]) for key in keys if self._has(key)}
+        return {key: for_reader(self, self._items[key]) for key in keys if self._is_live(key)}
 
     @method
     @readonly
     def is_empty(self) -> bool:
         """Return whether the map is empty."""
-        return not any(map(self._has, self._items))
+        return not any(map(self._is_live, self._items))
 
     @method
     @readonly
@@ -490,7 +490,7 @@ class Map(Watchable[K, V], KeepsTimes):
         Returns:
             None if the item was added. Otherwise the existing value, which is left unchanged.
         """
-        if self._has(key):
+        if self._is_live(key):
             return for_reader(self, self._items[key])
         return self._put(key, value, ttl, ephemeral=ephemeral)
 
@@ -509,7 +509,7 @@ class Map(Watchable[K, V], KeepsTimes):
         Returns:
             The existing value, or ``default`` if the item was added.
         """
-        if not self._has(key):
+        if not self._is_live(key):
             self._put(key, default, ttl, ephemeral=ephemeral)
         return for_reader(self, self._items[key])
 
@@ -526,7 +526,7 @@ class Map(Watchable[K, V], KeepsTimes):
         Returns:
             The previous value, or None if the key was missing and nothing was written.
         """
-        return self._put(key, value, ttl, ephemeral=ephemeral) if self._has(key) else None
+        return self._put(key, value, ttl, ephemeral=ephemeral) if self._is_live(key) else None
 
     @method
     def replace_if_same(self, key: K, old: V, new: V, ttl: float | None = None, *, ephemeral: bool = False) -> bool:
@@ -542,7 +542,7 @@ class Map(Watchable[K, V], KeepsTimes):
         Returns:
             True if the value was set, or False if the key was missing or had a different value.
         """
-        if not self._has(key) or opened(self._items[key]) != comparable(self, old):
+        if not self._is_live(key) or opened(self._items[key]) != comparable(self, old):
             return False
         self._put(key, new, ttl, ephemeral=ephemeral)
         return True
@@ -566,10 +566,10 @@ class Map(Watchable[K, V], KeepsTimes):
         if not callable(function):
             raise TypeError(f"function={function!r}: give a function of the old value, such as lambda n: n + 1")
         self._check_key(key)
-        old = _copy(opened(self._items[key] if self._has(key) else default))
+        old = _copy(opened(self._items[key] if self._is_live(key) else default))
         new = _copy(function(old))  # This refuses a result that cannot be stored, such as a generator.
         until = writer = None
-        if self._has(key):
+        if self._is_live(key):
             until = self._expiry.get(key)
             writer = None if self._ephemeral is None else self._ephemeral.writers.get(key)
         self._write(key, new, None, writer)
@@ -591,7 +591,7 @@ class Map(Watchable[K, V], KeepsTimes):
             True, or False if the key is missing.
         """
         ttl = _checked_ttl(ttl)
-        if not self._has(key):
+        if not self._is_live(key):
             return False
         self._write(key, self._items[key], ttl, self._writer(ephemeral=ephemeral))
         return True
@@ -610,7 +610,7 @@ class Map(Watchable[K, V], KeepsTimes):
         Raises:
             KeyError: If the key is missing and no ``default`` is given.
         """
-        if self._has(key):
+        if self._is_live(key):
             value = for_reader(self, self._items[key])
             self._drop(key)
             return value
@@ -626,7 +626,7 @@ class Map(Watchable[K, V], KeepsTimes):
     @method
     def remove_if_same(self, key: K, value: V) -> bool:
         """Remove ``key`` only if its value equals ``value``, and return whether it was removed."""
-        if not self._has(key) or opened(self._items[key]) != comparable(self, value):
+        if not self._is_live(key) or opened(self._items[key]) != comparable(self, value):
             return False
         self._drop(key)
         return True
@@ -656,7 +656,7 @@ class Map(Watchable[K, V], KeepsTimes):
 
     @readonly
     def __getitem__(self, key: K) -> V:
-        if not self._has(key):
+        if not self._is_live(key):
             raise KeyError(key)
         return for_reader(self, self._items[key])
 
@@ -677,7 +677,7 @@ class Map(Watchable[K, V], KeepsTimes):
         """
         return _now() if self._expiry else 0.0
 
-    def _has(self, key: K) -> bool:
+    def _is_live(self, key: K) -> bool:
         return key in self._items and not (key in self._expiry and self._expiry[key] <= _now())
 
     def _check_key(self, key: K) -> None:
@@ -690,7 +690,7 @@ class Map(Watchable[K, V], KeepsTimes):
 
     def _put(self, key: K, value: V, ttl: float | None, *, ephemeral: bool) -> V | None:
         self._check_key(key)
-        before = for_reader(self, self._items[key]) if self._has(key) else None
+        before = for_reader(self, self._items[key]) if self._is_live(key) else None
         self._write(key, value, _checked_ttl(ttl), self._writer(ephemeral=ephemeral))
         return before
 
@@ -699,7 +699,7 @@ class Map(Watchable[K, V], KeepsTimes):
         if not ephemeral:
             return None
         call = current()
-        call.effects.changing()
+        call.effects.check_writable()
         if not call.session:
             raise RuntimeError("an ephemeral item ends with its writer, and a timer or a migration has none: use ttl=")
         if call.effects.is_idempotent:
@@ -712,7 +712,7 @@ class Map(Watchable[K, V], KeepsTimes):
 
     def _write(self, key: K, value: V, ttl: float | None, writer: Scope | None) -> None:
         """Store an item with its ``ttl`` and ephemeral ``writer``, notify watchers, and evict a few expired items."""
-        if not self._has(key):
+        if not self._is_live(key):
             self._drop(key)  # An expired item loses its position in the insertion order.
         self._items[key] = value
         if self._ephemeral is not None:
@@ -725,7 +725,7 @@ class Map(Watchable[K, V], KeepsTimes):
             self._sweep_after(ttl)
         # Amortized expiry, in addition to the timer: each write checks the next few items, round-robin.
         for other in list(islice(self._expiry, _SWEPT)):
-            if self._has(other):
+            if self._is_live(other):
                 self._expiry.move_to_end(other)
             else:
                 self._drop(other)
@@ -744,8 +744,8 @@ class Map(Watchable[K, V], KeepsTimes):
 
         The sweep scans all items with a ``ttl``, so the minimum delay grows with their number.
         """
-        least_s = _SWEEP_INTERVAL_S + _SWEEP_S_PER_ENTRY * len(self._expiry)
-        seconds = min(max(seconds, least_s), LONGEST_DELAY_S)
+        min_s = _SWEEP_INTERVAL_S + _SWEEP_S_PER_ENTRY * len(self._expiry)
+        seconds = min(max(seconds, min_s), MAX_DELAY_S)
         if self._sweep_at < _now():  # The timer is overdue, as in a burst of timers.
             seconds = 0.0
         elif self._sweep_at <= _now() + seconds:
@@ -787,7 +787,7 @@ class Map(Watchable[K, V], KeepsTimes):
 
 
 @stored("Set")
-class Set(ShippedContainer, Generic[K]):
+class Set(BuiltinContainer, Generic[K]):
     """A distributed set whose elements can expire or be ephemeral, like the items of a ``Map``.
 
     Elements must be hashable, and must equal a copy of themselves.
@@ -899,7 +899,7 @@ class Set(ShippedContainer, Generic[K]):
         if previous.session != writer.session and not self._has_warned:
             self._has_warned = True
             call = current()
-            call.effects.take_output(call, _TAKEN_OVER.encode(), is_stderr=True, kind=TextKind.WARNING)
+            call.effects.capture_output(call, _TAKEN_OVER.encode(), is_stderr=True, kind=TextKind.WARNING)
 
     def _as_items(self, members: Iterable[K]) -> dict[K, None]:
         _refuse_handle(members, "list(other)")

@@ -26,8 +26,8 @@ from typing import Any, Generic, NamedTuple, TypeVar, cast
 from typing_extensions import override
 
 from concoord_ray.errors import HistoryLost
-from concoord_ray.objects.arguments import wait_timeout_s, whole_number
-from concoord_ray.objects.bases import ShippedContainer
+from concoord_ray.objects.arguments import as_integer, wait_timeout_s
+from concoord_ray.objects.bases import BuiltinContainer
 from concoord_ray.protocol.changes import Change, Watch
 from concoord_ray.protocol.commands import WatchLoop
 from concoord_ray.protocol.tags import stored
@@ -70,7 +70,7 @@ class _WriteRecord:
 
 
 @stored("ReaderPlace")
-class _ReaderPlace(NamedTuple):
+class _ReaderCursor(NamedTuple):
     """A reader's progress: it may still need the changes after ``version``, and is active until ``until_ns``."""
 
     version: int
@@ -100,10 +100,10 @@ class _Wakeups(Primitive):
         if len(self.due) == 1:  # Otherwise an alarm is set, and earlier queues are served first.
             self._wake()
         if self.due:  # The calls that still wait will ask for the changes after this one.
-            history.keep_for(f"those who wait for {change.version}", history.version - 1)
+            history.retain_for(f"those who wait for {change.version}", history.version - 1)
 
     @override
-    def _rings(self, alarm: Alarm) -> None:
+    def _on_alarm(self, alarm: Alarm) -> None:
         self._room = _WAKEUPS
         self._wake()
 
@@ -111,15 +111,15 @@ class _Wakeups(Primitive):
         """Wake the due watchers in order until the batch's budget is spent, and set an alarm for the remainder."""
         effects = current().effects
         while self.due:
-            queue, (history, place, change) = next(iter(self.due.items()))
+            queue, (history, position, change) = next(iter(self.due.items()))
             result = Shared([change])
-            while (waiter := queue.turn()) is not None:
+            while (waiter := queue.head()) is not None:
                 if self._room <= 0:
                     effects.alarm(self, _WAKEUP_INTERVAL_S)
                     return
                 self._room -= 1
                 queue.remove(waiter)
-                history.keep_for(waiter.note, place)
+                history.retain_for(waiter.note, position)
                 queue.wake(waiter, result)
             del self.due[queue]
 
@@ -150,7 +150,7 @@ class History(Primitive):
         #: Waiting calls, each with the name of its reader.
         self._queue = WaitQueue()
         #: The active readers by name, least recently seen first.
-        self._readers: OrderedDict[str, _ReaderPlace] = OrderedDict()
+        self._readers: OrderedDict[str, _ReaderCursor] = OrderedDict()
         #: A low watermark, recomputed at most once per slot: no active reader needs the changes up to this version.
         self._read_version = self._read_version_ns = 0
 
@@ -165,7 +165,7 @@ class History(Primitive):
                     selection.max_writes = self.max_writes
                     selection._append(change, self, _MAX_BYTES // len(self._selections))
 
-    def _append(self, change: Change[Any, Any], whole: History, max_bytes: int) -> None:
+    def _append(self, change: Change[Any, Any], root: History, max_bytes: int) -> None:
         """Append a change to this history or selection, wake its waiters, and trim it. ``root`` has the wake-ups."""
         context = current()
         call = context.session, context.seq, context.effects.time_ns
@@ -178,8 +178,8 @@ class History(Primitive):
         if self._queue:
             queue = self._queue
             self._queue = WaitQueue()
-            whole._wakeups = whole._wakeups or _Wakeups(self.object_id)
-            self._wakeups = whole._wakeups
+            root._wakeups = root._wakeups or _Wakeups(self.object_id)
+            self._wakeups = root._wakeups
             self._wakeups.add(queue, self, change, call)
         self.trim(max_bytes)
 
@@ -195,19 +195,19 @@ class History(Primitive):
             oldest = self._writes.popleft()
             self._size_bytes -= oldest.size_bytes
             for _ in range(oldest.changes):
-                first_place = self.version - len(self._changes) + 1
-                self._complete_after = self._changes.pop(first_place).version
+                first_position = self.version - len(self._changes) + 1
+                self._complete_after = self._changes.pop(first_position).version
 
-    def keep_for(self, reader: str | None, version: int) -> None:
+    def retain_for(self, reader: str | None, version: int) -> None:
         """Mark ``reader`` as active, so that the changes after ``version`` are retained. None stands for the caller."""
         reader = _name_of(reader)
-        current().effects.changing()
-        self._forget_idle_readers()
+        current().effects.check_writable()
+        self._evict_idle_readers()
         self._readers.pop(reader, None)
-        self._readers[reader] = _ReaderPlace(version, current().effects.time_ns + _ACTIVE_NS)
+        self._readers[reader] = _ReaderCursor(version, current().effects.time_ns + _ACTIVE_NS)
         self._read_version = min(self._read_version, version)
 
-    def _forget_idle_readers(self) -> None:
+    def _evict_idle_readers(self) -> None:
         readers = self._readers
         now_ns = current().effects.time_ns
         while readers and next(iter(readers.values())).until_ns <= now_ns:
@@ -218,8 +218,8 @@ class History(Primitive):
         last = self.version - len(self._changes) + self._writes[0].changes
         now_ns = current().effects.time_ns
         if last > self._read_version and (now_ns != self._read_version_ns or not self._readers):
-            self._forget_idle_readers()
-            self._read_version = min((place.version for place in self._readers.values()), default=self.version)
+            self._evict_idle_readers()
+            self._read_version = min((cursor.version for cursor in self._readers.values()), default=self.version)
             self._read_version_ns = now_ns
         return last > self._read_version
 
@@ -232,7 +232,7 @@ class History(Primitive):
         """Return the selection for a key or prefix, creating it if necessary. For None, return this root history."""
         if selector is None:
             return self
-        current().effects.changing()
+        current().effects.check_writable()
         selections = self._selections = self._selections or OrderedDict()
         if selector not in selections:
             if len(selections) >= _SELECTIONS:
@@ -264,23 +264,25 @@ class History(Primitive):
         selection = self.select(selector)
         if selection is self:
             self._check_available(version)
-            return self._after_place(version, timeout_s, limit, reader)
+            return self._after_position(version, timeout_s, limit, reader)
         if not selection._complete_after <= version <= self.version:  # The root history may reach further back.
             self._check_available(version)
-            later = (self._changes[place] for place in range(version + 1, self.version + 1))
+            later = (self._changes[position] for position in range(version + 1, self.version + 1))
             selected = list(islice((change for change in later if selector in self._selectors_of(change.key)), limit))
             if len(selected) < limit:  # The scan was exhaustive, so the selection is complete after these changes.
                 last_version = selected[-1].version if selected else version
                 selection._complete_after = min(selection._complete_after, last_version)
             if selected:
-                self.keep_for(reader, version)
+                self.retain_for(reader, version)
                 return selected
-        return selection._after_place(selection._place_of(version), timeout_s, limit, reader)
+        return selection._after_position(selection._position_of(version), timeout_s, limit, reader)
 
-    def _place_of(self, version: int) -> int:
+    def _position_of(self, version: int) -> int:
         """Convert a version of the object to the position in this selection after which all changes are newer."""
-        places = range(self.version - len(self._changes), self.version)
-        return places.start + bisect_right(places, version, key=lambda place: self._changes[place + 1].version)
+        positions = range(self.version - len(self._changes), self.version)
+        return positions.start + bisect_right(
+            positions, version, key=lambda position: self._changes[position + 1].version
+        )
 
     def _check_available(self, version: int) -> None:
         """Raise HistoryLost unless this history contains all changes after a version."""
@@ -297,13 +299,13 @@ class History(Primitive):
             f"again."
         )
 
-    def _after_place(self, place: int, timeout_s: float | None, limit: int, reader: str | None) -> list[Any]:
+    def _after_position(self, position: int, timeout_s: float | None, limit: int, reader: str | None) -> list[Any]:
         """Return up to ``limit`` changes after a position, or park the call if there are none yet."""
-        self.keep_for(reader, place)
-        if place == self.version and timeout_s != 0:
-            parked: list[Change[Any, Any]] = self._queue.park(self, timeout_s=timeout_s, note=_name_of(reader))
+        self.retain_for(reader, position)
+        if position == self.version and timeout_s != 0:
+            parked: list[Change[Any, Any]] = self._queue.park(self, timeout_s=timeout_s, payload=_name_of(reader))
             return parked
-        return [self._changes[later] for later in range(place + 1, self.version + 1)[:limit]]
+        return [self._changes[later] for later in range(position + 1, self.version + 1)[:limit]]
 
     @override
     def _wait_queues(self) -> Iterable[WaitQueue]:
@@ -314,17 +316,17 @@ class History(Primitive):
         """Return no changes, unless the call is owed a change and was only waiting for its batch of wake-ups."""
         due = None if self._wakeups is None else self._wakeups.due.get(cast("WaitQueue", waiter.queue))
         if due is None:
-            self.keep_for(waiter.note, self.version)
+            self.retain_for(waiter.note, self.version)
             return []
-        _, place, change = due
-        self.keep_for(waiter.note, place)
+        _, position, change = due
+        self.retain_for(waiter.note, position)
         return [change]
 
 
 def _drop_idle_selections(selections: OrderedDict[_Selector, History]) -> None:
     """Drop the two least recently checked selections if idle. Checking two per new selection lets the total shrink."""
     for selector, selection in list(islice(selections.items(), 2)):
-        selection._forget_idle_readers()
+        selection._evict_idle_readers()
         if selection._readers or selection._queue:
             selections.move_to_end(selector)
         else:
@@ -336,7 +338,7 @@ def _name_of(reader: str | None) -> str:
     return f"{owner.session}/{owner.name}" if reader is None else str(reader)
 
 
-class Watchable(ShippedContainer, Generic[K, V]):
+class Watchable(BuiltinContainer, Generic[K, V]):
     """Base of objects that can be watched.
 
     The object starts to record its changes when one of the public methods below is first called.
@@ -405,9 +407,9 @@ class Watchable(ShippedContainer, Generic[K, V]):
         Raises:
             HistoryLost: If the changes after this version are no longer in the history.
         """
-        after = whole_number(after, "after")
+        after = as_integer(after, "after")
         timeout_s = wait_timeout_s(timeout)
-        if whole_number(limit, "limit") < 1:
+        if as_integer(limit, "limit") < 1:
             raise ValueError(f"limit={limit!r}: give one or more")
         selector = self._selector(key, prefix)
         return self._ensure_history().after(after, timeout_s, limit, reader, selector)
@@ -427,7 +429,7 @@ class Watchable(ShippedContainer, Generic[K, V]):
         selector = self._selector(key, prefix)
         history = self._ensure_history().select(selector)
         if reader is not None:
-            history.keep_for(reader, history.version)
+            history.retain_for(reader, history.version)
         return self._ensure_history().version
 
     @method
@@ -440,7 +442,7 @@ class Watchable(ShippedContainer, Generic[K, V]):
         Args:
             writes: The number of most recent writing calls whose changes are retained.
         """
-        if whole_number(writes, "writes") < 1:
+        if as_integer(writes, "writes") < 1:
             raise ValueError(f"writes={writes!r}: give one or more")
         self._ensure_history().max_writes = writes
         self._ensure_history().trim(_MAX_BYTES)
@@ -461,7 +463,7 @@ class Watchable(ShippedContainer, Generic[K, V]):
     def _ensure_history(self) -> History:
         """Return the object's history, which starts with the current contents if the object was never watched."""
         if self._history is None:
-            current().effects.changing()
+            current().effects.check_writable()
             self._history = History()
             for key, value in self._contents():
                 self._history.add(key, value)

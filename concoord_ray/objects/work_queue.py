@@ -29,8 +29,8 @@ from typing import Any, Generic, Literal, NamedTuple, cast
 from typing_extensions import TypeVar, override
 
 from concoord_ray.errors import GrantLost
-from concoord_ray.objects.arguments import at_least_one, duration_s, queue_timeout_s, time_limit_s, whole_number
-from concoord_ray.objects.bases import ShippedContainer, ShippedPrimitive
+from concoord_ray.objects.arguments import as_integer, at_least_one, duration_s, queue_timeout_s, time_limit_s
+from concoord_ray.objects.bases import BuiltinContainer, BuiltinPrimitive
 from concoord_ray.objects.queues import never_fit, no_more_items, no_more_puts
 from concoord_ray.objects.sorted_blocks import SortedBlocks
 from concoord_ray.protocol.callers import Owner, Scope
@@ -60,9 +60,9 @@ T = TypeVar("T", default=Any)
 
 #: When several processes die at once, as when their node fails, the ensemble detects their deaths one by one, but all
 #: within about this time.
-_ENDING_TOGETHER_S = 1.0
+_CORRELATED_FAILURE_S = 1.0
 #: The number of revoked deliveries for which a queue remembers the reason.
-_MOST_TAKEN_BACK = 1000
+_MAX_REVOKED = 1000
 #: The defaults of ``retry_delay`` and ``max_retry_delay``. With them, five attempts span at least 75 s.
 _RETRY_DELAY_S = 5.0
 _MAX_RETRY_DELAY_S = 600.0
@@ -194,7 +194,7 @@ class _ReceivedWork(NamedTuple):
 
 
 @stored("TakenBack")
-class _TakenBack:
+class _RevokedDeliveries:
     """The reasons for the most recently revoked deliveries, for receivers that are still working on them."""
 
     __slots__ = ("_forgotten_token", "_reasons")
@@ -207,7 +207,7 @@ class _TakenBack:
     def add(self, receipt: str, reason: str) -> None:
         """Record why a delivery was revoked, and evict the oldest record if there are too many."""
         self._reasons[receipt] = reason
-        if len(self._reasons) > _MOST_TAKEN_BACK:
+        if len(self._reasons) > _MAX_REVOKED:
             oldest = next(iter(self._reasons))
             del self._reasons[oldest]
             self._forgotten_token = max(self._forgotten_token, _token_of(oldest))
@@ -225,7 +225,7 @@ def _token_of(receipt: str) -> int:
 
 @stored("WorkQueue")
 @stores(item=Shape.WHOLE, items=Shape.EACH)
-class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
+class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
     """A job queue with acknowledgements, retries and dead letters, modelled on Amazon SQS.
 
     Receiving an item hides it from other consumers until its delivery ends. An attempt fails if the consumer calls
@@ -255,7 +255,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         ```
     """
 
-    _taken_back: _TakenBack | None = None
+    _taken_back: _RevokedDeliveries | None = None
 
     def __init__(
         self,
@@ -319,7 +319,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             retry_delay: The delay before the first retry, in seconds.
             max_retry_delay: The maximum delay before a retry, in seconds.
         """
-        current().effects.changing()
+        current().effects.check_writable()
         self._set_limits(
             self._max_attempts if max_attempts is ... else max_attempts,
             self._visibility_timeout_s if visibility_timeout is ... else visibility_timeout,
@@ -327,10 +327,10 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             self._retry_delay_s if retry_delay is ... else retry_delay,
             self._max_retry_delay_s if max_retry_delay is ... else max_retry_delay,
         )
-        for putter in self._putters.take_if(lambda waiter: 0 < self._maxsize < len(_arguments_of(waiter).values)):
+        for putter in self._putters.pop_if(lambda waiter: 0 < self._maxsize < len(_arguments_of(waiter).values)):
             self._putters.wake(putter, Raised(never_fit(len(_arguments_of(putter).values), self._maxsize)))
         if self._visibility_timeout_s is None:
-            for receiver in self._receivers.take_if(lambda waiter: isinstance(waiter.note, _Detached)):
+            for receiver in self._receivers.pop_if(lambda waiter: isinstance(waiter.note, _Detached)):
                 self._receivers.wake(receiver, Raised(_cannot_detach()))
         self._serve()
 
@@ -361,7 +361,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             ShutDown: If the queue was shut down, unless this process holds a delivery.
         """
         timeout_s = queue_timeout_s(timeout, block=block)
-        return cast("int", self._offer((item,), delay, priority, timeout_s, is_many=False))
+        return cast("int", self._put_or_park((item,), delay, priority, timeout_s, is_many=False))
 
     @method
     @undoable
@@ -395,13 +395,13 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         if 0 < self._maxsize < len(values):
             raise never_fit(len(values), self._maxsize)
         timeout_s = queue_timeout_s(timeout, block=block)
-        return cast("list[int]", self._offer(values, delay, priority, timeout_s, is_many=True))
+        return cast("list[int]", self._put_or_park(values, delay, priority, timeout_s, is_many=True))
 
     @method
     @undoable
     def put_nowait(self, item: T, delay: float = 0, *, priority: int = 0) -> int:
         """Add an item without waiting. Equivalent to ``put(item, delay, priority=priority, block=False)``."""
-        return cast("int", self._offer((item,), delay, priority, 0.0, is_many=False))
+        return cast("int", self._put_or_park((item,), delay, priority, 0.0, is_many=False))
 
     @method
     def remove(self, id: int) -> bool:  # noqa: A002  # As in ``Delivery.id``.
@@ -413,8 +413,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         Returns:
             True if the item was removed, or False if it is in flight, a dead letter, or no longer in the queue.
         """
-        item = self._find_waiting(whole_number(id, "id"))
-        current().effects.changing()
+        item = self._find_waiting(as_integer(id, "id"))
+        current().effects.check_writable()
         if item is not None:
             self._dequeue(item)
             self._serve()
@@ -431,7 +431,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         Returns:
             The number of items removed.
         """
-        current().effects.changing()
+        current().effects.check_writable()
         count = self._size()
         self._drop_waiting()
         self._serve()
@@ -458,12 +458,12 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             immediate: Whether every ``put`` and ``receive`` raises at once. Ready and delayed items are then discarded,
                 and so are items that would be redelivered later. Dead letters stay.
         """
-        current().effects.changing()
+        current().effects.check_writable()
         self._is_shut_down = True
         if immediate:
             self._is_drained = True
             self._drop_waiting()
-        for putter in self._putters.take_if(lambda waiter: not self._may_put(waiter.owner)):
+        for putter in self._putters.pop_if(lambda waiter: not self._may_put(waiter.owner)):
             self._putters.wake(putter, Raised(no_more_puts()))
         self._serve()
 
@@ -648,7 +648,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         item = self._find(delivery)
         delay_s = duration_s(delay, "delay")
         if item is not None:
-            self._hand_back(item, delay_s, behind_older=True)
+            self._requeue_unstarted(item, delay_s, behind_older=True)
             self._serve()
         return item is not None
 
@@ -740,7 +740,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             ``"ready"``, ``"delayed"``, ``"in_flight"`` or ``"dead"``, or None if the item is not in the queue. The
             queue does not record whether such an item was acknowledged, was removed, or never existed.
         """
-        item_id = whole_number(id, "id")
+        item_id = as_integer(id, "id")
         if self._find_waiting(item_id) is not None:
             return "delayed" if item_id in self._delayed else "ready"
         if item_id in self._receipts:
@@ -775,7 +775,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @readonly
     def full(self) -> bool:
         """Return whether ``put`` would have to wait for room."""
-        return not self._has_room(1)
+        return not self._has_capacity(1)
 
     # The hooks of ``Primitive``.
 
@@ -788,7 +788,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return self._receivers, self._putters, self._joiners
 
     @override
-    def _would_hold(self, waiter: Waiter) -> bool:
+    def _is_acquiring(self, waiter: Waiter) -> bool:
         return waiter.queue is self._receivers and not isinstance(waiter.note, _Detached)
 
     @override
@@ -805,7 +805,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         self._serve()
 
     @override
-    def _give_back(self, grant: Any) -> None:
+    def _undo_grant(self, grant: Any) -> None:
         if isinstance(grant, _PutWork):
             self._undo_put(grant)
         else:
@@ -821,11 +821,11 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         deaths are detected.
         """
         items = list(self._by_scope.get(scope, {}).values())
-        self._take_back(items, "the receiver's process or Ray task ended", others_may_be_dead=bool(self._receivers))
+        self._revoke(items, "the receiver's process or Ray task ended", others_may_be_dead=bool(self._receivers))
         self._serve()
 
     @override
-    def _rings(self, alarm: Alarm) -> None:
+    def _on_alarm(self, alarm: Alarm) -> None:
         """End a delay or a visibility timeout. The items of one alarm are either all delayed or all in flight."""
         items = list(self._by_alarm[alarm].values())
         if items[0].held is None:
@@ -833,7 +833,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
                 self._dequeue(item)
             self._enqueue(items, 0)
         else:
-            self._take_back(items, "the visibility timeout was over")
+            self._revoke(items, "the visibility timeout was over")
         self._serve()
 
     def _set_limits(
@@ -845,10 +845,10 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         max_retry_delay: float,
     ) -> None:
         """Store the settings. If one of them is not valid, raise an error and store none."""
-        if max_attempts is not None and whole_number(max_attempts, "max_attempts") < 1:
+        if max_attempts is not None and as_integer(max_attempts, "max_attempts") < 1:
             raise ValueError(f"max_attempts={max_attempts!r}: give one or more, or None for no limit")
         visibility_timeout_s = time_limit_s(visibility_timeout, "visibility_timeout")
-        maxsize = whole_number(maxsize, "maxsize")
+        maxsize = as_integer(maxsize, "maxsize")
         retry_delay_s = duration_s(retry_delay, "retry_delay")
         max_retry_delay_s = duration_s(max_retry_delay, "max_retry_delay")
         self._max_attempts = max_attempts
@@ -862,7 +862,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def _size(self) -> int:
         return len(self._ready) + len(self._delayed)
 
-    def _has_room(self, count: int) -> bool:
+    def _has_capacity(self, count: int) -> bool:
         return self._maxsize <= 0 or self._size() + count <= self._maxsize
 
     def _may_put(self, caller: Owner) -> bool:
@@ -876,30 +876,30 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         _, deliveries = self._held()
         return any(held.owner.session == caller.session for held in deliveries)
 
-    def _offer(
+    def _put_or_park(
         self, values: tuple[Any, ...], delay: float, priority: int, timeout_s: float | None, *, is_many: bool
     ) -> Any:
         """Add items if they fit and no earlier put waits. Otherwise park the call, or raise Full if it cannot wait."""
-        put = _PutArguments(values, duration_s(delay, "delay"), whole_number(priority, "priority"), is_many)
+        put = _PutArguments(values, duration_s(delay, "delay"), as_integer(priority, "priority"), is_many)
         if not self._may_put(current().owner):
             raise no_more_puts()
-        if self._putters.turn() is None and self._has_room(len(values)):
+        if self._putters.head() is None and self._has_capacity(len(values)):
             result = self._put(current(), put)
             self._serve()
             return result
         if timeout_s == 0:
             raise Full
-        return self._putters.park(self, timeout_s=timeout_s, note=tuple(put))
+        return self._putters.park(self, timeout_s=timeout_s, payload=tuple(put))
 
     def _put(self, call: CallContext | Waiter, put: _PutArguments) -> int | list[int]:
         """Add items, and return the result of their call."""
         effects = current().effects
-        effects.changing()
+        effects.check_writable()
         ids = effects.new_ids(len(put.values))
         items = [_WorkItem(item_id, value, put.priority) for item_id, value in enumerate(put.values, ids.start)]
         self._enqueue(items, put.delay_s)
         if isinstance(call, Waiter) or call.may_wait:
-            effects.granted(call.session, call.seq, self, _PutWork(ids.start, ids.stop - 1))
+            effects.record_grant(call.session, call.seq, self, _PutWork(ids.start, ids.stop - 1))
         return list(ids) if put.is_many else ids.start
 
     def _undo_put(self, put: _PutWork) -> None:
@@ -938,16 +938,16 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         """Remove and return the dead letters in ``letters``, or all if it is None. Unknown ids are skipped."""
         given = self._dead if letters is None else letters
         ids = [_id_of(letter) for letter in given]
-        current().effects.changing()
+        current().effects.check_writable()
         return [self._dead.pop(item_id) for item_id in ids if item_id in self._dead]
 
     # Deliveries.
 
-    def _receive(self, most: int | None, timeout_s: float | None, *, detach: bool) -> Any:
+    def _receive(self, max_items: int | None, timeout_s: float | None, *, detach: bool) -> Any:
         """Deliver up to ``max_items`` items as a list, or one item if that is None. Park the call if none is ready."""
         if detach and self._visibility_timeout_s is None:
             raise _cannot_detach()
-        wanted = _Detached(most) if detach else most
+        wanted = _Detached(max_items) if detach else max_items
         if self._ready:
             received = self._deliver(current(), wanted)
             self._serve()
@@ -956,7 +956,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             raise no_more_items()
         if timeout_s == 0:
             raise Empty
-        return self._receivers.park(self, timeout_s=timeout_s, note=wanted)
+        return self._receivers.park(self, timeout_s=timeout_s, payload=wanted)
 
     def _deliver(self, call: CallContext | Waiter, wanted: _Detached | int | None) -> Any:
         """Move ready items into flight for a receive, and register them for revocation and cancellation.
@@ -966,9 +966,9 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         """
         effects = current().effects
         scope = call.owner.scope
-        most = wanted.most if isinstance(wanted, _Detached) else wanted
+        max_items = wanted.most if isinstance(wanted, _Detached) else wanted
         held = Held(call.owner, effects.time_ns, effects.next_token())
-        items = [self._ready.pop() for _ in range(min(most or 1, len(self._ready)))]
+        items = [self._ready.pop() for _ in range(min(max_items or 1, len(self._ready)))]
         deliveries = []
         for item in items:
             item.held = held
@@ -981,16 +981,16 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             self._set_alarm(items, self._visibility_timeout_s)
         if not isinstance(wanted, _Detached):
             self._by_scope.setdefault(scope, {}).update({item.id: item for item in items})
-            effects.holds(scope, self)
+            effects.record_holder(scope, self)
         receipts = tuple(delivery.receipt for delivery in deliveries)
-        effects.granted(call.session, call.seq, self, _ReceivedWork(receipts))
-        return deliveries[0] if most is None else deliveries
+        effects.record_grant(call.session, call.seq, self, _ReceivedWork(receipts))
+        return deliveries[0] if max_items is None else deliveries
 
     def _undo_receive(self, received: _ReceivedWork) -> None:
         """Return the items of a cancelled receive to the front, the last first, so that they keep their order."""
         for receipt in reversed(received.receipts):
             if (item := self._in_flight.get(receipt)) is not None:
-                self._hand_back(item, behind_older=False)
+                self._requeue_unstarted(item, behind_older=False)
 
     def _find(self, delivery: Delivery[T] | str) -> _WorkItem | None:
         """Return the item of a delivery that the caller is about to change, or None if the delivery has ended."""
@@ -998,7 +998,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             raise TypeError(
                 f"give the Delivery that receive() returned, or its receipt; not a {type(delivery).__name__}"
             )
-        current().effects.changing()
+        current().effects.check_writable()
         return self._in_flight.get(delivery if isinstance(delivery, str) else delivery.receipt)
 
     def _end_delivery(self, item: _WorkItem) -> None:
@@ -1006,24 +1006,24 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         assert item.held is not None
         effects = current().effects
         scope = item.held.owner.scope
-        effects.released(item.held.since_ns)
+        effects.record_release(item.held.since_ns)
         del self._in_flight[self._receipts.pop(item.id)]
         of_scope = self._by_scope.get(scope, {})
         is_attached = of_scope.pop(item.id, None) is not None
         if is_attached and not of_scope:
             del self._by_scope[scope]
-            effects.holds_no_more(scope, self)
+            effects.remove_holder(scope, self)
         item.held = None
         self._clear_alarm(item)
 
-    def _take_back(self, items: list[_WorkItem], reason: str, *, others_may_be_dead: bool = False) -> None:
+    def _revoke(self, items: list[_WorkItem], reason: str, *, others_may_be_dead: bool = False) -> None:
         """Fail deliveries without their receivers' knowledge, and record the reason for ``end_processing``."""
         for item in items:
-            self._taken_back = self._taken_back or _TakenBack()
+            self._taken_back = self._taken_back or _RevokedDeliveries()
             self._taken_back.add(item.receipt, reason)
         self._fail(items, reason, others_may_be_dead=others_may_be_dead)
 
-    def _hand_back(self, item: _WorkItem, delay_s: float = 0, *, behind_older: bool) -> None:
+    def _requeue_unstarted(self, item: _WorkItem, delay_s: float = 0, *, behind_older: bool) -> None:
         """Requeue an unprocessed item without counting an attempt. Without a delay, it goes to the front."""
         self._end_delivery(item)
         item.attempts -= 1
@@ -1062,8 +1062,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
                 self._add_dead(item, reason)
             elif not self._is_drained:
                 wait_s = self._retry_wait_s(item.attempts, jitter) if delay_s is None else delay_s
-                least_s = _ENDING_TOGETHER_S if others_may_be_dead and item.attempts > 1 else 0.0
-                by_delay.setdefault(max(wait_s, least_s), []).append(item)
+                min_s = _CORRELATED_FAILURE_S if others_may_be_dead and item.attempts > 1 else 0.0
+                by_delay.setdefault(max(wait_s, min_s), []).append(item)
         for wait_s, retried in by_delay.items():
             self._enqueue(retried, wait_s)
 
@@ -1073,9 +1073,9 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def _retry_wait_s(self, attempts: int, jitter: float) -> float:
         """Return the exponential backoff after this many failed attempts. ``jitter`` is between 0 and 1."""
         doubled_s = self._retry_delay_s * 2.0 ** min(attempts - 1, 100)  # A far higher power would overflow.
-        longest_s = min(doubled_s * _JITTER, self._max_retry_delay_s)
-        shortest_s = min(max(longest_s / _JITTER, self._retry_delay_s), longest_s)
-        return shortest_s + (longest_s - shortest_s) * jitter
+        max_s = min(doubled_s * _JITTER, self._max_retry_delay_s)
+        min_s = min(max(max_s / _JITTER, self._retry_delay_s), max_s)
+        return min_s + (max_s - min_s) * jitter
 
     # Alarms and waiting calls.
 
@@ -1107,7 +1107,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         while True:
             if self._ready and (receiver := self._receivers.pop()) is not None:
                 self._receivers.wake(receiver, self._deliver(receiver, receiver.note))
-            elif (putter := self._putters.turn()) is not None and self._has_room(len(_arguments_of(putter).values)):
+            elif (putter := self._putters.head()) is not None and self._has_capacity(len(_arguments_of(putter).values)):
                 self._putters.remove(putter)
                 self._putters.wake(putter, self._put(putter, _arguments_of(putter)))
             else:
@@ -1119,7 +1119,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
 
 def _id_of(letter: DeadLetter[Any] | int) -> int:
-    return letter.id if isinstance(letter, DeadLetter) else whole_number(letter, "a dead letter's id")
+    return letter.id if isinstance(letter, DeadLetter) else as_integer(letter, "a dead letter's id")
 
 
 def _cannot_detach() -> ValueError:

@@ -211,9 +211,9 @@ class Acceptor:
         That slot is in the newest known epoch that starts at or before it, or in a later epoch. So no replica needs any
         older epoch.
         """
-        begun = [epoch for epoch, state in self._epochs.items() if state.view.first_slot <= truncate_below]
-        newest_begun = max(begun, default=0)
-        ended = [epoch for epoch in self._epochs if epoch < newest_begun]
+        started = [epoch for epoch, state in self._epochs.items() if state.view.first_slot <= truncate_below]
+        newest_started = max(started, default=0)
+        ended = [epoch for epoch in self._epochs if epoch < newest_started]
         return max(ended) + 1 if ended else self._first_epoch
 
     def _truncate(self, truncated: Truncated) -> None:

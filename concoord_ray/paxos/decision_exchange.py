@@ -15,7 +15,7 @@ from concoord_ray.paxos.log import Learner
 from concoord_ray.paxos.messages import Behind, CatchUp, Decided, Decisions, Member, Outputs, Send
 
 #: The timeout of a repeated request grows to at most this many election timeouts.
-_MOST_TIMEOUT_ELECTIONS = 4
+_MAX_TIMEOUT_ELECTIONS = 4
 
 
 class DecisionExchange:
@@ -31,18 +31,18 @@ class DecisionExchange:
         self._asked_slot: int | None = None
         self._asked_at_s = 0.0
         self._timeout_s = config.retransmit_interval_s
-        self._least_timeout_s = config.retransmit_interval_s
-        self._most_timeout_s = _MOST_TIMEOUT_ELECTIONS * config.election_timeout_s
+        self._min_timeout_s = config.retransmit_interval_s
+        self._max_timeout_s = _MAX_TIMEOUT_ELECTIONS * config.election_timeout_s
 
     def ask(self, peers: tuple[Member, ...], epoch: int, now_s: float) -> None:
         """Ask ``peers`` for the decisions after the end of this log, unless the same request was sent recently."""
         slot = self._learner.next_slot
         if slot != self._asked_slot:
-            self._timeout_s = self._least_timeout_s
+            self._timeout_s = self._min_timeout_s
         elif now_s - self._asked_at_s < self._timeout_s:
             return
         else:
-            self._timeout_s = min(2 * self._timeout_s, self._most_timeout_s)
+            self._timeout_s = min(2 * self._timeout_s, self._max_timeout_s)
         if peers:
             self._asked_slot = slot
             self._asked_at_s = now_s

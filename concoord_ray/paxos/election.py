@@ -30,17 +30,17 @@ from concoord_ray.config import Config
 from concoord_ray.paxos.messages import BOTTOM, Ballot, Member, ordinal_of
 
 #: ``hears_leader`` is true for this many heartbeat intervals after a heartbeat from the leader.
-_LATELY_HEARTBEATS = 3
+_RECENT_HEARTBEATS = 3
 #: The election timeout grows to at most this multiple. By default a leader that hangs is then still replaced before
 #: calls raise QuorumLost.
-_MOST_PATIENCE = 4
+_MAX_BACKOFF = 4
 #: A raised timeout is halved after this many base timeouts without an election, since by then an election may help.
-_PATIENCE_LASTS = 40
+_BACKOFF_DECAY_TIMEOUTS = 40
 #: Clients' probes count as one series for this many election timeouts after the first.
-_PROBES_LAST = 3
+_PROBE_WINDOW_TIMEOUTS = 3
 
 
-class Patience:
+class ElectionTimeout:
     """The election timeout, with exponential backoff while elections produce no stable leader.
 
     A leader is **stable** once its signs of life have come without a gap for a base timeout. A leader that was stable
@@ -48,8 +48,8 @@ class Patience:
     """
 
     def __init__(self, config: Config) -> None:
-        self.timeout_s = self._ordinary_s = config.election_timeout_s
-        self._gap_s = _LATELY_HEARTBEATS * config.heartbeat_interval_s
+        self.timeout_s = self._base_s = config.election_timeout_s
+        self._gap_s = _RECENT_HEARTBEATS * config.heartbeat_interval_s
         #: The ballot of the last sign of life. None if the next election is not caused by the leader's silence.
         self._ballot: Ballot | None = None
         #: The first and the last sign of life since the last gap.
@@ -63,17 +63,17 @@ class Patience:
         The evidence is a heartbeat or, on the leader itself, a majority's reply.
         """
         follows_election = self._ballot is not None and self._ballot != ballot
-        if follows_election and not self._is_steady:
-            self.timeout_s = min(2 * self.timeout_s, _MOST_PATIENCE * self._ordinary_s)
+        if follows_election and not self._is_stable:
+            self.timeout_s = min(2 * self.timeout_s, _MAX_BACKOFF * self._base_s)
             self._changed_at_s = now_s
         if ballot != self._ballot or now_s - self._last_s > self._gap_s:
             self._first_s = now_s
         self._ballot = ballot
         self._last_s = now_s
-        if self._is_steady:
-            self.timeout_s = self._ordinary_s
-        elif now_s - self._changed_at_s >= _PATIENCE_LASTS * self._ordinary_s:
-            self.timeout_s = max(self.timeout_s / 2, self._ordinary_s)
+        if self._is_stable:
+            self.timeout_s = self._base_s
+        elif now_s - self._changed_at_s >= _BACKOFF_DECAY_TIMEOUTS * self._base_s:
+            self.timeout_s = max(self.timeout_s / 2, self._base_s)
             self._changed_at_s = now_s
 
     def expect_election(self) -> None:
@@ -81,8 +81,8 @@ class Patience:
         self._ballot = None
 
     @property
-    def _is_steady(self) -> bool:
-        return self._last_s - self._first_s >= self._ordinary_s
+    def _is_stable(self) -> bool:
+        return self._last_s - self._first_s >= self._base_s
 
 
 class Candidacy(Enum):
@@ -121,9 +121,9 @@ class LeaderElection:
         self.scout_at_s = now_s
         #: Whether this replica must not lead, because its state is known to be wrong.
         self.is_barred = False
-        self.patience = Patience(config)
+        self.backoff = ElectionTimeout(config)
         #: Whether ``deadline_s`` is a staggered start from ``schedule_candidacy``, and not an election timeout.
-        self._is_in_line = False
+        self._is_staggered = False
         #: Whether this replica has never been a candidate that a majority has answered.
         self._is_new = True
         self._first_probe = _Probe(-math.inf, BOTTOM, 0)
@@ -131,10 +131,10 @@ class LeaderElection:
         self._heartbeat_interval_s = config.heartbeat_interval_s
         self._rng = rng
 
-    def wait(self, now_s: float) -> None:
+    def reset_deadline(self, now_s: float) -> None:
         """Postpone this replica's next candidacy by a randomised election timeout, so that another replica can lead."""
-        self._is_in_line = False
-        self.deadline_s = now_s + self.patience.timeout_s * (1 + self._rng.random())
+        self._is_staggered = False
+        self.deadline_s = now_s + self.backoff.timeout_s * (1 + self._rng.random())
 
     def schedule_candidacy(self, now_s: float, n_replicas: int, first_ordinal: int = 0) -> None:
         """Schedule this replica's candidacy, staggered so that the replicas try one after another.
@@ -142,7 +142,7 @@ class LeaderElection:
         The replicas go in the order of their ordinals, starting at ``first_ordinal`` and wrapping around.
         """
         self.leader = None
-        self._is_in_line = True
+        self._is_staggered = True
         n_before = (ordinal_of(self._me.index) - first_ordinal) % n_replicas
         self.deadline_s = now_s + n_before * self._heartbeat_interval_s * (1 + self._rng.random())
 
@@ -158,8 +158,8 @@ class LeaderElection:
         """
         self.leader = None
         self.candidacy = Candidacy.CANDIDATE
-        self.scout_at_s = now_s if self._is_in_line else now_s + self._heartbeat_interval_s
-        self.wait(now_s)
+        self.scout_at_s = now_s if self._is_staggered else now_s + self._heartbeat_interval_s
+        self.reset_deadline(now_s)
 
     def become_leader(self, ballot: Ballot) -> None:
         """Record that this replica has ended phase 1 of ``ballot``."""
@@ -167,10 +167,10 @@ class LeaderElection:
         self.leader = self._me
         self.leader_ballot = ballot
 
-    def stand_back(self, now_s: float) -> None:
+    def withdraw(self, now_s: float) -> None:
         """Abandon the candidacy, because another replica hears from the leader."""
         self.candidacy = Candidacy.FOLLOWER
-        self.wait(now_s)
+        self.reset_deadline(now_s)
 
     def follow(self, leader: Member | None, ballot: Ballot, now_s: float) -> None:
         """Become a follower of ``leader``, which is None if no leader is known, as after seeing a higher ballot."""
@@ -178,17 +178,17 @@ class LeaderElection:
         self.leader = leader
         self.record_ballot(ballot)
         self.leader_ballot = max(self.leader_ballot, ballot)
-        self.wait(now_s)
+        self.reset_deadline(now_s)
 
     def record_heartbeat(self, ballot: Ballot, now_s: float) -> None:
         """Record a heartbeat of the leader that this replica follows, and reset the election timeout."""
         self.heard_at_s = now_s
-        self.patience.record_sign_of_life(ballot, now_s)
-        self.wait(now_s)
+        self.backoff.record_sign_of_life(ballot, now_s)
+        self.reset_deadline(now_s)
 
     def hears_leader(self, now_s: float) -> bool:
         """Return whether a heartbeat from the leader has arrived within the last few heartbeat intervals."""
-        return now_s - self.heard_at_s <= _LATELY_HEARTBEATS * self._heartbeat_interval_s
+        return now_s - self.heard_at_s <= _RECENT_HEARTBEATS * self._heartbeat_interval_s
 
     def record_probe(self, next_slot: int, applied_slot: int, now_s: float) -> bool:
         """Record a probe, a client's report that it hears no leader. Return whether this replica should try to lead.
@@ -200,8 +200,8 @@ class LeaderElection:
         if self.candidacy is not Candidacy.FOLLOWER or self.leader is None or not self.hears_leader(now_s):
             return False
         first = self._first_probe
-        timeout_s = self.patience.timeout_s
-        if first.ballot != self.leader_ballot or now_s - first.at_s > _PROBES_LAST * timeout_s:
+        timeout_s = self.backoff.timeout_s
+        if first.ballot != self.leader_ballot or now_s - first.at_s > _PROBE_WINDOW_TIMEOUTS * timeout_s:
             first = self._first_probe = _Probe(now_s, self.leader_ballot, next_slot)
         return now_s - first.at_s >= timeout_s / 2 and applied_slot >= first.next_slot
 
@@ -219,7 +219,7 @@ class LeaderElection:
             return False
         if len(promised) < quorum or now_s < self.scout_at_s:
             return False
-        self.wait(now_s)
+        self.reset_deadline(now_s)
         is_first_candidacy = self._is_new
         self._is_new = False
         has_unheard_leader = self.leader_ballot == BOTTOM and max(promised) != BOTTOM

@@ -21,7 +21,7 @@ from concoord_ray.paxos.progress import ProgressTracker
 from concoord_ray.paxos.truncation import Truncation
 
 #: The next view change waits at most this many election timeouts for replicas that are still in an earlier epoch.
-_PATIENCE_ELECTIONS = 10
+_GRACE_ELECTIONS = 10
 #: A replica that has reported nothing for this many heartbeats is not waited for.
 _SILENT_HEARTBEATS = 5
 
@@ -38,7 +38,7 @@ class EpochSync:
         #: The replicas that had long been silent when this replica entered the epoch.
         self._silent: set[Member] = set()
         #: Whether this replica has led the previous epoch, and is in phase 1 of this one.
-        self._leads_on = False
+        self._was_leading = False
         #: When this replica entered the epoch, and when it last ended phase 1.
         self._entered_at_s = now_s
         self._elected_at_s = now_s
@@ -53,10 +53,10 @@ class EpochSync:
         self._connected_at_s.pop(replica, None)
         self._silent.discard(replica)
 
-    def begin_epoch(self, now_s: float, *, leads_on: bool) -> None:
+    def begin_epoch(self, now_s: float, *, was_leading: bool) -> None:
         """Begin an epoch. ``was_leading`` is true if this replica led the previous epoch and starts phase 1 at once."""
         self._entered_at_s = now_s
-        self._leads_on = leads_on
+        self._was_leading = was_leading
         for replica, connected_at_s in self._connected_at_s.items():
             could_answer = now_s - connected_at_s >= self._config.election_timeout_s
             if could_answer and self._progress.is_away(replica.index):
@@ -69,9 +69,11 @@ class EpochSync:
         """
         leader.is_held = leader.view.epoch > 0 and leader.adopted_below == leader.view.first_slot
         self._elected_at_s = now_s
-        if not self._leads_on:  # Only a leader that has just been sending heartbeats knows which replicas are silent.
+        if (
+            not self._was_leading
+        ):  # Only a leader that has just been sending heartbeats knows which replicas are silent.
             self._silent.clear()
-        self._leads_on = False
+        self._was_leading = False
 
     def release_proposals_if_due(self, leader: Leader, now_s: float) -> None:
         """Allow proposals again once the connected replicas have entered the epoch, or after an election timeout."""
@@ -92,8 +94,8 @@ class EpochSync:
             return False
         if now_s - self._elected_at_s < timeout_s and self._awaits_report(view):
             return False
-        is_patient = now_s - self._entered_at_s < _PATIENCE_ELECTIONS * timeout_s
-        if is_patient and any(report.epoch < view.epoch for report in self._progress.reports.values()):
+        is_in_grace_period = now_s - self._entered_at_s < _GRACE_ELECTIONS * timeout_s
+        if is_in_grace_period and any(report.epoch < view.epoch for report in self._progress.reports.values()):
             return False
         return self._truncation.durable_below(view) >= view.first_slot
 
@@ -120,9 +122,9 @@ class EpochSync:
         if self._awaits_report(view):
             return False
         awaited = self._awaited_replicas(view)
-        lately_s = now_s - _SILENT_HEARTBEATS * self._config.heartbeat_interval_s
+        cutoff_s = now_s - _SILENT_HEARTBEATS * self._config.heartbeat_interval_s
         for replica, report in self._progress.reports.items():
-            is_answering = self._progress.reported_at_s[replica] >= lately_s
+            is_answering = self._progress.reported_at_s[replica] >= cutoff_s
             if replica in awaited and is_answering and report.epoch < view.epoch:
                 return False
         return True

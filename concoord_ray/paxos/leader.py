@@ -41,7 +41,7 @@ from concoord_ray.paxos.messages import (
     P2b,
     PValue,
     Send,
-    Thrift,
+    ThriftyQuorum,
     View,
     is_stop_sign,
 )
@@ -64,7 +64,7 @@ class _Commander(msgspec.Struct, gc=False):
     value: bytes
     sent_at_s: float
     #: The acceptors that were not asked yet.
-    spared: tuple[Member, ...]
+    reserve: tuple[Member, ...]
     accepted_by: set[Member] = set()
 
 
@@ -75,8 +75,8 @@ class _Scout:
     from_slot: int
     sent_at_s: float
     #: For each acceptor that has not reported everything yet: the slot at which its next p1b starts.
-    owed: dict[Member, int]
-    shown: dict[int, PValue] = field(default_factory=dict)
+    awaited: dict[Member, int]
+    reported: dict[int, PValue] = field(default_factory=dict)
 
 
 class Leader:
@@ -101,9 +101,9 @@ class Leader:
         #: Whether new proposals wait until the other replicas have entered this epoch (``epoch_sync``, Rule P9).
         self.is_held = False
         #: The acceptors to ask first. All are asked until it is known which answer soonest.
-        self.thrift = Thrift(view.acceptors)
+        self.thrifty_quorum = ThriftyQuorum(view.acceptors)
         #: The same for bulk values, which are too costly to send to all acceptors only to find the fastest.
-        self.bulk_thrift = self.thrift
+        self.bulk_quorum = self.thrifty_quorum
         #: If phase 1 asks for slots that an acceptor has truncated: that acceptor's first retained slot. Otherwise 0.
         self.dropped_below = 0
         #: Whether the acceptors were close at the last decision, so that waiting for a vote costs little.
@@ -174,7 +174,7 @@ class Leader:
         scout = self._scout
         if scout is None or not message.ballot == message.promised == self.ballot:
             return False
-        if scout.owed.get(source) != message.from_slot:  # A page that is repeated, or out of order.
+        if scout.awaited.get(source) != message.from_slot:  # A page that is repeated, or out of order.
             return False
         if message.truncated_below > scout.from_slot and not self.is_leading:
             # This acceptor has truncated values that may be chosen. If it counted, they might be overwritten.
@@ -183,11 +183,11 @@ class Leader:
         if not self.is_leading:
             self._gather(scout, message.accepted)
         if message.next_slot is not None and not self.is_leading:
-            scout.owed[source] = message.next_slot
+            scout.awaited[source] = message.next_slot
             self._send_p1a(source, message.next_slot)
             return False
-        del scout.owed[source]
-        if self.is_leading or len(self.view.acceptors) - len(scout.owed) < self.quorum:
+        del scout.awaited[source]
+        if self.is_leading or len(self.view.acceptors) - len(scout.awaited) < self.quorum:
             return False
         self._adopt(scout, known, now_s)
         return True
@@ -206,8 +206,8 @@ class Leader:
         if now_s - commander.sent_at_s < _CLOSE_S:
             self._close_until_s = now_s + _CLOSE_FOR_S
         self.are_acceptors_close = now_s < self._close_until_s
-        if not commander.spared:  # All acceptors were asked, so the voters are the fastest majority.
-            self.thrift = self.bulk_thrift = Thrift.of(self.view, commander.accepted_by)
+        if not commander.reserve:  # All acceptors were asked, so the voters are the fastest majority.
+            self.thrifty_quorum = self.bulk_quorum = ThriftyQuorum.of(self.view, commander.accepted_by)
         return Decided(message.slot, commander.value)
 
     def advance(self, now_s: float) -> None:
@@ -218,36 +218,36 @@ class Leader:
 
     def resend_to(self, acceptor: Member) -> None:
         """Resend the p1a and p2a messages that an acceptor has not answered, after reconnecting to it."""
-        if self._scout is not None and acceptor in self._scout.owed:
-            self._send_p1a(acceptor, self._scout.owed[acceptor])
+        if self._scout is not None and acceptor in self._scout.awaited:
+            self._send_p1a(acceptor, self._scout.awaited[acceptor])
         for slot, commander in self._commanders.items():
             if acceptor not in commander.accepted_by:
                 self._outputs.send.append(Send((acceptor,), P2a(self.view.epoch, self.ballot, slot, commander.value)))
 
-    def ask_spared(self, sent_before_s: float = math.inf) -> None:
+    def ask_reserve(self, sent_before_s: float = math.inf) -> None:
         """Send p2a to the reserve acceptors, for the undecided slots that were proposed up to ``sent_before_s``.
 
         A bulk value gets extra time in proportion to its size.
         """
         for slot, commander in self._commanders.items():
             extra_s = len(commander.value) // _BULK_BYTES * _S_PER_BULK
-            if commander.spared and commander.sent_at_s + extra_s <= sent_before_s:
-                spared = commander.spared
-                commander.spared = ()
-                self._outputs.send.append(Send(spared, P2a(self.view.epoch, self.ballot, slot, commander.value)))
+            if commander.reserve and commander.sent_at_s + extra_s <= sent_before_s:
+                reserve = commander.reserve
+                commander.reserve = ()
+                self._outputs.send.append(Send(reserve, P2a(self.view.epoch, self.ballot, slot, commander.value)))
 
     def tick(self, now_s: float) -> None:
         """Resend p1a and p2a messages that have gone unanswered for the retransmission interval."""
-        self.ask_spared(now_s - LATE_S)
+        self.ask_reserve(now_s - LATE_S)
         overdue_before_s = now_s - self._retransmit_interval_s
         if self._scout is not None and self._scout.sent_at_s <= overdue_before_s:
             self._scout.sent_at_s = now_s
-            for acceptor, from_slot in self._scout.owed.items():
+            for acceptor, from_slot in self._scout.awaited.items():
                 self._send_p1a(acceptor, from_slot)
         for slot, commander in self._commanders.items():
             if commander.sent_at_s <= overdue_before_s:
                 commander.sent_at_s = now_s
-                commander.spared = ()
+                commander.reserve = ()
                 missing = tuple(acceptor for acceptor in self.view.acceptors if acceptor not in commander.accepted_by)
                 self._outputs.send.append(Send(missing, P2a(self.view.epoch, self.ballot, slot, commander.value)))
 
@@ -255,19 +255,19 @@ class Leader:
     def _gather(scout: _Scout, accepted: tuple[PValue, ...]) -> None:
         """Keep each slot's value with the highest ballot, because that value may be chosen already (Rule P4)."""
         for pvalue in accepted:
-            best = scout.shown.get(pvalue.slot)
+            best = scout.reported.get(pvalue.slot)
             if best is None or pvalue.ballot > best.ballot:
-                scout.shown[pvalue.slot] = pvalue
+                scout.reported[pvalue.slot] = pvalue
 
     def _adopt(self, scout: _Scout, known: Callable[[int], bytes | None], now_s: float) -> None:
         """End phase 1. Repropose the reported values and fill gaps with empty batches, up to the first stop-sign."""
         self.is_leading = True
         self.dropped_below = 0
-        self.next_slot = max(scout.shown, default=scout.from_slot - 1) + 1
+        self.next_slot = max(scout.reported, default=scout.from_slot - 1) + 1
         for slot in range(scout.from_slot, self.next_slot):
             value = known(slot)
             if value is None:
-                best = scout.shown.get(slot)
+                best = scout.reported.get(slot)
                 value = best.value if best is not None else self._noop
                 self._adopted.append(Decided(slot, value))
             if is_stop_sign(value):  # Whatever was accepted above it is void (Rule P6).
@@ -275,16 +275,16 @@ class Leader:
                 self.next_slot = slot + 1
                 break
         self.adopted_below = self.next_slot
-        scout.shown.clear()
+        scout.reported.clear()
         self.advance(now_s)
 
     def _command(self, slot: int, value: bytes, now_s: float) -> None:
         """Begin phase 2 for a slot: ask the quickest acceptors to accept the value."""
-        thrift = self.thrift
-        if not thrift.spared and len(value) >= _BULK_BYTES:
-            thrift = self.bulk_thrift
-        self._commanders[slot] = _Commander(value, now_s, thrift.spared)
-        self._outputs.send.append(Send(thrift.asked, P2a(self.view.epoch, self.ballot, slot, value)))
+        quorum = self.thrifty_quorum
+        if not quorum.reserve and len(value) >= _BULK_BYTES:
+            quorum = self.bulk_quorum
+        self._commanders[slot] = _Commander(value, now_s, quorum.reserve)
+        self._outputs.send.append(Send(quorum.asked, P2a(self.view.epoch, self.ballot, slot, value)))
 
     def _send_p1a(self, acceptor: Member, from_slot: int) -> None:
         self._outputs.send.append(Send((acceptor,), P1a(self.view, self.ballot, from_slot)))

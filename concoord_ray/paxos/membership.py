@@ -41,7 +41,7 @@ class Size(NamedTuple):
     replicas: int
 
 
-def is_reached(size: Size, resized_slot: int, standings: Sequence[tuple[View | None, int]]) -> bool:
+def is_reached(size: Size, resized_slot: int, statuses: Sequence[tuple[View | None, int]]) -> bool:
     """Return whether the resize to ``size``, requested by the command in ``resized_slot``, is complete.
 
     Once it is complete, the surplus members can be stopped. ``statuses`` contains the view and the durable slot of each
@@ -52,13 +52,13 @@ def is_reached(size: Size, resized_slot: int, standings: Sequence[tuple[View | N
     ``COPIES`` replicas (or all, if there are fewer) must also have all slots before the new view on disk, because a
     replica that restarts from an older snapshot would need the acceptors of an older view.
     """
-    views = {view for view, _ in standings}
-    if len(standings) != size.replicas or len(views) != 1:
+    views = {view for view, _ in statuses}
+    if len(statuses) != size.replicas or len(views) != 1:
         return False
     (view,) = views
     if view is None or view.first_slot <= resized_slot or not _has_size(view, size):
         return False
-    n_saved = sum(durable_slot >= view.first_slot for _, durable_slot in standings)
+    n_saved = sum(durable_slot >= view.first_slot for _, durable_slot in statuses)
     return n_saved >= min(COPIES, size.replicas)
 
 

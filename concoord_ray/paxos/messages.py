@@ -89,17 +89,17 @@ class View(msgspec.Struct, frozen=True, array_like=True):
         return next((index for index in self.replicas if ordinal_of(index) == ordinal), None)
 
 
-class Thrift(msgspec.Struct, frozen=True):
+class ThriftyQuorum(msgspec.Struct, frozen=True):
     """Splits the acceptors into ``asked`` (at least a majority) and ``reserve`` (asked only if a reply is late).
 
     This is the thrifty mode of *There Is More Consensus in Egalitarian Parliaments* (Moraru et al., 2013).
     """
 
     asked: tuple[Member, ...]
-    spared: tuple[Member, ...] = ()
+    reserve: tuple[Member, ...] = ()
 
     @classmethod
-    def of(cls, view: View, quickest: Container[Member]) -> Thrift:
+    def of(cls, view: View, quickest: Container[Member]) -> ThriftyQuorum:
         """Return a quorum that asks the ``quickest`` acceptors first, and holds the view's others in reserve."""
         asked = tuple(acceptor for acceptor in view.acceptors if acceptor in quickest)
         spared = tuple(acceptor for acceptor in view.acceptors if acceptor not in quickest)

@@ -50,7 +50,7 @@ class ProgressTracker:
         #: Whether this follower lags behind the leader's executor (``replication.catching_up``).
         self.is_lagging = False
         #: Whether this follower's state has diverged, and has yet to be replaced with the leader's.
-        self.differs_from_leader = False
+        self.has_diverged = False
         #: For ``Progress.pace`` and ``Progress.is_slow``.
         self.asked_pace = 1.0
         self.is_slow = False
@@ -65,7 +65,7 @@ class ProgressTracker:
         self._unanswered: dict[int, float] = {}
         self._standstills: dict[int, _Standstill] = {}
         #: This replica's ``applied_slot`` at each of the last few heartbeats.
-        self._applied_lately: deque[int] = deque(maxlen=_CAUGHT_UP_HEARTBEATS)
+        self._recent_applied: deque[int] = deque(maxlen=_CAUGHT_UP_HEARTBEATS)
         self._heartbeats_per_election = math.ceil(config.election_timeout_s / config.heartbeat_interval_s)
 
     def make_report(self, epoch: int) -> Progress:
@@ -99,11 +99,11 @@ class ProgressTracker:
         """Reset the counts of heartbeats, which belong to an earlier leadership."""
         self._unanswered.clear()
         self._standstills.clear()
-        self._applied_lately.clear()
+        self._recent_applied.clear()
 
     def count_heartbeat(self, view: View) -> None:
         """Count the heartbeat that this leader is about to send, to detect replicas that are silent or stalled."""
-        self._applied_lately.append(self.applied_slot)
+        self._recent_applied.append(self.applied_slot)
         others = {*view.replicas, *(replica.index for replica in self.reports)} - {self._index}
         for index in others:
             # A replica whose address is unknown gets no heartbeats but may be alive, so it is allowed more silence.
@@ -123,7 +123,7 @@ class ProgressTracker:
     @property
     def recent_slot(self) -> int:
         """The ``applied_slot`` that this leader had ``_CAUGHT_UP_HEARTBEATS`` heartbeats ago."""
-        return min(self._applied_lately, default=self.applied_slot)
+        return min(self._recent_applied, default=self.applied_slot)
 
     def report_of(self, index: int) -> Progress | None:
         """Return the last report of the replica at an index, None if there is none."""

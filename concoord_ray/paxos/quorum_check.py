@@ -15,7 +15,7 @@ import msgspec
 from concoord_ray.config import Config
 from concoord_ray.paxos.leader import LATE_S, Leader
 from concoord_ray.paxos.majority_times import MajorityTimes
-from concoord_ray.paxos.messages import Ballot, Member, Outputs, Ping, Send, Thrift, View
+from concoord_ray.paxos.messages import Ballot, Member, Outputs, Ping, Send, ThriftyQuorum, View
 from concoord_ray.paxos.truncation import Truncation
 
 #: The nonce of pings that belong to no round. It is below the nonces of all rounds.
@@ -31,7 +31,7 @@ class PingRound(msgspec.Struct, gc=False):
     #: When the ping was last sent or repeated.
     sent_at_s: float
     #: The acceptors that were not asked yet.
-    spared: tuple[Member, ...] = ()
+    reserve: tuple[Member, ...] = ()
     promised: dict[Member, Ballot] = {}
 
 
@@ -44,7 +44,7 @@ class QuorumCheck:
         self.confirmed_nonce = _NO_ROUND
         #: The acceptors that answer pings fastest. This is separate from ``Leader.thrifty_quorum``, because an acceptor
         #: with a slow disk may answer pings quickly and p2a messages slowly.
-        self.thrift = Thrift(view.acceptors)
+        self.thrifty_quorum = ThriftyQuorum(view.acceptors)
         self.times = MajorityTimes()
         self._outputs = outputs
         self._truncation = truncation
@@ -61,11 +61,11 @@ class QuorumCheck:
         if now_s >= self._ask_all_at_s:
             self._ask_all_at_s = now_s + self._config.heartbeat_interval_s
             is_thrifty = False
-        thrift = self.thrift if is_thrifty else Thrift(view.acceptors)
+        quorum = self.thrifty_quorum if is_thrifty else ThriftyQuorum(view.acceptors)
         nonce = self._next_nonce
         self._next_nonce += 1
-        self.round = PingRound(nonce=nonce, view=view, began_at_s=now_s, sent_at_s=now_s, spared=thrift.spared)
-        self._ping(thrift.asked, view, nonce)
+        self.round = PingRound(nonce=nonce, view=view, began_at_s=now_s, sent_at_s=now_s, reserve=quorum.reserve)
+        self._ping(quorum.asked, view, nonce)
         return self.round
 
     def end(self) -> None:
@@ -75,17 +75,17 @@ class QuorumCheck:
     def end_confirmed(self, confirmed: PingRound, ballot: Ballot) -> None:
         """End a round in which a majority has answered with ``ballot``, which is this leader's."""
         self.confirmed_nonce = confirmed.nonce
-        if not confirmed.spared:  # All acceptors were asked, so those that have answered are the fastest majority.
+        if not confirmed.reserve:  # All acceptors were asked, so those that have answered are the fastest majority.
             quickest = [acceptor for acceptor, promised in confirmed.promised.items() if promised == ballot]
-            self.thrift = Thrift.of(confirmed.view, quickest)
+            self.thrifty_quorum = ThriftyQuorum.of(confirmed.view, quickest)
         self.round = None
 
-    def ask_spared(self) -> None:
+    def ask_reserve(self) -> None:
         """Ping the reserve acceptors, which the current round has left out so far."""
-        if self.round is not None and self.round.spared:
-            spared = self.round.spared
-            self.round.spared = ()
-            self._ping(spared, self.round.view, self.round.nonce)
+        if self.round is not None and self.round.reserve:
+            reserve = self.round.reserve
+            self.round.reserve = ()
+            self._ping(reserve, self.round.view, self.round.nonce)
 
     def probe(self, acceptors: tuple[Member, ...], view: View) -> None:
         """Ping acceptors that are not in the view, to learn whether they are alive."""
@@ -99,26 +99,26 @@ class QuorumCheck:
 
     def tick(self, leader: Leader, now_s: float) -> None:
         """Repeat unanswered pings. If this replica leads or scouts, begin a new round every heartbeat interval."""
-        own_ballot = leader.ballot if leader.is_leading or leader.is_scouting else None
+        local_ballot = leader.ballot if leader.is_leading or leader.is_scouting else None
         if self.round is None:
-            if own_ballot is not None and now_s >= self._ask_all_at_s:
+            if local_ballot is not None and now_s >= self._ask_all_at_s:
                 self.begin(leader.view, now_s)
             return
         waited_s = now_s - self.round.sent_at_s
         if waited_s >= self._config.retransmit_interval_s:
-            self._repeat(self.round, own_ballot, now_s)
+            self._repeat(self.round, local_ballot, now_s)
         elif waited_s >= LATE_S:
-            self.ask_spared()
+            self.ask_reserve()
 
-    def _repeat(self, current: PingRound, own_ballot: Ballot | None, now_s: float) -> None:
+    def _repeat(self, current: PingRound, local_ballot: Ballot | None, now_s: float) -> None:
         """Ping again each acceptor that has not answered, or has not answered with this leader's or scout's ballot."""
         current.sent_at_s = now_s
-        current.spared = ()
+        current.reserve = ()
         missing = []
         for acceptor in current.view.acceptors:
             promised = current.promised.get(acceptor)
             # An acceptor may have answered before it got the p1a, and have promised the ballot since.
-            if promised is None or (own_ballot is not None and promised != own_ballot):
+            if promised is None or (local_ballot is not None and promised != local_ballot):
                 missing.append(acceptor)
         self._ping(tuple(missing), current.view, current.nonce)
 

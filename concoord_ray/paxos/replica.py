@@ -46,7 +46,7 @@ from concoord_ray.paxos.messages import (
     Role,
     Send,
     TakeOver,
-    Thrift,
+    ThriftyQuorum,
     View,
     following_view,
     ordinal_of,
@@ -159,13 +159,13 @@ class Replica:
 
     def has_quorum(self, now_s: float) -> bool:
         """Return whether a majority of acceptors has answered within the last election timeout."""
-        return now_s - self.majority_heard_at_s <= self.election.patience.timeout_s
+        return now_s - self.majority_heard_at_s <= self.election.backoff.timeout_s
 
     def may_change_view(self, now_s: float) -> bool:
         """Return whether this replica leads, and could propose a stop-sign now."""
         return not self.view.is_last and self.leader.may_propose and self._epoch_sync.is_complete(self.view, now_s)
 
-    def is_at_rest(self, now_s: float) -> bool:
+    def is_quiescent(self, now_s: float) -> bool:
         """Return whether this replica leads with no slot in flight, or follows a leader that it has recently heard."""
         if self.is_ending or self.is_behind:
             return False
@@ -303,15 +303,17 @@ class Replica:
         self.progress.forget_report(member)
         self.membership.disconnected(member)
         if member in self._acceptors:  # It may be in the thrifty quorum, so ask all acceptors.
-            self.leader.thrift = self.leader.bulk_thrift = self.quorum_check.thrift = Thrift(self.view.acceptors)
-            self.leader.ask_spared()
-            self.quorum_check.ask_spared()
+            self.leader.thrifty_quorum = self.leader.bulk_quorum = self.quorum_check.thrifty_quorum = ThriftyQuorum(
+                self.view.acceptors
+            )
+            self.leader.ask_reserve()
+            self.quorum_check.ask_reserve()
         self._exchange.forget_request()
         if member == self.election.leader:
-            self.election.patience.expect_election()
+            self.election.backoff.expect_election()
             # The replica after the lost leader tries first. A lagging replica would be slow to serve, and a diverged
             # replica may contradict earlier replies, so both try last.
-            last = self.me if self.progress.is_lagging or self.progress.differs_from_leader else member
+            last = self.me if self.progress.is_lagging or self.progress.has_diverged else member
             self.election.schedule_candidacy(now_s, len(self.view.replicas), first_ordinal=ordinal_of(last.index) + 1)
 
     def tick(self, now_s: float) -> None:
@@ -411,7 +413,7 @@ class Replica:
         is_asking = self.election.candidacy is Candidacy.CANDIDATE and now_s < self.election.scout_at_s
         if is_asking and message.epoch == self.view.epoch and message.ballot >= self.election.leader_ballot:
             self.quorum_check.end()
-            self.election.stand_back(now_s)
+            self.election.withdraw(now_s)
 
     def _scout_if_due(self, now_s: float) -> None:
         pings = self.quorum_check.round
@@ -454,7 +456,7 @@ class Replica:
             # A majority has promised, but may take long to report its values. Heartbeats prevent the other replicas
             # from starting an election in the meantime.
             self.quorum_check.end()
-            self.election.wait(now_s)
+            self.election.reset_deadline(now_s)
             self._send_heartbeat(self.peers)
 
     def _receive_p1b(self, source: Member, message: P1b, now_s: float) -> None:
@@ -493,7 +495,7 @@ class Replica:
 
     def _tick_as_leader(self, now_s: float) -> None:
         """Step down if the quorum is lost. Otherwise send decisions, and run the work of each heartbeat interval."""
-        self.election.patience.record_sign_of_life(self.leader.ballot, self.majority_heard_at_s)
+        self.election.backoff.record_sign_of_life(self.leader.ballot, self.majority_heard_at_s)
         # A leader without a quorum decides nothing, but its heartbeats would suppress elections (Rule P11).
         if not self.has_quorum(now_s):
             self.abdicate(now_s)
@@ -502,7 +504,9 @@ class Replica:
         self._epoch_sync.release_proposals_if_due(self.leader, now_s)
         if now_s >= self._next_heartbeat_s:
             self._next_heartbeat_s = now_s + self._config.heartbeat_interval_s
-            self.leader.thrift = Thrift(self.view.acceptors)  # Ask all acceptors again, to find the quickest.
+            self.leader.thrifty_quorum = ThriftyQuorum(
+                self.view.acceptors
+            )  # Ask all acceptors again, to find the quickest.
             self.progress.count_heartbeat(self.view)
             self.truncation.advance(self.view, self.learner.log_bytes)
             self._send_heartbeat(self.peers)
@@ -549,15 +553,15 @@ class Replica:
             self._exchange.send_unsent(self.peers, self.view.epoch)
         self._step_down(None if was_leading else self.election.leader, BOTTOM, now_s)
         self.election.leader_ballot = BOTTOM  # Ballots count only in their own epoch (Rule P7).
-        self.election.patience.expect_election()
+        self.election.backoff.expect_election()
 
         self.view = view
         self._acceptors = frozenset(view.acceptors)
         self.is_ending |= view.is_last
         self.leader = self._make_leader(view)
-        self.quorum_check.thrift = Thrift(view.acceptors)
+        self.quorum_check.thrifty_quorum = ThriftyQuorum(view.acceptors)
         self.majority_heard_at_s = now_s  # The new acceptors get a full election timeout to answer.
-        self._epoch_sync.begin_epoch(now_s, leads_on=was_leading)
+        self._epoch_sync.begin_epoch(now_s, was_leading=was_leading)
 
         old_leader = self.election.leader
         if was_leading and self.me.index in view.replicas:

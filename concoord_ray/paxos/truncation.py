@@ -29,7 +29,7 @@ class Truncation:
         self._progress = progress
         self._config = config
         # Must be well below ``max_log_bytes``: a full log stops growing, so it would never reach a higher threshold.
-        self._worth_bytes = min(_TRUNCATE_LOG_BYTES, config.max_log_bytes // 4)
+        self._threshold_bytes = min(_TRUNCATE_LOG_BYTES, config.max_log_bytes // 4)
 
     def follow(self, below: int) -> None:
         """Raise ``below`` to the point that the leader has announced in a heartbeat."""
@@ -39,7 +39,7 @@ class Truncation:
         """Raise ``below`` if that drops many slots, or any of a large log. The leader calls this at each heartbeat."""
         safe_below = self._safe_below(view, log_bytes)
         n_droppable = safe_below - self.below
-        if n_droppable >= self._config.truncate_slots or (n_droppable > 0 and log_bytes >= self._worth_bytes):
+        if n_droppable >= self._config.truncate_slots or (n_droppable > 0 and log_bytes >= self._threshold_bytes):
             self.below = safe_below
 
     def durable_below(self, view: View) -> int:

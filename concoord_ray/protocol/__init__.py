@@ -97,7 +97,7 @@ Non-deterministic calls:
 - R26. The leader's state is authoritative. A divergent reply alone is not a fault, but triggers a full checksum of the
   object. A follower with divergent state continues to execute, and notifies the leader, which *reports* the object in
   the log. The follower then restores the leader's snapshot, and does so again after each further divergence. The status
-  and the object's callers get a warning until the object is upgraded (``tables.differing_objects``).
+  and the object's callers get a warning until the object is upgraded (``tables.divergent_objects``).
 - R27. A replica with a divergence that the log has not reported takes no snapshot, answers no call, and yields
   leadership to a replica that has not diverged. If there is no such replica, it reports the object, and its local state
   becomes authoritative, unless the object's replies have diverged too. All objects whose state thus contradicts the

@@ -16,7 +16,7 @@ from concoord_ray.protocol.batches import SlotDigests
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Entry, Quarantine
 from concoord_ray.protocol.executor_results import Divergence
-from concoord_ray.protocol.printed_text import LooseOutput
+from concoord_ray.protocol.printed_text import UnattachedOutput
 from concoord_ray.protocol.user_code_faults import FaultRecord
 
 E = TypeVar("E", bound="_SlotEvent")
@@ -52,7 +52,7 @@ class Expiry(_SlotEvent, frozen=True):
     waiters: int
 
 
-class Crowded(_SlotEvent, frozen=True):
+class SessionsOverQuota(_SlotEvent, frozen=True):
     """Standing: these sessions are over their quota of unacknowledged replies."""
 
     sessions: tuple[int, ...]
@@ -61,7 +61,7 @@ class Crowded(_SlotEvent, frozen=True):
 class OutputLeft(_SlotEvent, frozen=True):
     """User code has printed text that no reply carries."""
 
-    outputs: tuple[LooseOutput, ...]
+    outputs: tuple[UnattachedOutput, ...]
 
 
 # Timers.
@@ -73,7 +73,7 @@ class DeadlineBurst(_SlotEvent, frozen=True):
     horizon_ns: int
 
 
-class TurnWanted(_SlotEvent, frozen=True):
+class SliceWanted(_SlotEvent, frozen=True):
     """Standing: there are repeated timers, which fire only in a time slice that the leader grants (``Batch.turn``)."""
 
     #: The deadline and object id of the timers that should fire next, the most urgent first.
@@ -82,7 +82,7 @@ class TurnWanted(_SlotEvent, frozen=True):
     next_prompt_ns: int | None
 
 
-class TurnTaken(_SlotEvent, frozen=True):
+class SliceExecuted(_SlotEvent, frozen=True):
     """The executor has run a time slice of ``n_timers`` repeated timers, which took ``took_ns``."""
 
     n_timers: int
@@ -177,13 +177,13 @@ class QuarantinesChanged(_SlotEvent, frozen=True):
 # Divergence between replicas.
 
 
-class ReplyDiffered(_SlotEvent, frozen=True):
+class ReplyDiverged(_SlotEvent, frozen=True):
     """An object's reply has just been found to diverge from the leader's."""
 
     object_id: int
 
 
-class RestDiffered(_SlotEvent, frozen=True):
+class SystemStateDiverged(_SlotEvent, frozen=True):
     """The system state (sessions, tokens, time or variables) has diverged from the leader's after ``slot``."""
 
     slot: int
@@ -191,23 +191,23 @@ class RestDiffered(_SlotEvent, frozen=True):
     variables: tuple[str, ...]
 
 
-class ObjectDiffered(_SlotEvent, frozen=True):
+class ObjectDiverged(_SlotEvent, frozen=True):
     """An object that the log has reported diverges from the leader after ``slot``, and needs the leader's snapshot."""
 
     slot: int
     #: Whether the object has just been reported or upgraded, so that one repair may end its divergence.
     is_first: bool = False
     #: The divergence, if it adds information to the report in the log.
-    news: FaultRecord | None = None
+    new_details: FaultRecord | None = None
 
 
-class StatesDiffer(_SlotEvent, frozen=True):
+class StatesDiverge(_SlotEvent, frozen=True):
     """Standing: divergences from the leader that the log has not reported (``divergence_checks.list_differences``)."""
 
     faults: tuple[FaultRecord, ...]
 
 
-class NotesChanged(_SlotEvent, frozen=True):
+class NoticesChanged(_SlotEvent, frozen=True):
     """The complete current list of status warnings about objects that diverge, or are no longer compared."""
 
     notes: tuple[Divergence, ...]
@@ -227,11 +227,11 @@ SlotEvent = Union[
     LeaseGranted,
     SessionEnded,
     Expiry,
-    Crowded,
+    SessionsOverQuota,
     OutputLeft,
     DeadlineBurst,
-    TurnWanted,
-    TurnTaken,
+    SliceWanted,
+    SliceExecuted,
     PollersSeen,
     TimerRaised,
     DispatchersMissing,
@@ -243,11 +243,11 @@ SlotEvent = Union[
     CallRaised,
     FaultRecordsExecuted,
     QuarantinesChanged,
-    ReplyDiffered,
-    RestDiffered,
-    StatesDiffer,
-    ObjectDiffered,
-    NotesChanged,
+    ReplyDiverged,
+    SystemStateDiverged,
+    StatesDiverge,
+    ObjectDiverged,
+    NoticesChanged,
     SnapshotLoaded,
     ObjectEntries,
 ]
@@ -286,12 +286,12 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
         """Return the events of one kind, in order."""
         return [event for event in self.events if isinstance(event, kind)]
 
-    def replace_event(self, event: QuarantinesChanged | NotesChanged | DispatchersMissing) -> None:
+    def replace_event(self, event: QuarantinesChanged | NoticesChanged | DispatchersMissing) -> None:
         """Add an event, and remove the earlier events of its type, which it supersedes."""
         self.events[:] = [earlier for earlier in self.events if type(earlier) is not type(event)]
         self.events.append(event)
 
     @property
     def differences(self) -> tuple[FaultRecord, ...]:
-        """The faults of ``StatesDiffer``; empty if the state is not known to diverge from the leader's."""
-        return next((event.faults for event in self.events_of(StatesDiffer)), ())
+        """The faults of ``StatesDiverge``; empty if the state is not known to diverge from the leader's."""
+        return next((event.faults for event in self.events_of(StatesDiverge)), ())

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 import msgspec
 
 from concoord_ray.protocol.commands import Entry, encode_message
-from concoord_ray.protocol.user_code_faults import FaultRecord, may_follow_from_difference
+from concoord_ray.protocol.user_code_faults import FaultRecord, may_follow_from_divergence
 
 #: The version of the rules by which commands are executed. Each release increments it, and executes no slot of another
 #: version (``protocol.older_saved_state``). It is also the format number of everything that a release stores.
@@ -94,6 +94,6 @@ def has_raised(fault: FaultRecord, later: Iterable[Batch]) -> bool | None:
 
 def is_reported(fault: FaultRecord, later: Iterable[Batch]) -> bool:
     """Return whether a call raised only on this replica, and a ``later`` batch reports its object (Rule R24)."""
-    if not may_follow_from_difference(fault):
+    if not may_follow_from_divergence(fault):
         return False
     return any(report.objects == fault.objects for batch in later for report in batch.differences)

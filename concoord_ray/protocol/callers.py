@@ -55,7 +55,7 @@ class JobEnvironment(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Creator(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The Ray job and the source line that created an object. Each field is empty if unknown."""
 
-    #: As ``ray_private.worker.own_job`` names it.
+    #: As ``ray_private.worker.current_job`` names it.
     job: str = ""
     file: str = ""
     line: int = 0
@@ -83,12 +83,12 @@ def job_id_of(job: str) -> str:
     return job.rpartition("/")[2]
 
 
-def further_job(job: str, environment: JobEnvironment) -> str:
+def extra_job_name(job: str, environment: JobEnvironment) -> str:
     """Return the name for an additional dispatcher of a Ray job. Serve applications, for example, share one job."""
     return f"{job}:{environment.digest[:6]}"
 
 
-def without_further(job: str) -> str:
+def base_job_name(job: str) -> str:
     """Undo ``extra_job_name``."""
     return job.partition(":")[0]
 

@@ -19,13 +19,13 @@ class ChunkedBytes:
     A piece never changes once it was added. Buffers other than ``bytes`` could be changed later, so they are copied.
     """
 
-    __slots__ = ("_begins", "_size", "pieces")
+    __slots__ = ("_offsets", "_size", "pieces")
 
     def __init__(self, pieces: Iterable[bytes] = ()) -> None:
         #: The contents in order. No piece is empty.
         self.pieces: list[bytes] = []
         #: The offset of each piece.
-        self._begins: list[int] = []
+        self._offsets: list[int] = []
         self._size = 0
         for piece in pieces:
             self._append(piece)
@@ -71,15 +71,15 @@ class ChunkedBytes:
     def _append(self, piece: bytes) -> None:
         if piece:
             self.pieces.append(piece)
-            self._begins.append(self._size)
+            self._offsets.append(self._size)
             self._size += len(piece)
 
     def _parts(self, begin: int, size: int) -> Iterator[bytes]:
         """Yield the ``size`` bytes from offset ``begin`` on, piece by piece. Whole pieces are not copied."""
-        index = bisect_right(self._begins, begin) - 1
+        index = bisect_right(self._offsets, begin) - 1
         while size > 0 and begin < self._size:
             piece = self.pieces[index]
-            first = begin - self._begins[index]
+            first = begin - self._offsets[index]
             part = piece[first : first + size]
             yield part
             begin += len(part)

@@ -331,8 +331,8 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     creator: Creator | None = None
     #: As in ``Call``.
     addition: str = ""
-    #: For ``lifetime="non_detached"``: the creating process, as ``ray_private.worker.own_process`` names it, or "" if
-    #: it is outside of Ray. The object is deleted when that process ends.
+    #: For ``lifetime="non_detached"``: the creating process, as ``ray_private.worker.current_process`` names it, or ""
+    #: if it is outside of Ray. The object is deleted when that process ends.
     ends_with: str | None = None
     #: Whether the ensemble has no archive, which implies that the processes of all other clusters have exited.
     is_only_cluster: bool = False
@@ -676,7 +676,7 @@ class Reinstate(_Command, frozen=True, array_like=True, tag=40):
 
     name: str
     object_id: int
-    #: The encoded group, as made by ``StateMachine.reinstatement``.
+    #: The encoded group, as made by ``StateMachine.export_for_restore``.
     group: bytes
     #: The ensemble time of that state, if it comes from another ensemble. Deadlines are then shifted to the local
     #: clock.

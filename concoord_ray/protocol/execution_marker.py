@@ -26,7 +26,7 @@ _BLAME = struct.Struct("=126sB")
 _BLAME_OFFSET = struct.calcsize("=4q")
 #: Creating this many outgoing calls or futures takes a second or two. The extensions cover an object's maximum number.
 MADE_PER_TIMEOUT = 10_000
-_MOST_EXTENSIONS = 50
+_MAX_EXTENSIONS = 50
 _CAUSE_CHARACTERS = 1000
 _ACTIVITIES = {"__getstate__": "pickling", "__setstate__": "unpickling"}
 
@@ -113,7 +113,7 @@ class Marker:
         """
         if self._step != self._extended_step:
             self._n_extensions = 0
-        if self._n_extensions < _MOST_EXTENSIONS:
+        if self._n_extensions < _MAX_EXTENSIONS:
             self._n_extensions += 1
             self._step = self._extended_step = self._step + 1
             _STEP.pack_into(self.memory, 0, self._step)

@@ -30,7 +30,7 @@ class Execute(_JobMessage, tag=1):
     reads: list[Reading]
     #: Whether to permanently exempt all objects that exist at the end of this job from garbage collection. It is set
     #: after a finalizer has crashed or hung during a collection.
-    keeps_garbage: bool = False
+    freezes_gc: bool = False
     #: The (object id, session) pairs that the slow log has sampled since the last job, and needs descriptions of.
     sampled: list[tuple[int, int]] = []
     #: Whether to report the replies of the slots. A follower has no clients to send them to.

@@ -30,7 +30,7 @@ class Divergence(msgspec.Struct, frozen=True, array_like=True, tag=30, tag_field
     answers_differ: bool = False
 
 
-class TimedNote(msgspec.Struct, frozen=True):
+class TimedNotice(msgspec.Struct, frozen=True):
     """A status notice that applies from the ensemble time ``from_ns`` on, unless the state changes."""
 
     text: str
@@ -44,11 +44,11 @@ class Usage(msgspec.Struct, frozen=True):
     shares: dict[str, float] = {}
     #: The ensemble time at which all idempotency keys have expired. Only the next calls remove them.
     keys_until_ns: int = 0
-    notes: tuple[TimedNote, ...] = ()
+    notes: tuple[TimedNotice, ...] = ()
     #: Warnings about the limits on objects' outgoing calls. Only the executor can name the class that uses the most.
     warnings: tuple[str, ...] = ()
 
-    def notes_at(self, time_ns: int) -> tuple[str, ...]:
+    def notices_at(self, time_ns: int) -> tuple[str, ...]:
         """Return the texts of the notices that apply at a later ensemble time, if there have been no calls since."""
         return tuple(note.text for note in self.notes if time_ns >= note.from_ns)
 

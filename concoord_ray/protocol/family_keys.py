@@ -22,7 +22,7 @@ CONFIGURE = "family.configure"
 #: The name of a family's ``idle_ttl`` in ``ObjectInfo.given``. No parameter has this name.
 IDLE_TTL = "option idle_ttl"
 #: The maximum length of a new object's name, and of a key. A listing sends thousands of names in one message.
-LONGEST_NAME = 4096
+MAX_NAME_LENGTH = 4096
 
 _KEYED_NAME = re.compile(r"(.+?)\[(0|-?[1-9][0-9]*|'.*')\]", re.DOTALL)
 
@@ -42,7 +42,7 @@ def key_of(key_text: str) -> str | int:
     return key_text[1:-1] if key_text.startswith("'") else int(key_text)
 
 
-def home_of(key_text: str, ensembles: tuple[str, ...]) -> str:
+def shard_of(key_text: str, ensembles: tuple[str, ...]) -> str:
     """Return the ensemble that hosts a key's shard. Stored keys depend on this hash, so it must never change."""
     return ensembles[zlib.crc32(key_text.encode()) % len(ensembles)]
 
@@ -54,10 +54,10 @@ def keyed_name(family_name: str | None, key_text: str) -> str:
 
 def shorten_name(name: str | None) -> str | None:
     """Return a name for a listing. Only names that are too long to be given to a new object are truncated."""
-    longest_keyed_name = 2 * LONGEST_NAME + len("['']")
-    if name is None or len(name) <= longest_keyed_name:
+    max_keyed_length = 2 * MAX_NAME_LENGTH + len("['']")
+    if name is None or len(name) <= max_keyed_length:
         return name
-    return f"{name[:LONGEST_NAME]}..."
+    return f"{name[:MAX_NAME_LENGTH]}..."
 
 
 def split_name(name: str) -> tuple[str, str]:
@@ -68,10 +68,10 @@ def split_name(name: str) -> tuple[str, str]:
 
 def other_ensembles_error(name: str | None, created: tuple[str, ...], asked: tuple[str, ...]) -> ConfigurationError:
     """Return the error for a family that is asked for with another list of ensembles. Empty means one ensemble."""
-    theirs = list(created) or "one ensemble"
-    ours = list(asked) or "one ensemble"
+    existing = list(created) or "one ensemble"
+    requested = list(asked) or "one ensemble"
     return ConfigurationError(
-        f"The family {name!r} was created for {theirs}, and is asked for with {ours}. Its list of ensembles cannot be "
-        f"changed, since a key would then have two objects. Give the same ensemble=, in the same order, or use another "
-        f"name."
+        f"The family {name!r} was created for {existing}, and is asked for with {requested}. Its list of ensembles "
+        f"cannot be changed, since a key would then have two objects. Give the same ensemble=, in the same order, or "
+        f"use another name."
     )

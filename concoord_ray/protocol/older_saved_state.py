@@ -29,12 +29,12 @@ from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.protocol.version_compatibility import RELEASE
 
 #: A shutdown waits at most this long for the last snapshots. Timers that have run for longer indicate a crash.
-_LONGEST_STOP_NS = 60 * 10**9
+_MAX_SHUTDOWN_NS = 60 * 10**9
 #: The commands that the leader proposes by itself, besides those in the sessions of objects.
-_LEADERS_OWN = (ExpireSession, Deliver, ReportError, WithdrawWaits)
+_LEADER_COMMANDS = (ExpireSession, Deliver, ReportError, WithdrawWaits)
 #: The commands of processes that neither change an object nor answer a call; and those that a process logs as it exits.
 _INERT = {Acknowledge, Flush}
-_OF_EXIT = {*_INERT, CloseSession}
+_EXIT_COMMANDS = {*_INERT, CloseSession}
 
 
 class OlderLog:
@@ -52,9 +52,9 @@ class OlderLog:
         """Classify a slot's commands, for ``needed_below``. Slots may be added in any order, and more than once."""
         batch = decode_batch(value)
         kinds = [type(command_of(entry)) for entry in batch.entries if not object_of(entry.session)]
-        if set(kinds).difference(_LEADERS_OWN, _OF_EXIT) or batch.fault_records:
+        if set(kinds).difference(_LEADER_COMMANDS, _EXIT_COMMANDS) or batch.fault_records:
             self._commands_below = max(self._commands_below, slot + 1)
-        if _OF_EXIT.intersection(kinds):
+        if _EXIT_COMMANDS.intersection(kinds):
             self._exit_slot = max(self._exit_slot, slot)
         is_inert = 0 < len(batch.entries) == sum(kind in _INERT for kind in kinds)
         if batch.wall_ns and not is_inert:  # A batch that only fills a gap, or carries digests, has no time.
@@ -67,7 +67,7 @@ class OlderLog:
         before_the_stop = (
             slot + 1
             for slot, stamp_ns in self._stamps
-            if slot < self._exit_slot or stamp_ns < end_ns - _LONGEST_STOP_NS
+            if slot < self._exit_slot or stamp_ns < end_ns - _MAX_SHUTDOWN_NS
         )
         return max(self._commands_below, max(before_the_stop, default=0))
 

@@ -49,7 +49,7 @@ class Printed(msgspec.Struct, frozen=True, array_like=True, gc=False):
 decode_output = msgspec.msgpack.Decoder(list[Printed]).decode
 
 
-class LooseOutput(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class UnattachedOutput(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Output that no reply carries."""
 
     slot: int

@@ -10,7 +10,7 @@ from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.protocol.tags import stored
 
 #: An object's size in a snapshot is measured only up to this.
-MOST_BYTES = 1 << 20
+MAX_MEASURED_BYTES = 1 << 20
 
 
 @stored("Holder")

@@ -83,12 +83,12 @@ class FaultRecord(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_fiel
         return f"{self.method} of object {', '.join(map(str, self.objects[:8]))}{where} {self.cause}"
 
 
-def costs_only_result(fault: FaultRecord) -> bool:
+def fails_only_ref(fault: FaultRecord) -> bool:
     """Return whether a fault is in unpickling a call's result, on which no reply or outgoing call can depend yet."""
     return fault.kind is FaultKind.RESULT and not fault.answered_below and fault.source is None
 
 
-def may_follow_from_difference(fault: FaultRecord) -> bool:
+def may_follow_from_divergence(fault: FaultRecord) -> bool:
     """Return whether a fault is a method or timer that raised only on this replica, perhaps due to divergent state."""
     is_of_call = fault.kind is FaultKind.OTHER and fault.method not in ("__init__", THE_UPGRADE)
     return is_of_call and fault.cause.startswith(RAISES_IN_REPLAY)

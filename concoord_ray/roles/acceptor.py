@@ -33,8 +33,8 @@ from concoord_ray.roles.persistence.group_commit import GroupCommit
 from concoord_ray.roles.process.busy_directories import restart_when_unlocked
 from concoord_ray.roles.telemetry.metric_definitions import Meter
 from concoord_ray.storage.disk.acceptor_state import EnsembleMetadata, Stored
-from concoord_ray.storage.disk.acceptor_storage import DurableStorage, set_aside
-from concoord_ray.storage.disk.data_directories import open_furthest
+from concoord_ray.storage.disk.acceptor_storage import DurableStorage, stash_directory
+from concoord_ray.storage.disk.data_directories import open_most_recent
 from concoord_ray.storage.disk.journal import Journal, Limits, ring_bytes_in
 
 logger = logging.getLogger(__name__)
@@ -55,7 +55,9 @@ class AcceptorRole(MessageHandler):
         self._data = _open_storage(boot) if boot.config.storage else _open_journal(boot, process)
         #: With ``storage=``, the acceptor answers nothing until it has stored the ``EnsembleMetadata``, which a restart
         #: needs.
-        self._lacks_metadata = isinstance(self._data, DurableStorage) and not _is_current(self._data.metadata, boot)
+        self._is_metadata_missing = isinstance(self._data, DurableStorage) and not _is_current(
+            self._data.metadata, boot
+        )
         interval_s = _CHECK_INTERVAL_S if boot.config.storage else min(_JOURNAL_INTERVAL_S, boot.config.disk_retry_s)
         self.messenger = Messenger(
             boot, process, discovery, self, tick_interval_s=interval_s, incarnation=self._data.incarnation
@@ -85,7 +87,7 @@ class AcceptorRole(MessageHandler):
         except BaseException:  # Otherwise the next attempt would find the directory locked, and start without data.
             await self._close_data()
             raise
-        if self._core.view is None or self._lacks_metadata:
+        if self._core.view is None or self._is_metadata_missing:
             self._joining = self.messenger.fail_stop.watch(loop.create_task(self._join()))
 
     async def stop(self) -> None:
@@ -149,20 +151,20 @@ class AcceptorRole(MessageHandler):
         Later views arrive with the phase 1 messages of their leaders.
         """
         view = await self._discovery.view()
-        if self._commits is not None and self._lacks_metadata:
+        if self._commits is not None and self._is_metadata_missing:
             # No later answer is sent before the metadata is durable.
             self._commits.submit([metadata_of(self.messenger.boot, view)], lambda: None)
-            self._lacks_metadata = False
+            self._is_metadata_missing = False
         if self._core.view is not None or self._core.join(view):
-            self._perform()
+            self._process_outputs()
         else:
             logger.info("%s starts without data: it votes once a view change has added it", self.messenger.me)
-        self.messenger.tell_registries()
+        self.messenger.report_to_registries()
         await restart_when_unlocked(self.messenger.me, self._data.directory, lambda: self._core.view is not None)
 
     @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
-        if self._lacks_metadata:
+        if self._is_metadata_missing:
             # Without the metadata, a restart might not find a vote. The metadata is written soon, and senders retry.
             return
         for message in messages:
@@ -170,9 +172,9 @@ class AcceptorRole(MessageHandler):
                 self._core.receive(source, message)
             else:
                 logger.warning("%s: %s is not a message for an acceptor", self.messenger.me, type(message).__name__)
-        self._perform()
+        self._process_outputs()
 
-    def _perform(self) -> None:
+    def _process_outputs(self) -> None:
         """Write the core's records, and then send its messages.
 
         In the other order, a crash in between would revoke a promise or a vote that a leader has counted (Rule P2).
@@ -252,7 +254,7 @@ def _open_journal(boot: Boot, process: ProcessInfo) -> Journal:
         # Each directory draws its own incarnation, or an empty one could pass for the one with the votes (Rule P3).
         return Journal(directory, process.shared_memory, limits, incarnation=secrets.randbits(63))
 
-    return open_furthest(boot.data_directory(process.temp_dir), open_data)
+    return open_most_recent(boot.data_directory(process.temp_dir), open_data)
 
 
 def _open_storage(boot: Boot) -> DurableStorage:
@@ -267,8 +269,8 @@ def _open_storage(boot: Boot) -> DurableStorage:
         try:
             return open_data(directory)
         except StorageCorrupt as error:
-            aside = set_aside(directory)
-            logger.critical("%s The data are kept in %s; this acceptor comes back as a new one.", error, aside)
+            stashed = stash_directory(directory)
+            logger.critical("%s The data are kept in %s; this acceptor comes back as a new one.", error, stashed)
             return open_data(directory)
 
-    return open_furthest(boot.data_directory(), open_or_reset)
+    return open_most_recent(boot.data_directory(), open_or_reset)

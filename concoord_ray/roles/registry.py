@@ -47,9 +47,9 @@ class RegistryRole(MessageHandler):
     async def start(self) -> None:
         """Start listening, and start the tasks that push the directory and check for a replacement of this registry."""
         await self.messenger.start()
-        self._record(self.messenger.own_report())
+        self._record(self.messenger.local_report())
         loop = asyncio.get_running_loop()
-        self._tasks = [loop.create_task(self._keep_pushing()), loop.create_task(self._exit_when_replaced())]
+        self._tasks = [loop.create_task(self._push_periodically()), loop.create_task(self._exit_when_replaced())]
         for task in self._tasks:
             self.messenger.fail_stop.watch(task)
 
@@ -111,7 +111,7 @@ class RegistryRole(MessageHandler):
         self._is_push_scheduled = False
         self.messenger.peers.broadcast(encode(self._directory()))
 
-    async def _keep_pushing(self) -> None:
+    async def _push_periodically(self) -> None:
         while True:
             await asyncio.sleep(_PUSH_INTERVAL_S)
             self._push()

@@ -38,11 +38,11 @@ from concoord_ray.protocol.snapshots import header
 from concoord_ray.roles.messaging.member_directory import Boot, Directory, Discovery, MemberReport, ProcessInfo
 from concoord_ray.roles.messaging.messenger import MessageHandler, Messenger
 from concoord_ray.roles.messaging.peer_sender import PeerSender
-from concoord_ray.roles.messaging.replica_timers import TICK_INTERVAL_S, AlarmTimer, Rest
+from concoord_ray.roles.messaging.replica_timers import TICK_INTERVAL_S, AlarmTimer, Quiescence
 from concoord_ray.roles.messaging.reply_queues import Replies
 from concoord_ray.roles.messaging.wire import WireMessage, in_bursts
 from concoord_ray.roles.persistence.archiver import Archiver, send_to_successor
-from concoord_ray.roles.persistence.seeding import ReplicaSeeding
+from concoord_ray.roles.persistence.bootstrap import ReplicaBootstrap
 from concoord_ray.roles.persistence.snapshot_requests import SnapshotRequests
 from concoord_ray.roles.persistence.snapshot_store import SnapshotStore
 from concoord_ray.roles.process.busy_directories import restart_when_unlocked
@@ -68,7 +68,7 @@ class ReplicaRole(MessageHandler):
 
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
         self.messenger = Messenger(boot, process, discovery, self, tick_interval_s=TICK_INTERVAL_S)
-        self.seeding = ReplicaSeeding(self.messenger)
+        self.bootstrap = ReplicaBootstrap(self.messenger)
         self._config = boot.config
         self._process = process
         self._discovery = discovery
@@ -80,8 +80,8 @@ class ReplicaRole(MessageHandler):
         self._coalescer = coalescer_of(asyncio.get_running_loop())
         self._anti_entropy = AntiEntropy(boot.config)
         self._snapshot_store = SnapshotStore(boot, process, self.messenger.fail_stop)
-        self._snapshot_requests = SnapshotRequests(self._snapshot_store, self._perform)
-        self._rest = Rest(self.messenger)
+        self._snapshot_requests = SnapshotRequests(self._snapshot_store, self._process_outputs)
+        self._quiescence = Quiescence(self.messenger)
         self._alarm = AlarmTimer(self.messenger.fail_stop, self._flush)
         #: There is a supervisor from ``start`` to ``stop``, and a core and perhaps an archiver from the first view on.
         self._supervisor: Supervisor | None = None
@@ -97,7 +97,7 @@ class ReplicaRole(MessageHandler):
         self._view: View | None = None
         self._was_leader = False
         #: Whether the ensemble is being stopped, so that clients' messages are ignored and no replies are sent.
-        self._is_ending = False
+        self._is_stopping = False
         #: Whether the directory lists another process with this replica's index. Peers then do not connect to this
         #: process, so it stays passive.
         self._is_displaced = False
@@ -119,32 +119,32 @@ class ReplicaRole(MessageHandler):
                 self._supervisor.close()
             await self._snapshot_store.close()
             raise
-        self._starting = self.messenger.fail_stop.watch(asyncio.get_running_loop().create_task(self._begin()))
+        self._starting = self.messenger.fail_stop.watch(asyncio.get_running_loop().create_task(self._join()))
 
-    async def _begin(self) -> None:
+    async def _join(self) -> None:
         """Wait for the first view, and join consensus with the newest local state: from disk, or the bootstrap one."""
         me = self.messenger.me
         config = self._config
         view = await self._discovery.view()
-        self.seeding.is_too_late = True
-        saved = await asyncio.to_thread(self._snapshot_store.newest, self.seeding.snapshot)
+        self.bootstrap.is_too_late = True
+        saved = await asyncio.to_thread(self._snapshot_store.newest, self.bootstrap.snapshot)
         now_s = time.monotonic()
         replica = Replica(me, view, config, noop=NOOP, rng=random.Random(me.incarnation), now_s=now_s)
         core = ReplicaCore(replica, self._anti_entropy, config, now_s, os.urandom, self.messenger.boot.generation)
         self._core = core
         if config.archive:
             self._archiver = Archiver(self.messenger, core, self._process)
-        first_state = self.seeding.snapshot if saved is None else saved
+        first_state = self.bootstrap.snapshot if saved is None else saved
         if first_state is not None:
             core.state.restore_if_useful(first_state, now_s)
-        if first_state is self.seeding.snapshot and self.seeding.loaded is not None:
+        if first_state is self.bootstrap.snapshot and self.bootstrap.loaded is not None:
             core.state.to_restore = None  # The executor has that state already.
-            self._executed(self.seeding.loaded, [])
-        self.seeding.finish()
+            self._executed(self.bootstrap.loaded, [])
+        self.bootstrap.finish()
         self._connect_to_members(replica.view)
         for member in self.messenger.peers.members():
             core.connected(member, now_s)
-        self._perform()
+        self._process_outputs()
         await restart_when_unlocked(me, self._snapshot_store.directory, lambda: core.applied_slot > 0)
 
     async def stop(self) -> None:
@@ -174,15 +174,15 @@ class ReplicaRole(MessageHandler):
 
         Raises ConfigurationError if the replica has already started without that snapshot.
         """
-        self.seeding.accept(snapshot)
+        self.bootstrap.accept(snapshot)
         assert self._supervisor is not None
         self._supervisor.restore(ChunkedBytes.of(snapshot))
-        await self._snapshot_store.begin_with(snapshot)
-        await self.seeding.is_done.wait()
+        await self._snapshot_store.write_bootstrap(snapshot)
+        await self.bootstrap.is_done.wait()
 
     def stop_serving(self) -> int:
         """Stop serving clients permanently, and return the slot below which this replica may have answered calls."""
-        self._is_ending = True
+        self._is_stopping = True
         if self._core is None:
             return 0
         self._core.batcher.is_stopping = True
@@ -211,7 +211,7 @@ class ReplicaRole(MessageHandler):
         store.schedule.want(slot)
         self.messenger.fail_stop.step(self._wake)
         while not store.has(slot):
-            cannot_take = core.state.contradicts_log or core.state.fault_records.fault or core.state.trials.failure
+            cannot_take = core.state.contradicts_log or core.state.fault_records.fault or core.state.dry_runs.failure
             cannot_write = store.fault or self.messenger.fault
             if cannot_take or cannot_write:
                 return
@@ -236,7 +236,7 @@ class ReplicaRole(MessageHandler):
             self._archiver.writer.is_asked_to_end = True
             self._archiver.writer.hands_over_to = successor
             self.messenger.fail_stop.step(self._wake)
-        elif self._is_ending:
+        elif self._is_stopping:
             send_to_successor(self.messenger, successor, self.messenger.peers.members())
 
     def archive_snapshot(self, slot: int) -> None:
@@ -261,7 +261,7 @@ class ReplicaRole(MessageHandler):
         """Feed messages from a peer or client to the core, propose at once if possible, and perform the I/O."""
         core = self._core
         if core is None:  # Not started yet: peers and clients will retry.
-            self.seeding.ask_for_patience(source, messages)
+            self.bootstrap.ask_to_wait(source, messages)
             return
         now_s = time.monotonic()
         message: Any
@@ -269,21 +269,21 @@ class ReplicaRole(MessageHandler):
             if type(message) in _FROM_PEERS:
                 core.receive_peer(source, message, now_s)
             elif type(message) in _FROM_CLIENTS:
-                if not self._is_ending:
+                if not self._is_stopping:
                     core.receive_client(source, message, now_s)
             else:
                 logger.warning("%s: %s is not a message for a replica", self.messenger.me, type(message).__name__)
         if core.batcher.should_flush_at_once():
             core.batcher.flush(time.monotonic(), time.time_ns())
-        self._perform()
+        self._process_outputs()
 
     @override
     def connected(self, member: Member) -> None:
         if self._core is not None:
             self._core.connected(member, time.monotonic())
-            self._perform()
+            self._process_outputs()
         elif member.role in (Role.CLIENT, Role.GATEWAY):
-            self.seeding.is_called.set()
+            self.bootstrap.is_called.set()
         if self._archiver is not None:
             self._archiver.redirect([member])
 
@@ -298,25 +298,25 @@ class ReplicaRole(MessageHandler):
             now_s = time.monotonic()
             self._replies.disconnected(member)
             self._core.disconnected(member, now_s)
-            if not self._is_displaced and not self.messenger.was_away(now_s):
+            if not self._is_displaced and not self.messenger.was_paused(now_s):
                 self._core.tick(now_s)
-            self._perform()
+            self._process_outputs()
 
     @override
     def directory_changed(self, directory: Directory) -> None:
         if self._core is not None:
             self._connect_to_members(self._core.replica.view)
-            self._perform()
+            self._process_outputs()
 
     @override
     def tick(self, now_s: float) -> None:
         """Do the periodic work of the executor, core, archiver and disk, and become quiescent if all are idle."""
-        was_resting = self._rest.is_resting
-        self._rest.is_resting = False
+        was_quiescent = self._quiescence.is_quiescent
+        self._quiescence.is_quiescent = False
         core = self._core
         supervisor = self._supervisor
         if core is None:
-            if supervisor is not None and self.seeding.snapshot is not None:
+            if supervisor is not None and self.bootstrap.snapshot is not None:
                 supervisor.tick(now_s)  # Loading the bootstrap snapshot may hang.
             return
         self._monitor.watch(core.replica, core.quarantined)
@@ -329,11 +329,11 @@ class ReplicaRole(MessageHandler):
             self._archiver.tick(now_s)
         store = self._snapshot_store
         store.tick(now_s)
-        if not self._is_ending:  # A stopping replica looks idle, but callers are waiting for the leader's snapshot.
-            store.schedule.record_memory(supervisor.status.used_bytes, core.applied_slot, is_at_rest=was_resting)
+        if not self._is_stopping:  # A stopping replica looks idle, but callers are waiting for the leader's snapshot.
+            store.schedule.record_memory(supervisor.status.used_bytes, core.applied_slot, is_quiescent=was_quiescent)
         self._take_snapshot_if_needed()
         if supervisor.is_idle and not self._is_displaced:
-            self._rest.begin_if_quiet(core, now_s)
+            self._quiescence.begin_if_quiet(core, now_s)
 
     @override
     def broken(self, error: BaseException) -> None:
@@ -360,16 +360,16 @@ class ReplicaRole(MessageHandler):
             lagging=replica.lagging,
             slow_link=replica.slow_link,
             quarantined=core.quarantined,
-            unsaved=core.state.trials.failure,
-            tried_slot=core.state.trials.seen_slot,
+            unsaved=core.state.dry_runs.failure,
+            tried_slot=core.state.dry_runs.seen_slot,
             last_token=core.batcher.last_token,
             callers=core.callers,
             limits=report.limits | core.limits | usage.at(now_ns),
             data_fault=self._snapshot_store.fault,
             archive=None if self._archiver is None else self._archiver.report,
-            divergences=self._anti_entropy.notes,
-            polling=core.batcher.turns.describe_polling(now_ns),
-            state_notes=usage.notes_at(now_ns) + self._monitor.describe_ends(now_ns),
+            divergences=self._anti_entropy.notices,
+            polling=core.batcher.timer_slices.describe_polling(now_ns),
+            state_notes=usage.notices_at(now_ns) + self._monitor.describe_ends(now_ns),
             state_warnings=usage.warnings,
             clock_jumps=self._monitor.clock_jumps,
             unserved_jobs=self._unserved_jobs,
@@ -402,13 +402,13 @@ class ReplicaRole(MessageHandler):
         acceptors = messenger.directory.members_of(Role.ACCEPTOR)
         replicas = messenger.directory.members_of(Role.REPLICA)
         listed = replicas.pop(messenger.me.index, messenger.me)
-        messenger.aim(Role.ACCEPTOR, (*view.acceptors, *acceptors.values()))
-        messenger.aim(Role.REPLICA, replicas.values())
+        messenger.set_targets(Role.ACCEPTOR, (*view.acceptors, *acceptors.values()))
+        messenger.set_targets(Role.REPLICA, replicas.values())
         if self._core is not None:
             self._core.replica.set_members(tuple(acceptors.values()), tuple(replicas.values()))
-            self._displace(self._core, listed)
+            self._update_displaced(self._core, listed)
 
-    def _displace(self, core: ReplicaCore, listed: Member) -> None:
+    def _update_displaced(self, core: ReplicaCore, listed: Member) -> None:
         """Become passive while the directory names another process at this index; become active again when it does not.
 
         Ray may restart a replica elsewhere while the old process still runs. ``listed`` is the process that the
@@ -425,7 +425,7 @@ class ReplicaRole(MessageHandler):
 
     # The outputs of the core and of the executor.
 
-    def _perform(self) -> None:
+    def _process_outputs(self) -> None:
         """Perform the core's pending I/O in order: send to peers, restore a snapshot, execute, and reply to clients.
 
         This runs for every message, so each step is inlined, behind a cheap test that is usually false.
@@ -434,7 +434,7 @@ class ReplicaRole(MessageHandler):
         supervisor = self._supervisor
         if core is None or supervisor is None:
             return
-        if self._rest.is_resting and not core.is_at_rest(time.monotonic()):
+        if self._quiescence.is_quiescent and not core.is_quiescent(time.monotonic()):
             self._wake()
         replica = core.replica
         decisions: Sequence[Decided] = ()
@@ -453,7 +453,7 @@ class ReplicaRole(MessageHandler):
             core.reads.ready = []
             supervisor.execute(decisions, reads)
             self._snapshot_store.logged(decisions)
-        if core.outbox.messages and not self._is_ending:
+        if core.outbox.messages and not self._is_stopping:
             messages = core.outbox.messages
             core.outbox.messages = []
             self._monitor.sent(messages)
@@ -496,14 +496,14 @@ class ReplicaRole(MessageHandler):
         if replica.is_leader != self._was_leader:
             self._was_leader = replica.is_leader
             logger.info("%s %s", self.messenger.me, "leads" if self._was_leader else "follows")
-        self.messenger.tell_registries()
+        self.messenger.report_to_registries()
         self._monitor.watch(replica, core.quarantined)
 
     def _executed(self, applied: Applied | None, reads: list[Reply | Reading]) -> None:
         """Pass the executor's results for slots (``applied``) and reads to the core, and handle the role's events."""
         core = self._core
         if core is None:
-            self.seeding.note_loaded(applied)
+            self.bootstrap.on_loaded(applied)
             return
         if applied is not None:
             self._monitor.executed(core, applied, time.monotonic())
@@ -521,10 +521,10 @@ class ReplicaRole(MessageHandler):
                         self._unserved_jobs = jobs
                     case FaultRecordsExecuted():
                         self.archive_snapshot(applied.next_slot)
-                        self._snapshot_requests.note_fault_record(applied.next_slot)
+                        self._snapshot_requests.on_fault_record(applied.next_slot)
         for reply in reads:
             core.answer(reply)
-        self._perform()
+        self._process_outputs()
 
     def _flush(self) -> None:
         """Propose the queued commands, at the end of the event loop iteration or for an alarm."""
@@ -532,7 +532,7 @@ class ReplicaRole(MessageHandler):
         if self._core is None:
             return
         self._core.batcher.flush(time.monotonic(), time.time_ns())
-        self._perform()
+        self._process_outputs()
 
     def _pause_reads(self, client: Member) -> None:
         if self._core is not None:
@@ -541,7 +541,7 @@ class ReplicaRole(MessageHandler):
     def _resume_reads(self, client: Member) -> None:
         if self._core is not None:
             self._core.resume_reads(client)
-            self._perform()
+            self._process_outputs()
 
     # The steps of a tick.
 
@@ -555,13 +555,13 @@ class ReplicaRole(MessageHandler):
     def _tick_core(self, core: ReplicaCore, supervisor: Supervisor, now_s: float) -> None:
         core.stopped_at(supervisor.fault, now_s)
         core.stall.slot = supervisor.status.stuck_slot
-        core.announcer.tell_slow_method(supervisor.status.slow_log.in_the_way, now_s)
+        core.announcer.notify_slow_method(supervisor.status.slow_log.blocker, now_s)
         core.tick(now_s)
         # Both clocks are read at one moment, or a slow tick would look like a jump of the wall clock.
-        core.batcher.propose_upkeep(time.monotonic(), time.time_ns())
+        core.batcher.propose_maintenance(time.monotonic(), time.time_ns())
         core.batcher.flush(time.monotonic(), time.time_ns())
         self._monitor.check_clock(core, time.monotonic(), time.time_ns())
-        self._perform()
+        self._process_outputs()
         self._alarm.set_if_near(core)
 
     def _take_snapshot_if_needed(self) -> None:
@@ -572,7 +572,7 @@ class ReplicaRole(MessageHandler):
 
     def _wake(self) -> None:
         """Resume ticking at the usual interval, if this replica is quiescent."""
-        if self._rest.is_resting and self._supervisor is not None:
+        if self._quiescence.is_quiescent and self._supervisor is not None:
             now_s = time.monotonic()
-            self._rest.end(now_s)
+            self._quiescence.end(now_s)
             self._supervisor.tick(now_s)  # Or the next tick would charge the idle time to the method that runs then.

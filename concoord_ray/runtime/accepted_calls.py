@@ -16,7 +16,7 @@ OPERATORS = frozenset(
     )
 )
 #: The equivalent call for each method of ``ray.util.queue.Queue`` that the built-in queues do not have.
-_OF_RAYS_QUEUE = {
+_RAY_QUEUE_EQUIVALENTS = {
     "size": "queue.qsize()",
     "put_async": "await queue.put.aio(item)",
     "get_async": "await queue.get.aio()",
@@ -24,7 +24,7 @@ _OF_RAYS_QUEUE = {
     "get_nowait_batch": "queue.get_many(n, block=False), which returns fewer than n items if there are no more",
 }
 #: The equivalent call for each method of ``dict`` that ``Map`` does not have.
-_OF_DICT = {
+_DICT_EQUIVALENTS = {
     "copy": "dict(map.items()) for a dict, or concoord.Map.remote(map.items()) for another map",
     "popitem": "map.pop(key) for one of map.keys(). To hand out items one by one, use a concoord.Queue",
 }
@@ -34,12 +34,12 @@ def no_method(info: ObjectInfo, method: str) -> AttributeError:
     """Return the error for a method that an object does not have, suggesting an equivalent or a similar name."""
     since = f" in version {info.version}, to which it was upgraded" if info.version > 1 else ""
     is_queue = "qsize" in info.methods and "get_many" in info.methods
-    if is_queue and method in _OF_RAYS_QUEUE:
-        instead = f". Write {_OF_RAYS_QUEUE[method]}"
-    elif "replace_if_same" in info.methods and method in _OF_DICT:
-        instead = f". Write {_OF_DICT[method]}"
+    if is_queue and method in _RAY_QUEUE_EQUIVALENTS:
+        instead = f". Write {_RAY_QUEUE_EQUIVALENTS[method]}"
+    elif "replace_if_same" in info.methods and method in _DICT_EQUIVALENTS:
+        instead = f". Write {_DICT_EQUIVALENTS[method]}"
     else:
-        instead = _guess(info, method)
+        instead = _suggestion(info, method)
     # With a ``name``, Python's traceback would add a second guess.
     return AttributeError(f"{info.class_name!r} object has no public method {method!r}{since}{instead}", name=None)
 
@@ -54,17 +54,17 @@ def warn_of_hidden_name(info: ObjectInfo) -> None:
         warnings.warn(text, stacklevel=3)
 
 
-def shipped_class_of(info: ObjectInfo | Create) -> str | None:
+def builtin_class_of(info: ObjectInfo | Create) -> str | None:
     """Return the name of an object's built-in class, or None for a user-defined class (only those record a module)."""
     return None if info.about.module else info.class_name
 
 
-def check_has_truth(handle: object, info: ObjectInfo, length: str) -> None:
+def check_bool_allowed(handle: object, info: ObjectInfo, length: str) -> None:
     """Raise TypeError for ``bool(handle)`` of a ``Map`` or ``Set``, since ``while pending:`` would loop forever.
 
     ``length`` is the expression to suggest for getting the number of items.
     """
-    if shipped_class_of(info) in ("Map", "Set"):
+    if builtin_class_of(info) in ("Map", "Set"):
         raise TypeError(
             f"{handle!r} is neither true nor false. For a handle called pending, write '{length}' to ask whether it "
             f"has items, or 'pending is not None' to ask whether you have a handle."
@@ -73,7 +73,7 @@ def check_has_truth(handle: object, info: ObjectInfo, length: str) -> None:
 
 def check_constructor_arguments(info: ObjectInfo | Create, args: tuple[object, ...]) -> None:
     """Reject ``WorkQueue.remote(2)``. The constructor must accept positionals, for saved families and subclasses."""
-    if args and shipped_class_of(info) == "WorkQueue":
+    if args and builtin_class_of(info) == "WorkQueue":
         raise TypeError(
             f"WorkQueue takes its arguments by keyword. Write max_attempts={args[0]!r} to limit the attempts at an "
             f"item, or maxsize={args[0]!r} to limit the items, as in a Queue."
@@ -109,7 +109,7 @@ def instead_of_blocking(awaits: str, *, is_constructor: bool, is_plain: bool) ->
     )
 
 
-def _guess(info: ObjectInfo, method: str) -> str:
+def _suggestion(info: ObjectInfo, method: str) -> str:
     """Return a "Did you mean ...?" sentence for a misspelt method name, or "" if no method is similar."""
     if method.startswith("_"):  # Libraries routinely probe for private and special names.
         return ""

@@ -10,7 +10,7 @@ from concoord_ray.errors import CallTimeout, inner
 from concoord_ray.protocol.commands import BlockCalls, ObjectInfo
 from concoord_ray.protocol.receipts import REASON_CHARACTERS, receipt_of
 from concoord_ray.runtime.safe_repr import summary_of
-from concoord_ray.runtime.wait_limits import LONGEST_TIMEOUT_S
+from concoord_ray.runtime.wait_limits import MAX_TIMEOUT_S
 
 #: The calls behind ``with handle:``, for any object with the methods of a ``threading`` lock.
 _PLAIN_BLOCK = BlockCalls("acquire", "release")
@@ -39,7 +39,7 @@ def block_arguments(name: str, calls: BlockCalls, timeout: Any, kwargs: dict[str
     limit: Any = timeout
     if isinstance(timeout, bool) or not isinstance(timeout, numbers.Real):
         raise TypeError(f"{name}(timeout={timeout!r}): give a number of seconds, or None for no limit")
-    if not 0 <= limit <= LONGEST_TIMEOUT_S:
+    if not 0 <= limit <= MAX_TIMEOUT_S:
         raise ValueError(f"{name}(timeout={timeout!r}): give zero or more seconds, or None for no limit")
     return {**kwargs, "timeout": float(limit)}
 

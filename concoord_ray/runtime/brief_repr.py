@@ -21,12 +21,12 @@ from typing_extensions import override
 from concoord_ray.runtime.safe_repr import identity
 
 #: ``is_repr_affordable`` visits about this many parts. Each ``_CHARACTERS_PER_PART`` of a string count as one part.
-_MOST_PARTS = 20_000
+_MAX_PARTS = 20_000
 _CHARACTERS_PER_PART = 64
 #: A ``BriefRepr`` shows at most this many values.
-_MOST_SHOWN = 200
+_MAX_SHOWN = 200
 #: The threshold of ``is_small``.
-_MOST_SMALL_PARTS = 300
+_MAX_SMALL_PARTS = 300
 #: Python's container types, each with the brackets around its items.
 _BRACKETS: dict[type, str] = {dict: "{}", set: "{}", frozenset: "{}", list: "[]", deque: "[]", tuple: "()"}
 _CONTAINERS = tuple(_BRACKETS)
@@ -42,12 +42,14 @@ def is_repr_affordable(value: Any) -> bool:
     A large value qualifies only if it has a handwritten ``__repr__``, which is usually a summary, and most of its parts
     are not repeats of shared objects.
     """
-    n_parts, n_repeats = _count_parts(value, _MOST_PARTS)
-    if n_parts < _MOST_PARTS:
+    n_parts, n_repeats = _count_parts(value, _MAX_PARTS)
+    if n_parts < _MAX_PARTS:
         return True
     method = type(value).__repr__
-    is_written = type(method) is FunctionType and not hasattr(method, "__wrapped__")  # A dataclass's repr is wrapped.
-    return is_written and 2 * n_repeats < n_parts
+    is_handwritten = type(method) is FunctionType and not hasattr(
+        method, "__wrapped__"
+    )  # A dataclass's repr is wrapped.
+    return is_handwritten and 2 * n_repeats < n_parts
 
 
 def has_repr(value: Any) -> bool:
@@ -58,11 +60,11 @@ def has_repr(value: Any) -> bool:
 
 def is_small(value: Any) -> bool:
     """Return whether a value has so few parts that even the reprs of many such values are cheap."""
-    n_parts, _ = _count_parts(value, _MOST_SMALL_PARTS)
-    return n_parts < _MOST_SMALL_PARTS
+    n_parts, _ = _count_parts(value, _MAX_SMALL_PARTS)
+    return n_parts < _MAX_SMALL_PARTS
 
 
-def _count_parts(value: Any, most: int) -> tuple[int, int]:
+def _count_parts(value: Any, max_parts: int) -> tuple[int, int]:
     """Estimate a repr's cost as (parts shown, repeats among them), by a search that stops at about ``max_parts``."""
     n_parts = 0
     n_repeats = 0
@@ -70,7 +72,7 @@ def _count_parts(value: Any, most: int) -> tuple[int, int]:
     #: The identities of the enclosing values. ``repr`` prints a cyclic reference to one of them as "...".
     path: dict[int, None] = {}
     todo = [(value, 0)]
-    while todo and n_parts < most:
+    while todo and n_parts < max_parts:
         part, depth = todo.pop()
         while len(path) > depth:
             path.popitem()
@@ -79,10 +81,10 @@ def _count_parts(value: Any, most: int) -> tuple[int, int]:
         if key in path or kind.__repr__ is object.__repr__ or issubclass(kind, (type, FunctionType, ModuleType)):
             continue
         base = _container_base(kind)
-        if base is not None and base.__len__(part) >= most:  # Even listing its parts would take long.
-            inner, size = [], most
+        if base is not None and base.__len__(part) >= max_parts:  # Even listing its parts would take long.
+            inner, size = [], max_parts
         else:
-            inner = gc.get_referents(part)[:most]
+            inner = gc.get_referents(part)[:max_parts]
             is_text = kind is str or kind is bytes or kind is bytearray
             size = len(part) // _CHARACTERS_PER_PART if is_text else len(inner)
         n_parts += size
@@ -132,7 +134,7 @@ class BriefRepr(reprlib.Repr):
     @override
     def repr1(self, x: Any, level: int) -> str:
         self._n_shown += 1
-        return super().repr1(x, level) if self._n_shown <= _MOST_SHOWN else "..."
+        return super().repr1(x, level) if self._n_shown <= _MAX_SHOWN else "..."
 
     @override
     def repr_instance(self, x: Any, level: int) -> str:
@@ -160,7 +162,7 @@ class StateRepr(BriefRepr):
         """Format one value, calling its ``__repr__`` only if the value is small, and truncating everything else."""
         self._n_shown += 1
         kind = type(x)
-        if self._n_shown > _MOST_SHOWN:
+        if self._n_shown > _MAX_SHOWN:
             return "..."
         if kind in (str, bytes, bytearray) and len(x) > _TEXT_CHARACTERS:
             return f"{x[:_TEXT_CHARACTERS]!r}... ({len(x):,} in all)"
@@ -189,6 +191,7 @@ class StateRepr(BriefRepr):
 
     def _container(self, x: Any, base: type, level: int) -> str:
         """Format the first items of a container, with its class name unless a literal shows the type."""
+
         def show_pair(pair: tuple[Any, Any], level: int) -> str:
             return f"{self.repr1(pair[0], level)}: {self.repr1(pair[1], level)}"
 

@@ -10,7 +10,7 @@ from types import CodeType, FunctionType, MethodType
 from typing import Any, TypeVar
 
 #: The limit on unwrapping, since an object with a ``__getattr__`` may have an endless chain of ``__wrapped__``.
-_MOST_WRAPPERS = 8
+_MAX_WRAPPERS = 8
 
 _Found = TypeVar("_Found")
 _Function = TypeVar("_Function")
@@ -49,8 +49,8 @@ class OnClass:
         mro = owner.__mro__
         if not any(vars(base).get(self.name) is self for base in mro):
             mro = instance.__mro__  # ``inspect`` passes the class as the instance.
-        own_index = next(index for index, base in enumerate(mro) if vars(base).get(self.name) is self)
-        inherited = [vars(base)[self.name] for base in mro[own_index + 1 :] if self.name in vars(base)]
+        index_of_self = next(index for index, base in enumerate(mro) if vars(base).get(self.name) is self)
+        inherited = [vars(base)[self.name] for base in mro[index_of_self + 1 :] if self.name in vars(base)]
         hidden = self.covered or inherited
         if not hidden:
             subject = f"type object {owner.__name__!r}" if instance is None else f"{owner.__name__!r} object"
@@ -97,14 +97,14 @@ def find_definition(mro: tuple[type, ...], name: str) -> tuple[type | None, Any]
     return None, None
 
 
-def written_hash(cls: type) -> Any:
+def user_defined_hash(cls: type) -> Any:
     """Return a class's ``__hash__``, ignoring the one that replicas inject (``hash_numbers``)."""
     return find_definition(cls.__mro__, "__hash__")[1] if is_added_method(cls.__hash__) else cls.__hash__
 
 
 def functions_in(obj: Any) -> Iterator[FunctionType]:
     """Yield the Python functions inside a method, property, wrapper or partial; wrapped ones come first."""
-    for _ in range(_MOST_WRAPPERS):
+    for _ in range(_MAX_WRAPPERS):
         if isinstance(obj, (staticmethod, classmethod, MethodType)):
             obj = obj.__func__
         elif isinstance(obj, property):
@@ -140,7 +140,7 @@ def nested_code(code: CodeType) -> Iterator[CodeType]:
             yield from nested_code(constant)
 
 
-def own_attribute(cls: type, name: str) -> Any:
+def user_defined_attribute(cls: type, name: str) -> Any:
     """Return the attribute ``name`` of a class, or None if it has none. Ignore what ``@replicated`` has added."""
     added = inspect.getattr_static(cls, name, None)
     try:
@@ -156,18 +156,18 @@ def getter_of(attribute: Any) -> Any:
     return attribute.fget if isinstance(attribute, property) else attribute
 
 
-def is_shipped(cls: type) -> bool:
+def is_builtin(cls: type) -> bool:
     """Return whether a class belongs to this package, as opposed to being user-defined."""
     return str(cls.__module__).startswith("concoord_ray.")
 
 
-def once_if_shipped(read: Callable[[type], _Found]) -> Callable[[type], _Found]:
+def cache_if_builtin(read: Callable[[type], _Found]) -> Callable[[type], _Found]:
     """Memoize a function of a class for built-in classes only, because a user-defined class may be modified."""
     read_once: Callable[[type], _Found] = functools.cache(read)
 
     @functools.wraps(read)
     def read_class(cls: type) -> _Found:
-        return read_once(cls) if is_shipped(cls) else read(cls)
+        return read_once(cls) if is_builtin(cls) else read(cls)
 
     return read_class
 
@@ -179,7 +179,7 @@ def cached_by_class(function: Callable[[type], _Found]) -> Callable[[type], _Fou
     return cached
 
 
-def forget_classes() -> None:
+def clear_class_caches() -> None:
     """Clear the ``cached_by_class`` caches, which would keep hundreds of old class versions and their globals alive."""
     for cached in _caches_by_class:
         cached.cache_clear()

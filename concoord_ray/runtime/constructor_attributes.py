@@ -26,14 +26,16 @@ def constructed_attributes(cls: type) -> tuple[str, ...]:
     This includes assignments in a base's ``__init__``, and in methods and setters that the constructor always calls. It
     excludes attributes that any method deletes, since an instance may legitimately be without them.
     """
-    functions = [function for base in cls.__mro__ for member in vars(base).values() for function in _plain(member)]
+    functions = [
+        function for base in cls.__mro__ for member in vars(base).values() for function in _method_functions(member)
+    ]
     steps = (step for each in functions for code in nested_code(each.__code__) for step in dis.get_instructions(code))
     deleted = {step.argval for step in steps if step.opname == "DELETE_ATTR"}
     assigned = _assigned_by(cls, cls.__mro__, "__init__", set())
     return tuple(name for name in dict.fromkeys(assigned) if name not in deleted)
 
 
-def _plain(member: Any) -> list[FunctionType]:
+def _method_functions(member: Any) -> list[FunctionType]:
     """Return the function of an ordinary method, and those that it wraps, the innermost first."""
     return list(functions_in(member)) if type(member) is FunctionType else []
 
@@ -47,14 +49,14 @@ def _assigned_by(cls: type, bases: tuple[type, ...], method: str, seen: set[Any]
     owner, member = find_definition(bases, method)
     if isinstance(member, property):
         member = member.fset
-    if owner is None or not _plain(member) or member in seen:
+    if owner is None or not _method_functions(member) or member in seen:
         return
     seen.add(member)
-    function = _plain(member)[0]
+    function = _method_functions(member)[0]
     code = function.__code__
     if not code.co_argcount or can_suspend(code) or inspect.isgeneratorfunction(function):
         return
-    flow = _Flow(function)
+    flow = _ControlFlow(function)
     for name, offsets in flow.by_name.items():
         if not flow.always_runs_one_of(offsets):
             continue
@@ -71,7 +73,7 @@ def _assigned_by(cls: type, bases: tuple[type, ...], method: str, seen: set[Any]
             yield from _assigned_by(cls, named[0].__mro__ if named else (), "__init__", seen)
 
 
-class _Flow:
+class _ControlFlow:
     """The control-flow graph of a method's bytecode, and an index of the instructions that concern ``self``."""
 
     def __init__(self, function: FunctionType) -> None:
@@ -93,7 +95,7 @@ class _Flow:
         self.by_name: dict[tuple[str, str], set[int]] = {}
         steps = [step for step in steps if step.opname != "EXTENDED_ARG"]
         for before, step in pairwise(steps):
-            if (meaning := _meaning_of(before, step, function)) is not None:
+            if (meaning := _classify_instruction(before, step, function)) is not None:
                 self.by_name.setdefault(meaning, set()).add(step.offset)
 
     def always_runs_one_of(self, offsets: set[int]) -> bool:
@@ -107,7 +109,9 @@ class _Flow:
         return reached.isdisjoint(self._returns)
 
 
-def _meaning_of(before: dis.Instruction, step: dis.Instruction, function: FunctionType) -> tuple[str, str] | None:
+def _classify_instruction(
+    before: dis.Instruction, step: dis.Instruction, function: FunctionType
+) -> tuple[str, str] | None:
     """Classify an instruction as ("assigns", attribute), ("calls", method), ("super", ""), ("base", class) or None.
 
     The first two are operations on ``self``. The next two look up ``super().__init__`` and ``Base.__init__``.

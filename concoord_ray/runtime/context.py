@@ -23,7 +23,7 @@ from concoord_ray.protocol.commands import Call, CallKey, ObjectInfo
 from concoord_ray.protocol.family_keys import key_of
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.class_members import written_hash
+from concoord_ray.runtime.class_members import user_defined_hash
 
 #: The ``CallContext.stage`` in which values are unpickled.
 UNPICKLING = "unpickling"
@@ -332,7 +332,9 @@ class Primitive:
 
     def __new__(cls: type[_P], *_: object, **__: object) -> _P:
         """Record which object the primitive belongs to. Raises TypeError if the class does not compare by identity."""
-        if cls.__eq__ is not object.__eq__ or written_hash(cls) is not object.__hash__:  # Sessions use it as a key.
+        if (
+            cls.__eq__ is not object.__eq__ or user_defined_hash(cls) is not object.__hash__
+        ):  # Sessions use it as a key.
             raise TypeError(
                 f"{cls.__name__} cannot have its own __eq__ or __hash__: the ensemble tells locks, queues and the like "
                 f"apart by identity. Remove them, or write @dataclass(eq=False)."
@@ -344,16 +346,16 @@ class Primitive:
         return primitive
 
     def __copy__(self) -> NoReturn:
-        raise TypeError(_copy_refusal(self))
+        raise TypeError(_copy_error_text(self))
 
     def __deepcopy__(self, _: object) -> NoReturn:
-        raise TypeError(_copy_refusal(self))
+        raise TypeError(_copy_error_text(self))
 
     def _held(self) -> tuple[int, Iterable[Held]]:
         """Return the number of grants that are held, and a report on each grant, the oldest first."""
         return 0, ()
 
-    def _lenders(self) -> Iterable[Primitive]:
+    def _underlying_primitives(self) -> Iterable[Primitive]:
         """Return the other primitives whose grants callers get through this one, such as the lock of a condition."""
         return ()
 
@@ -365,7 +367,7 @@ class Primitive:
         """Return what the waiting calls need from holders. None if no call waits, or none depends on a holder."""
         return None
 
-    def _obstacle(self) -> tuple[Waiter, str] | None:
+    def _head_of_line_blocker(self) -> tuple[Waiter, str] | None:
         """Return a waiter that no release can satisfy and that blocks later calls, with the reason; or else None."""
         return None
 
@@ -379,7 +381,7 @@ class Primitive:
     def _gone(self, waiter: Waiter) -> None:
         """Handle a waiter that left the queue because its call was cancelled."""
 
-    def _cut_short(self, waiter: Waiter) -> bool:
+    def _end_wait_early(self, waiter: Waiter) -> bool:
         """End a wait whose caller must reacquire its lock first. Return False if the call can simply be cancelled."""
         return False
 
@@ -395,7 +397,7 @@ class Primitive:
         """Return the name that reports show for a waiter whose caller has given none."""
         return None
 
-    def _would_hold(self, waiter: Waiter) -> bool:
+    def _is_acquiring(self, waiter: Waiter) -> bool:
         """Return whether the waiter's call waits to acquire something that must be released later, such as a lock.
 
         When a Ray task ends, its calls for which this is True are cancelled. The task's other calls continue to wait.
@@ -406,10 +408,10 @@ class Primitive:
         """Return whether the waiter's method will start, or continue, even if its caller ends."""
         return False
 
-    def _give_back(self, grant: Any) -> None:
+    def _undo_grant(self, grant: Any) -> None:
         """Undo a grant whose call was cancelled before its reply was acknowledged."""
 
-    def _losing(self, scope: Scope) -> None:
+    def _notify_loss(self, scope: Scope) -> None:
         """Answer the calls, such as ``Lock.lost``, that wait for this scope to lose a grant.
 
         This hook runs just before the scope ends, when the scope's own waiting calls have not been cancelled yet.
@@ -425,7 +427,7 @@ class Primitive:
         """Return whether ``_on_alarm`` runs user code, which may set another alarm, and so on indefinitely."""
         return False
 
-    def _rings(self, alarm: Alarm) -> None:
+    def _on_alarm(self, alarm: Alarm) -> None:
         """Handle an alarm of this primitive that is due."""
 
     def _is_as_new(self, new: Any) -> bool:
@@ -439,7 +441,7 @@ class Primitive:
         return False
 
 
-def _copy_refusal(primitive: Primitive) -> str:
+def _copy_error_text(primitive: Primitive) -> str:
     return (
         f"a {type(primitive).__name__} cannot be copied: waiting calls and holders refer to this instance. Copy the "
         f"other attributes of the object alone; to undo, put those back."
@@ -507,7 +509,7 @@ class AlwaysPicklable:
     __slots__ = ()
 
 
-class KeepsTimes:
+class StoresTimes:
     """Base of the classes that store points in ensemble time, which have no meaning in another ensemble."""
 
     __slots__ = ()
@@ -518,7 +520,7 @@ class KeepsTimes:
 
 
 @stored("Alarm")
-class Alarm(KeepsTimes):
+class Alarm(StoresTimes):
     """A point in ensemble time at which ``primitive._on_alarm`` is called, whether or not a call waits.
 
     Set ``deadline_ns`` to None to cancel the alarm.
@@ -540,7 +542,7 @@ class Alarm(KeepsTimes):
 class RepeatedAlarm(Alarm):
     """The alarm of a timer or sleep that was set not by a call, but by code that an earlier deadline has woken.
 
-    Such a chain of alarms can continue indefinitely, so calls have priority over it (``replication.timer_turns``).
+    Such a chain of alarms can continue indefinitely, so calls have priority over it (``replication.timer_slices``).
     """
 
     __slots__ = ("delay_ns",)
@@ -616,7 +618,7 @@ class Effects(Protocol):
     def may_write(self, read: CallContext) -> bool:
         """Return whether a ``@readonly`` method seems to write a file, or to change a value."""
 
-    def changing(self) -> None:
+    def check_writable(self) -> None:
         """Raise TypeError during a read. A primitive calls this before it modifies its state."""
 
     def random(self) -> Random:
@@ -634,19 +636,19 @@ class Effects(Protocol):
     def pin(self, primitive: Primitive) -> Pin:
         """Record that a primitive has a detached grant, until ``cancel_alarm`` is called with the result."""
 
-    def turn_off(self, alarm: Alarm) -> None:
+    def cancel_alarm(self, alarm: Alarm) -> None:
         """Prevent an alarm from firing."""
 
-    def parked(self, waiter: Waiter) -> None:
+    def record_parked(self, waiter: Waiter) -> None:
         """Record that the current call is now parked, as ``waiter``."""
 
-    def waits(self, waiter: Waiter) -> bool:
+    def is_parked(self, waiter: Waiter) -> bool:
         """Return whether ``waiter`` is the real record of a parked call, and not a copy made with ``pickle``."""
 
     def answer(self, waiter: Waiter, result: Any) -> None:
         """Reply to the call of a waiter that was removed from its queue."""
 
-    def changing_tasks(self) -> None:
+    def check_tasks_writable(self) -> None:
         """Like ``check_writable``, for a task or callback of the event loop, which ``migrate`` may also modify."""
 
     def tasks_of(self, object_id: int) -> Any:
@@ -679,7 +681,7 @@ class Effects(Protocol):
     def outbox_of(self, object_id: int) -> Any:
         """Return the ``outgoing.outbox.CallOutbox`` of an object."""
 
-    def note_orders(self, object_id: int) -> None:
+    def mark_outbox_changed(self, object_id: int) -> None:
         """Record that an object's outbox has new requests for its dispatcher."""
 
     def load_result(self, object_id: int, ref_id: str, data: bytes) -> Any:
@@ -688,28 +690,30 @@ class Effects(Protocol):
     def store_result(self, object_id: int, method: str, key: CallKey, result: Any) -> None:
         """Store the result of an async call that was suspended, for retries with the same idempotency key."""
 
-    def granted(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:
+    def record_grant(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:
         """Record a grant to a call.
 
         If the call is cancelled before its reply is acknowledged, ``primitive._undo_grant(grant)`` is called.
         """
 
-    def holds(self, scope: Scope, primitive: Primitive) -> None:
+    def record_holder(self, scope: Scope, primitive: Primitive) -> None:
         """Record that a scope holds a grant, so that ``primitive._release_scope`` is called when the scope ends."""
 
-    def holds_no_more(self, scope: Scope, primitive: Primitive) -> None:
+    def remove_holder(self, scope: Scope, primitive: Primitive) -> None:
         """Record that a scope no longer holds any grant of the primitive."""
 
     def has_task_ended(self, scope: Scope) -> bool:
         """Return whether a scope is a Ray task that has recently ended, in a session that is still open."""
 
-    def released(self, since_ns: int) -> None:
+    def record_release(self, since_ns: int) -> None:
         """Record for the metrics that a grant was released. ``since_ns`` is the ensemble time when it was granted."""
 
     def audit(self, call: CallContext, action: str) -> None:
         """Have the leader write an audit line for a call's action, such as "clear of Map, object 7"."""
 
-    def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool, kind: TextKind = TextKind.PLAIN) -> bool:
+    def capture_output(
+        self, call: CallContext, data: bytes, *, is_stderr: bool, kind: TextKind = TextKind.PLAIN
+    ) -> bool:
         """Capture what a call writes to a standard stream. Return False if it belongs on this replica's console."""
 
     def log_level(self, call: CallContext) -> int:
@@ -733,7 +737,7 @@ class Effects(Protocol):
     def settings_changed(self, object_id: int) -> None:
         """Record that a call has changed a constructor setting, so that a family's ``configure`` does not undo that."""
 
-    def open_opaque(self, object_id: int, opaque: Any, *, for_good: bool = True) -> Any:
+    def open_opaque(self, object_id: int, opaque: Any, *, permanently: bool = True) -> Any:
         """Unpickle the value in an ``OpaqueValue``, with the classes of the object.
 
         With ``permanently``, the value stays unpickled from now on. Read-only code always gets a copy.

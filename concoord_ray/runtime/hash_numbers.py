@@ -32,13 +32,13 @@ from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.class_members import added_method, is_added_method
 from concoord_ray.runtime.context import CallContext, Primitive, executing
 from concoord_ray.runtime.safe_repr import identity
-from concoord_ray.runtime.stack_and_memory_limits import or_nothing
+from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 #: These types still hash by address, because they are keys in internal tables that are also used outside the log.
 _NEVER_NUMBERED = (type, Primitive)
 #: ``rehash_keys`` does not descend into these types, which reach the entire process, and stops after ``_MAX_SEARCHED``.
 _NOT_SEARCHED = (type, ModuleType, FunctionType, FrameType, CallContext)
-_MOST_SEARCHED = 2_000_000
+_MAX_SEARCHED = 2_000_000
 _MRO_WITHOUT_BASES = 2
 
 
@@ -67,7 +67,7 @@ def are_numbers_in_use() -> bool:
     return bool(_entries)
 
 
-def give_number(obj: Any, number: int) -> None:
+def assign_number(obj: Any, number: int) -> None:
     """Number an object, unless it already has a number or its class inherits a hash, as it may after an upgrade."""
     if identity(obj) not in _entries and _hashes_by_number(type(obj)):
         _add_entry(obj, number)
@@ -114,7 +114,7 @@ class numbering:  # noqa: N801  # Used as a function, like ``entered``.
 def with_number(number: int, make: Callable[..., Any], *args: Any) -> Any:
     """Create an object while it is unpickled, and give it its number."""
     obj = make(*args)
-    give_number(obj, number)
+    assign_number(obj, number)
     return obj
 
 
@@ -134,11 +134,11 @@ def first_hash(obj: Any, *, may_draw: bool = True) -> int:
     An inherited ``__hash__`` takes precedence. If no deterministic source of numbers is active, return the address.
     """
     kind = type(obj)
-    hidden = _hidden_hash(kind)
-    if hidden is None:
+    shadowed = _shadowed_hash(kind)
+    if shadowed is None:
         raise TypeError(f"unhashable type: {kind.__name__!r}")
-    if not may_draw or hidden is not object.__hash__ or not _can_have_numbers(kind):
-        return int(hidden(obj))
+    if not may_draw or shadowed is not object.__hash__ or not _can_have_numbers(kind):
+        return int(shadowed(obj))
     call = executing()
     number = None
     if _numberings:
@@ -152,23 +152,23 @@ def first_hash(obj: Any, *, may_draw: bool = True) -> int:
 
 
 def _hashes_by_number(kind: type) -> bool:
-    return _hidden_hash(kind) is object.__hash__ and _can_have_numbers(kind)
+    return _shadowed_hash(kind) is object.__hash__ and _can_have_numbers(kind)
 
 
 def _can_have_numbers(kind: type) -> bool:
     return bool(kind.__weakrefoffset__) and not issubclass(kind, _NEVER_NUMBERED)
 
 
-def _hidden_hash(kind: type) -> Any:
+def _shadowed_hash(kind: type) -> Any:
     """Return the ``__hash__`` that the injected method shadows in the MRO: ``str``'s for ``class A(Mixin, str)``."""
     if len(kind.__mro__) == _MRO_WITHOUT_BASES:  # The common case.
         return object.__hash__
-    is_past_ours = False
+    is_past_injected = False
     for base in kind.__mro__[:-1]:
         member = vars(base).get("__hash__", NotImplemented)
         if is_added_method(member):
-            is_past_ours = True
-        elif is_past_ours and member is not NotImplemented:
+            is_past_injected = True
+        elif is_past_injected and member is not NotImplemented:
             return member
     return object.__hash__
 
@@ -176,7 +176,7 @@ def _hidden_hash(kind: type) -> Any:
 # Hashes that a read has left in the state.
 
 
-def hash_keys_again(roots: list[Any]) -> None:
+def rehash_keys(roots: list[Any]) -> None:
     """Rehash the keys of all dicts and sets that are reachable from ``roots``, after clearing cached tuple hashes.
 
     This runs after a read that has hashed objects by address. Hashing the keys again assigns those addresses as
@@ -184,21 +184,21 @@ def hash_keys_again(roots: list[Any]) -> None:
     """
     found: dict[int, Any] = {}
     level = roots
-    while level and len(found) < _MOST_SEARCHED:
+    while level and len(found) < _MAX_SEARCHED:
         new = {id(value): value for value in filter(gc.is_tracked, level) if id(value) not in found}
         found |= new
         level = gc.get_referents(*(value for value in new.values() if not issubclass(type(value), _NOT_SEARCHED)))
-    if _TUPLES_KEEP_HASHES:
+    if _TUPLES_CACHE_HASHES:
         for value in found.values():
             if issubclass(type(value), tuple):
-                _kept_hash(value).value = -1
+                _cached_hash(value).value = -1
     for value in found.values():
         if issubclass(type(value), (dict, set, frozenset)):
             base: Any = next(base for base in (dict, set, frozenset) if issubclass(type(value), base))
-            or_nothing(list, map(hash, filter(gc.is_tracked, base.__iter__(value))))
+            call_or_empty(list, map(hash, filter(gc.is_tracked, base.__iter__(value))))
 
 
-def _kept_hash(a_tuple: tuple[Any, ...]) -> ctypes.c_ssize_t:
+def _cached_hash(a_tuple: tuple[Any, ...]) -> ctypes.c_ssize_t:
     """Return the last word before a tuple's items. Since Python 3.14 that is its hash, or -1."""
     return ctypes.c_ssize_t.from_address(id(a_tuple) + tuple.__basicsize__ - ctypes.sizeof(ctypes.c_ssize_t))
 
@@ -207,13 +207,13 @@ def _can_clear_hashes() -> bool:
     """Probe whether tuples cache their hashes, and recompute them once ``_cached_hash`` is cleared."""
     probe = (type("Changing", (), {"__hash__": count().__next__})(),)
     first = hash(probe)
-    if _kept_hash(probe).value != first:
+    if _cached_hash(probe).value != first:
         return False
-    _kept_hash(probe).value = -1
+    _cached_hash(probe).value = -1
     return hash(probe) != first
 
 
-_TUPLES_KEEP_HASHES = _can_clear_hashes()
+_TUPLES_CACHE_HASHES = _can_clear_hashes()
 
 
 # Classes.
@@ -233,7 +233,7 @@ def make_numbered_class(
     is_protocol = vars(cls).get("_is_protocol")  # ``__hash__`` would become a required member of the protocol.
     if cls.__hash__ is object.__hash__ and _can_have_numbers(cls) and not is_protocol:
         cls.__hash__ = hash_by_number
-    elif cls.__hash__ is hash_by_number and _hidden_hash(cls) is None:  # As in ``class Settings(Mixin, dict)``.
+    elif cls.__hash__ is hash_by_number and _shadowed_hash(cls) is None:  # As in ``class Settings(Mixin, dict)``.
         cls.__hash__ = None
     return cls
 

@@ -17,10 +17,10 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.commands import BlockCalls, InCaller, MethodFlag, Shape
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.accepted_calls import OPERATORS
-from concoord_ray.runtime.class_members import functions_in, getter_of, own_attribute
+from concoord_ray.runtime.class_members import functions_in, getter_of, user_defined_attribute
 from concoord_ray.runtime.context import Inside, executing
-from concoord_ray.runtime.last_act import WHAT_TO_WRITE
 from concoord_ray.runtime.safe_repr import read_signature
+from concoord_ray.runtime.tail_calls import WHAT_TO_WRITE
 from concoord_ray.runtime.typed import DirectMethod
 
 _F = TypeVar("_F", bound=Callable[..., Any])
@@ -30,8 +30,8 @@ _READONLY = "__concoord_readonly__"
 _BLOCKING = "__concoord_blocking__"
 _AWAITS_LOSS = "__concoord_awaits_loss__"
 _IN_CALLER = "__concoord_in_caller__"
-_GIVES_BACK = "__concoord_gives_back__"
-_TAKES = "__concoord_takes__"
+_RELEASES = "__concoord_gives_back__"
+_ACQUIRES = "__concoord_takes__"
 _UNDOABLE = "__concoord_undoable__"
 _BY_RECEIPT = "__concoord_by_receipt__"
 _AUDITED = "__concoord_audited__"
@@ -42,8 +42,8 @@ _FLAGS = {
     _BLOCKING: MethodFlag.PARKS,
     _AWAITS_LOSS: MethodFlag.AWAITS_LOSS,
     _IN_CALLER: MethodFlag.IN_CALLER,
-    _GIVES_BACK: MethodFlag.GIVES_BACK,
-    _TAKES: MethodFlag.TAKES,
+    _RELEASES: MethodFlag.GIVES_BACK,
+    _ACQUIRES: MethodFlag.TAKES,
     _UNDOABLE: MethodFlag.UNDOABLE,
     _BY_RECEIPT: MethodFlag.BY_RECEIPT,
     _AUDITED: MethodFlag.AUDITED,
@@ -164,7 +164,7 @@ def acquires(method: _F) -> _F:
         print(ray.get(letter))  # hello
         ```
     """
-    setattr(method, _TAKES, True)
+    setattr(method, _ACQUIRES, True)
     return blocking(method)
 
 
@@ -218,7 +218,7 @@ def releases(method: _F) -> _F:
         car_park.leave()
         ```
     """
-    setattr(method, _GIVES_BACK, True)
+    setattr(method, _RELEASES, True)
     return method
 
 
@@ -333,7 +333,7 @@ def with_block(
 def in_caller_methods(cls: type, methods: Mapping[str, int]) -> dict[str, InCaller]:
     """Return the declarations of the methods that run in the caller's process, by name."""
     names = (name for name, flags in methods.items() if flags & MethodFlag.IN_CALLER)
-    return {name: getattr(own_attribute(cls, name), _IN_CALLER) for name in names}
+    return {name: getattr(user_defined_attribute(cls, name), _IN_CALLER) for name in names}
 
 
 class OnlyByHandle(TypeError):
@@ -449,7 +449,7 @@ def method_flags(cls: type) -> dict[str, int]:
     A class with ``acquire`` and ``release`` is treated as a lock, so these methods need no ``@acquires`` or
     ``@releases``. The exception is an async ``acquire`` that awaits, which behaves as it would on a Ray actor.
     """
-    members = {name: own_attribute(cls, name) for name in dir(cls)}
+    members = {name: user_defined_attribute(cls, name) for name in dir(cls)}
     functions = (function for member in members.values() for function in _functions_of(member))
     class_flags = MethodFlag.ON_LOOP if any(map(inspect.iscoroutinefunction, functions)) else MethodFlag.PLAIN
     if members.get("_SHARES_LOCKS") and cls.__module__.startswith(f"{PACKAGE}."):  # Not a user's subclass.
@@ -461,8 +461,8 @@ def method_flags(cls: type) -> dict[str, int]:
         if is_public and callable(method) and not inspect.isclass(method):
             property_flag = MethodFlag.PLAIN if method is member else MethodFlag.PROPERTY
             methods[name] = int(class_flags | property_flag | _flags_of(method))
-    _mark_as_lock(methods, take="acquire", give_back="release")
-    _mark_as_lock(methods, take="__enter__", give_back="__exit__")
+    _mark_as_lock(methods, acquire="acquire", release="release")
+    _mark_as_lock(methods, acquire="__enter__", release="__exit__")
     for name, flags in methods.items():
         if flags & MethodFlag.GIVES_BACK:  # A release never waits, even if it has a ``_concoord_command``.
             methods[name] = flags & ~int(MethodFlag.PARKS)
@@ -472,7 +472,7 @@ def method_flags(cls: type) -> dict[str, int]:
 def _flags_of(method: Callable[..., Any]) -> MethodFlag:
     """Return the flags that follow from a method's own decorators, parameters and bytecode."""
     flags = MethodFlag.PLAIN
-    if _takes_command(method):
+    if _has_command_parameter(method):
         flags |= MethodFlag.TAKES_COMMAND | MethodFlag.PARKS
     for mark, flag in _FLAGS.items():
         if getattr(method, mark, False) is not False:
@@ -483,13 +483,13 @@ def _flags_of(method: Callable[..., Any]) -> MethodFlag:
     return flags
 
 
-def _mark_as_lock(methods: dict[str, int], *, take: str, give_back: str) -> None:
+def _mark_as_lock(methods: dict[str, int], *, acquire: str, release: str) -> None:
     """If a class has both methods, add the flags of ``@acquires`` and ``@releases`` to them."""
-    if take not in methods or give_back not in methods or methods[take] & MethodFlag.SUSPENDS:
+    if acquire not in methods or release not in methods or methods[acquire] & MethodFlag.SUSPENDS:
         return
-    methods[take] |= int(MethodFlag.TAKES | MethodFlag.PARKS)
-    if not methods[give_back] & MethodFlag.SUSPENDS:  # A method with ``@releases`` must not wait.
-        methods[give_back] |= int(MethodFlag.GIVES_BACK)
+    methods[acquire] |= int(MethodFlag.TAKES | MethodFlag.PARKS)
+    if not methods[release] & MethodFlag.SUSPENDS:  # A method with ``@releases`` must not wait.
+        methods[release] |= int(MethodFlag.GIVES_BACK)
 
 
 def _functions_of(member: Any) -> Iterator[FunctionType]:
@@ -529,7 +529,7 @@ def with_command(
     return args
 
 
-def _takes_command(method: Callable[..., Any]) -> bool:
+def _has_command_parameter(method: Callable[..., Any]) -> bool:
     try:
         return COMMAND in read_signature(method).parameters
     except (TypeError, ValueError):  # A builtin without a signature.

@@ -15,11 +15,11 @@ from typing_extensions import override
 
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.runtime.context import CallContext, Effects
-from concoord_ray.runtime.hash_numbers import hash_keys_again
+from concoord_ray.runtime.hash_numbers import rehash_keys
 from concoord_ray.runtime.safe_repr import identity
 
 #: Copying more attributes than this would slow down every read.
-_MOST_ATTRIBUTES = 1000
+_MAX_ATTRIBUTES = 1000
 
 
 def _refusal(action: str) -> Callable[..., NoReturn]:
@@ -31,12 +31,12 @@ def _refusal(action: str) -> Callable[..., NoReturn]:
     return refuse
 
 
-def _passed_on(name: str) -> Callable[..., Any]:
+def _delegated(name: str) -> Callable[..., Any]:
     """Return a method for ``ReadOnlyEffects`` that delegates a side-effect-free query to the real effects."""
     return lambda self, *args: getattr(self._effects, name)(*args)
 
 
-def _noted_clock(name: str) -> Any:
+def _tracked_clock(name: str) -> Any:
     """Return a property for ``ReadOnlyEffects`` that reads a clock of the real effects, and sets ``saw_time``."""
 
     def read(self: ReadOnlyEffects) -> Any:
@@ -49,26 +49,26 @@ def _noted_clock(name: str) -> Any:
 class ReadOnlyEffects(Effects):
     """The effects for code that may change nothing, such as a ``@readonly`` method. Every change raises TypeError."""
 
-    changing = _refusal("acquire, release or wake")
-    changing_tasks = _refusal("cancel a task or a callback")
+    check_writable = _refusal("acquire, release or wake")
+    check_tasks_writable = _refusal("cancel a task or a callback")
     next_token = _refusal("draw a token")
     new_ids = _refusal("draw ids")
     alarm = _refusal("set an alarm")
-    turn_off = _refusal("cancel a timer")
-    parked = _refusal("block")
+    cancel_alarm = _refusal("cancel a timer")
+    record_parked = _refusal("block")
     settings_changed = has_idle_ttl = audit = _refusal("change its object")
-    waits = answer = begin_queued = _refusal("wake a waiting call")
+    is_parked = answer = begin_queued = _refusal("wake a waiting call")
     tasks_of = schedule = run_callbacks = store_result = _refusal("wait, start a task or wake one")
-    call_ray = outbox_of = note_orders = load_result = _refusal("call Ray, or await a ref")
+    call_ray = outbox_of = mark_outbox_changed = load_result = _refusal("call Ray, or await a ref")
     sender = _refusal("call another object")
-    granted = _refusal("be granted anything")
-    holds = pin = _refusal("hold anything")
-    holds_no_more = has_task_ended = released = _refusal("release anything")
-    time_ns, wall_ns = map(_noted_clock, ("time_ns", "wall_ns"))
-    clock_ahead_ns, caches, can_snapshot = map(_passed_on, ("clock_ahead_ns", "caches", "can_snapshot"))
-    find_object, has_had_method, ensemble_id = map(_passed_on, ("find_object", "has_had_method", "ensemble_id"))
-    keeps_variable, may_write = map(_passed_on, ("keeps_variable", "may_write"))
-    describe, is_object, copy, named = map(_passed_on, ("describe", "is_object", "copy", "named"))
+    record_grant = _refusal("be granted anything")
+    record_holder = pin = _refusal("hold anything")
+    remove_holder = has_task_ended = record_release = _refusal("release anything")
+    time_ns, wall_ns = map(_tracked_clock, ("time_ns", "wall_ns"))
+    clock_ahead_ns, caches, can_snapshot = map(_delegated, ("clock_ahead_ns", "caches", "can_snapshot"))
+    find_object, has_had_method, ensemble_id = map(_delegated, ("find_object", "has_had_method", "ensemble_id"))
+    keeps_variable, may_write = map(_delegated, ("keeps_variable", "may_write"))
+    describe, is_object, copy, named = map(_delegated, ("describe", "is_object", "copy", "named"))
 
     def __init__(self, effects: Effects, *, is_in_log: bool = True) -> None:
         self._effects = effects
@@ -90,8 +90,10 @@ class ReadOnlyEffects(Effects):
         return self._effects.hash_number(call, obj) if self.is_in_log else None
 
     @override
-    def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool, kind: TextKind = TextKind.PLAIN) -> bool:
-        return self._effects.take_output(call, data, is_stderr=is_stderr, kind=kind)
+    def capture_output(
+        self, call: CallContext, data: bytes, *, is_stderr: bool, kind: TextKind = TextKind.PLAIN
+    ) -> bool:
+        return self._effects.capture_output(call, data, is_stderr=is_stderr, kind=kind)
 
     @override
     def log_level(self, call: CallContext) -> int:
@@ -102,8 +104,8 @@ class ReadOnlyEffects(Effects):
         self._refuse("draw random numbers")
 
     @override
-    def open_opaque(self, object_id: int, opaque: Any, *, for_good: bool = True) -> Any:
-        return self._effects.open_opaque(object_id, opaque, for_good=False)
+    def open_opaque(self, object_id: int, opaque: Any, *, permanently: bool = True) -> Any:
+        return self._effects.open_opaque(object_id, opaque, permanently=False)
 
     def _refuse(self, action: str) -> NoReturn:
         raise TypeError(f"a @readonly method cannot {action}: it runs on one replica, outside the log")
@@ -124,11 +126,11 @@ class ReadEffects(ReadOnlyEffects):
     #: The ``__dict__`` of the object that is read, and a copy from before the read.
     _attributes: tuple[dict[str, Any], dict[str, Any]] | None = None
 
-    def note_attributes(self, instance: Any) -> None:
+    def save_attributes(self, instance: Any) -> None:
         """Save a shallow copy of an object's attributes before a read, so that ``end_read`` can roll them back."""
         if type(instance).__dictoffset__:
             attributes = object.__getattribute__(instance, "__dict__")
-            if type(attributes) is dict and len(attributes) <= _MOST_ATTRIBUTES:
+            if type(attributes) is dict and len(attributes) <= _MAX_ATTRIBUTES:
                 self._attributes = attributes, attributes.copy()
 
     def end_read(self) -> None:
@@ -160,7 +162,7 @@ class ReadEffects(ReadOnlyEffects):
         self.by_address[address] = obj
         return None
 
-    def keep_stored_hashes(self, roots: list[Any]) -> None:
+    def preserve_stored_hashes(self, roots: list[Any]) -> None:
         """After the read, make the addresses permanent hashes for the objects that it has stored as keys."""
         self._has_ended = True
-        hash_keys_again(roots)
+        rehash_keys(roots)

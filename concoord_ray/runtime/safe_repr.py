@@ -17,7 +17,7 @@ _module_of = vars(type)["__module__"].__get__
 _qualified_name_of = vars(type)["__qualname__"].__get__
 
 
-def memo_keeping(values: Iterable[object]) -> dict[int, Any]:
+def memo_sharing(values: Iterable[object]) -> dict[int, Any]:
     """Return a memo that makes ``copy.deepcopy`` share these values instead of copying them. It must use ``id``."""
     return {id(value): value for value in values}
 

@@ -24,7 +24,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.brief_repr import is_repr_affordable
-from concoord_ray.runtime.class_members import find_definition, getter_of, own_attribute
+from concoord_ray.runtime.class_members import find_definition, getter_of, user_defined_attribute
 from concoord_ray.runtime.methods import COMMAND, in_caller_methods, method_flags, positional_names, stored_shapes
 from concoord_ray.runtime.safe_repr import read_signature
 from concoord_ray.runtime.wait_limits import may_block, seconds_of
@@ -41,17 +41,17 @@ def with_declarations(about: About, cls: type, methods: Mapping[str, int]) -> Ab
     return replace(about, waits=wait_parameters(cls, methods), in_caller=in_caller_methods(cls, methods), stores=stores)
 
 
-def with_shipped_methods(cls: type, methods: dict[str, int], about: About) -> tuple[dict[str, int], About]:
+def with_builtin_methods(cls: type, methods: dict[str, int], about: About) -> tuple[dict[str, int], About]:
     """Return an object's method flags and ``About``, refreshed for the methods inherited from a built-in class.
 
     An object outlives the release that created it, and a later release may add methods to its built-in class, or
     declare them differently.
     """
-    shipped = next(filter(_is_shipped, cls.__mro__), None)
-    if shipped is None:
+    builtin = next(filter(_is_builtin, cls.__mro__), None)
+    if builtin is None:
         return methods, about
-    flags, declared = _interface(shipped)
-    inherited = [name for name in flags if _defining_class(cls, name) is _defining_class(shipped, name)]
+    flags, declared = _interface(builtin)
+    inherited = [name for name in flags if _defining_class(cls, name) is _defining_class(builtin, name)]
 
     def updated(old: dict[str, _T], new: dict[str, _T]) -> dict[str, _T]:
         return {**old, **{name: new[name] for name in inherited if name in new}}
@@ -60,13 +60,13 @@ def with_shipped_methods(cls: type, methods: dict[str, int], about: About) -> tu
     in_caller = updated(about.in_caller, declared.in_caller)
     stores = declared.stores if stored_shapes(cls) else {}
     # These bits describe the object, so all its methods have the same values. A user's subclass shares no locks.
-    of_object = int(MethodFlag.IN_ORDER | MethodFlag.OUT_OF_ORDER | MethodFlag.SHARES_LOCKS)
-    own_bits = next(iter(methods.values()), 0) & of_object
-    flags = {name: bits & ~of_object | own_bits for name, bits in flags.items()}
+    object_mask = int(MethodFlag.IN_ORDER | MethodFlag.OUT_OF_ORDER | MethodFlag.SHARES_LOCKS)
+    object_bits = next(iter(methods.values()), 0) & object_mask
+    flags = {name: bits & ~object_mask | object_bits for name, bits in flags.items()}
     return updated(methods, flags), replace(about, waits=waits, in_caller=in_caller, stores=stores)
 
 
-def _is_shipped(cls: type | None) -> bool:
+def _is_builtin(cls: type | None) -> bool:
     return str(getattr(cls, "__module__", "")).startswith(f"{PACKAGE}.objects.")
 
 
@@ -76,9 +76,9 @@ def _defining_class(cls: type, name: str) -> type | None:
 
 
 @functools.cache
-def _interface(shipped: type) -> tuple[dict[str, int], About]:
-    flags = method_flags(shipped)
-    return flags, with_declarations(About(), shipped, flags)
+def _interface(builtin: type) -> tuple[dict[str, int], About]:
+    flags = method_flags(builtin)
+    return flags, with_declarations(About(), builtin, flags)
 
 
 def method_help(cls: type, methods: Iterable[str]) -> dict[str, Help]:
@@ -88,8 +88,8 @@ def method_help(cls: type, methods: Iterable[str]) -> dict[str, Help]:
 
 def _help_of(cls: type, name: str) -> Help:
     """Return a method's docstring and signature as plain text, which can be decoded without the class."""
-    doc = _sendable(inspect.getdoc(own_attribute(cls, name)) or "")[:_DOC_CHARACTERS]
-    if _is_shipped(_defining_class(cls, name)) and not _is_shipped(cls):
+    doc = _sendable(inspect.getdoc(user_defined_attribute(cls, name)) or "")[:_DOC_CHARACTERS]
+    if _is_builtin(_defining_class(cls, name)) and not _is_builtin(cls):
         doc = doc.partition("\n")[0]  # The full built-in docstrings would add kilobytes to each handle of a subclass.
     signature = callers_signature(cls, name)
     if signature is None:
@@ -109,7 +109,7 @@ def _help_of(cls: type, name: str) -> Help:
 def callers_signature(cls: type, name: str) -> inspect.Signature | None:
     """Return a method's signature without ``self`` and ``_concoord_command``, None if it has no signature."""
     try:
-        signature = read_signature(getter_of(own_attribute(cls, name)))
+        signature = read_signature(getter_of(user_defined_attribute(cls, name)))
     except (TypeError, ValueError):  # A function in C may have no signature.
         return None
     given = list(signature.parameters.values())

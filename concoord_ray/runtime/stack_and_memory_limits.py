@@ -21,7 +21,7 @@ DEPTH = 1000
 PICKLE_DEPTH = 8000
 
 
-def even_stack() -> int:
+def normalize_stack_limit() -> int:
     """Set the recursion limit so that exactly ``DEPTH`` more calls fit. Return the old limit, to be restored later.
 
     How deeply a method can recurse depends on how much of the stack is in use when it starts. The changes that it made
@@ -82,7 +82,7 @@ def is_out_of_memory(error: BaseException) -> bool:
     return issubclass(type(error), MemoryError) and not has_memory()
 
 
-def or_nothing(read: Callable[..., Any], *arguments: Any) -> Any:
+def call_or_empty(read: Callable[..., Any], *arguments: Any) -> Any:
     """Return ``read(*arguments)``, or an empty list if that raises. Running out of memory still propagates."""
     try:
         return read(*arguments)

@@ -15,7 +15,7 @@ from concoord_ray.runtime.context import Alarm, CallContext, Primitive, current
 from concoord_ray.runtime.methods import run_to_completion
 
 #: About 30 years. Deadlines have to fit into 64 bits of nanoseconds.
-LONGEST_DELAY_S = 1e9
+MAX_DELAY_S = 1e9
 
 
 @stored("Timer")
@@ -62,7 +62,7 @@ class Timer(Primitive):
 
     def cancel(self) -> None:
         """Prevent the callback from running. This has no effect if the callback has already run."""
-        current().effects.turn_off(self._alarm)
+        current().effects.cancel_alarm(self._alarm)
 
     @property
     def _name(self) -> str:
@@ -75,7 +75,7 @@ class Timer(Primitive):
         return getattr(self._callback, "__module__", "") != f"{PACKAGE}.objects.values"
 
     @override
-    def _rings(self, alarm: Alarm) -> None:
+    def _on_alarm(self, alarm: Alarm) -> None:
         mark(self.object_id, self._name)
         context = CallContext(current().effects, session=0, seq=0, caller="", object_id=self.object_id)
         context.begin_user_code()
@@ -146,6 +146,6 @@ def call_later(seconds: float, callback: Callable[..., object], *args: Any) -> T
     if inspect.iscoroutinefunction(callback) or not callable(callback):
         raise TypeError(f"call_later takes a function that is not async, such as self.expire; not {callback!r}")
     refuse_if_remote(callback, "concoord.call_later", seconds)
-    if not seconds <= LONGEST_DELAY_S:
-        raise ValueError(f"call_later({seconds!r}, ...): give a number of seconds, at most {LONGEST_DELAY_S:.0e}")
+    if not seconds <= MAX_DELAY_S:
+        raise ValueError(f"call_later({seconds!r}, ...): give a number of seconds, at most {MAX_DELAY_S:.0e}")
     return Timer(max(0.0, float(seconds)), callback, args)

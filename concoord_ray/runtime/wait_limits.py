@@ -11,10 +11,10 @@ from concoord_ray.protocol.commands import ObjectInfo
 #: A timeout above this many seconds is treated as no limit.
 _UNLIMITED_S = 1e9
 #: The largest timeout that may be given: ``threading.TIMEOUT_MAX`` on Linux.
-LONGEST_TIMEOUT_S = 9223372036.0
+MAX_TIMEOUT_S = 9223372036.0
 
 
-def longest_wait_s(info: ObjectInfo, method: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> float | None:
+def max_wait_s(info: ObjectInfo, method: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> float | None:
     """Return the maximum time that a call with these arguments blocks in its object, or None if there is no limit."""
     parameters = info.about.waits.get(method)
     if parameters is None:
@@ -55,9 +55,9 @@ def checked_timeout(timeout: Any) -> float | None:
             f"{type(timeout).__name__}"
         )
     limit: Any = timeout
-    if not 0 < limit <= LONGEST_TIMEOUT_S:
+    if not 0 < limit <= MAX_TIMEOUT_S:
         raise ValueError(
-            f"options(timeout={timeout!r}): give a positive number of seconds, at most {LONGEST_TIMEOUT_S:.0f}, "
+            f"options(timeout={timeout!r}): give a positive number of seconds, at most {MAX_TIMEOUT_S:.0f}, "
             f"or None for no limit. To try a lock without waiting, use acquire(blocking=False) or holding(timeout=0)."
         )
     return float(limit)

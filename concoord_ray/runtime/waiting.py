@@ -24,7 +24,7 @@ from typing_extensions import override
 
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Primitive, Waiter, current
-from concoord_ray.runtime.last_act import check_has_caller, check_is_last_act
+from concoord_ray.runtime.tail_calls import check_has_caller, check_is_tail_call
 
 
 @stored("Parked")
@@ -70,15 +70,15 @@ class WaitQueue:
     def __reversed__(self) -> Iterator[Waiter]:
         return reversed(self._waiters.values())
 
-    def park(self, primitive: Primitive, *, timeout_s: float | None = None, note: Any = None) -> Any:
+    def park(self, primitive: Primitive, *, timeout_s: float | None = None, payload: Any = None) -> Any:
         """Park the current call, and return ``PARKED``, which the call's method must return too.
 
         ``timeout_s`` is in ensemble time. Raises TypeError if the method would continue instead (``tail_calls``).
         """
-        check_is_last_act(current(), primitive)
-        return self.park_returned(primitive, timeout_s=timeout_s, note=note)
+        check_is_tail_call(current(), primitive)
+        return self.park_unchecked(primitive, timeout_s=timeout_s, payload=payload)
 
-    def park_returned(self, primitive: Primitive, *, timeout_s: float | None = None, note: Any = None) -> Any:
+    def park_unchecked(self, primitive: Primitive, *, timeout_s: float | None = None, payload: Any = None) -> Any:
         """Park an async or queued call. Its method is not running, so the tail-call check is skipped."""
         context = current()
         check_has_caller(context)
@@ -86,8 +86,8 @@ class WaitQueue:
         # The deadline must be later than ``now_ns``, which is in the log already. For a deadline equal to ``now_ns``
         # the leader would propose no new time stamp, and the call would never time out.
         deadline_ns = None if timeout_s is None else now_ns + max(1, int(timeout_s * 1e9))
-        waiter = Waiter(context, self, primitive, note, now_ns, deadline_ns)
-        context.effects.parked(waiter)
+        waiter = Waiter(context, self, primitive, payload, now_ns, deadline_ns)
+        context.effects.record_parked(waiter)
         context.is_parked = True
         self.append(waiter)
         return PARKED
@@ -101,7 +101,7 @@ class WaitQueue:
         """Return the first waiter, None if there is none."""
         return next(iter(self._waiters.values()), None)
 
-    def turn(self) -> Waiter | None:
+    def head(self) -> Waiter | None:
         """Return the waiter at the head of the queue, without removing it, or None if no call waits.
 
         A queue that was copied with ``pickle`` contains copies of waiters, which belong to no parked call. Unlike
@@ -109,21 +109,21 @@ class WaitQueue:
         """
         if not self._waiters:
             return None
-        while (waiter := self.first()) is not None and not current().effects.waits(waiter):
+        while (waiter := self.first()) is not None and not current().effects.is_parked(waiter):
             del self._waiters[waiter.session, waiter.seq]
         return waiter
 
     def pop(self) -> Waiter | None:
         """Remove and return the next waiter, or None if no call waits."""
-        waiter = self.turn()
+        waiter = self.head()
         if waiter is not None:
             self.remove(waiter)
         return waiter
 
-    def take_if(self, is_wanted: Callable[[Waiter], bool]) -> Iterator[Waiter]:
+    def pop_if(self, is_wanted: Callable[[Waiter], bool]) -> Iterator[Waiter]:
         """Remove and yield, one by one, the waiters for which ``is_wanted`` is true at the start."""
         # A copy of a waiter belongs to no parked call, and is skipped (see ``head``).
-        wanted = [waiter for waiter in self if current().effects.waits(waiter) and is_wanted(waiter)]
+        wanted = [waiter for waiter in self if current().effects.is_parked(waiter) and is_wanted(waiter)]
         for waiter in wanted:
             self.remove(waiter)
             yield waiter

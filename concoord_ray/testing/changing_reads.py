@@ -28,9 +28,9 @@ from concoord_ray.protocol.commands import Call, Entry
 from concoord_ray.protocol.decoding import decode_command
 from concoord_ray.runtime.pickling.cloudpickle_private import slot_names
 from concoord_ray.runtime.pickling.digests.state_digests import digest_graph
-from concoord_ray.runtime.pickling.state.trial_pickling import SingleObjectPickler
+from concoord_ray.runtime.pickling.state.probe_pickling import SingleObjectPickler
 from concoord_ray.runtime.pickling.value_parts import is_iterator
-from concoord_ray.runtime.stack_and_memory_limits import or_nothing
+from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 #: The defaultdict factories that always return the same value. Another factory might read the clock, for example.
 _CONSTANT_FACTORIES = (bool, dict, float, int, list, set, str)
@@ -82,7 +82,7 @@ class _ObjectPickle(SingleObjectPickler):
             self.tables.append((obj, len(obj)))
         return super().reducer_override(obj)
 
-    def is_like(self, other: _ObjectPickle) -> bool:
+    def is_equal_to(self, other: _ObjectPickle) -> bool:
         """Return whether another pickle is of an equal object."""
         return self.data == other.data or _digest(self._copy()) == _digest(other._copy())
 
@@ -108,18 +108,18 @@ class ReadWatch:
             self._method = f"{record.info.class_name}.{command.method}"
             with saving(self._effects):
                 # An unpicklable object is not watched. Taking a snapshot reports that error.
-                self._before = or_nothing(_ObjectPickle, self._instance) or None
+                self._before = call_or_empty(_ObjectPickle, self._instance) or None
 
     def find_change(self) -> ChangeByRead | None:
         """After the read, return what it has changed; None if it has changed nothing."""
         if self._before is None:
             return None
         with saving(self._effects):
-            return or_nothing(self._compare_with, self._before) or None
+            return call_or_empty(self._compare_with, self._before) or None
 
     def _compare_with(self, before: _ObjectPickle) -> ChangeByRead | None:
         after = _ObjectPickle(self._instance)
-        if before.is_like(after):
+        if before.is_equal_to(after):
             return None
         old = before.digest_attributes()
         new = after.digest_attributes()
@@ -137,7 +137,7 @@ class ReadWatch:
         try:
             for table, key, _ in added:
                 del table[key]
-            return before.is_like(_ObjectPickle(self._instance))
+            return before.is_equal_to(_ObjectPickle(self._instance))
         finally:
             for table, key, value in added:  # A real leader would keep these keys too.
                 table[key] = value

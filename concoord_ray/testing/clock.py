@@ -27,16 +27,16 @@ logger = logging.getLogger(__name__)
 #: How often the clock checks whether callers are still waiting.
 _POLL_S = 0.005
 #: The cap on the real time credited per check. A longer gap means the process was descheduled or at a breakpoint.
-_LONGEST_POLL_NS = 2 * 10**7
+_MAX_POLL_NS = 2 * 10**7
 #: After ``advance``, the test has this long to check its outcome before the waits of other threads count again.
 _HOLD_NS = 2 * 10**9
 #: Callers count as polling after this many consecutive repeated replies, with no new reply for this long.
 _POLLS = 10
 _POLLING_NS = 2 * 10**9
 #: The maximum number of distinct replies that a polling loop is assumed to get.
-_MOST_ANSWERS = 1000
+_MAX_REPLIES = 1000
 #: How long ``advance`` waits for running outgoing calls before it proceeds without them.
-_TASK_PATIENCE_NS = 2 * 10**9
+_TASK_TIMEOUT_NS = 2 * 10**9
 #: The name prefix of the clock's thread and the clients' threads.
 _OUR_THREADS = "concoord-"
 
@@ -56,23 +56,23 @@ class _Polling:
         #: If no call has arrived by this time, the loop has ended. It allows for twice the loop's last pause.
         self._overdue_ns = 0
 
-    def note(self, answer: Hashable) -> None:
+    def record(self, answer: Hashable) -> None:
         """Record a (request, reply) pair, and count consecutive repeats in order to detect a polling loop."""
         now_ns = monotonic_ns()
         key = hash(answer)
         if key in self._answers:
             self._n_repeats += 1
         else:
-            if len(self._answers) >= _MOST_ANSWERS:
+            if len(self._answers) >= _MAX_REPLIES:
                 self._answers.clear()
             self._answers.add(key)
             if self.is_over():  # During polling, the reply may be new only because the clock has moved.
                 self._new_ns = now_ns
             self._n_repeats = 0
-        self._overdue_ns = now_ns + 2 * (now_ns - self._latest_ns) + _LONGEST_POLL_NS
+        self._overdue_ns = now_ns + 2 * (now_ns - self._latest_ns) + _MAX_POLL_NS
         self._latest_ns = now_ns
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Discard the recorded replies, so that every later reply counts as new."""
         self._answers.clear()
         self._n_repeats = 0
@@ -93,7 +93,7 @@ class Clock:
         #: Ensemble time.
         self.time_ns = 0
         #: The Unix time at ensemble time 0. It is a whole second, so that differences of ``now()`` come out even.
-        self.began_ns = int(time.time()) * 10**9
+        self.origin_ns = int(time.time()) * 10**9
         self._replicas: list[InProcessReplica] = []
         #: The calls with a client-side timeout, each with its deadline and its replica.
         self._timeouts: dict[PendingCall, tuple[int, InProcessReplica]] = {}
@@ -109,14 +109,14 @@ class Clock:
         #: Held by the thread that moves the clock.
         self._moving = threading.RLock()
         #: Wakes the clock's thread, which sleeps while no caller is waiting.
-        self._bell: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._is_closed = False
         threading.Thread(target=self._run, name=f"{_OUR_THREADS}clock", daemon=True).start()
 
     def close(self) -> None:
         """Stop the clock's thread."""
         self._is_closed = True
-        self._bell.put(None)
+        self._wakeups.put(None)
 
     @property
     def replicas(self) -> list[InProcessReplica]:
@@ -125,11 +125,11 @@ class Clock:
 
     def add(self, replica: InProcessReplica) -> None:
         """Put a new ensemble's replica on this clock."""
-        replica.began_ns = self.began_ns
+        replica.origin_ns = self.origin_ns
         replica.time_ns = self.time_ns
         self._replicas.append(replica)
 
-    def note_call(self, call: PendingCall, replica: InProcessReplica) -> None:
+    def on_call(self, call: PendingCall, replica: InProcessReplica) -> None:
         """Move the timeouts of a call that is about to start from real time to this clock."""
         if call.timeout_s is not None:
             self._timeouts[call] = self.time_ns + round(call.timeout_s * 1e9), replica
@@ -138,20 +138,20 @@ class Clock:
         if not call.readonly:
             self._quiet_ns = 0
 
-    def note_wait(self, is_over: Wait) -> None:
+    def on_wait(self, is_over: Wait) -> None:
         """Register a waiting caller. The real time from now until ``is_over()`` counts towards advancing the clock."""
         if is_over():
             return
         if threading.current_thread() is self._holder:  # The holder has finished its checks, so end the hold.
             self._waited_ns = max(0, self._waited_ns)
         self._waits.add(is_over)
-        if self._bell.empty():
-            self._bell.put(None)
+        if self._wakeups.empty():
+            self._wakeups.put(None)
 
-    def note_answer(self, answer: Hashable) -> None:
+    def on_reply(self, answer: Hashable) -> None:
         """Record a request that got an immediate reply. A caller that keeps repeating it counts as waiting."""
-        self._polling.note(answer)
-        self.note_wait(self._polling.is_over)
+        self._polling.record(answer)
+        self.on_wait(self._polling.is_over)
 
     def hold(self) -> None:
         """Reset the accumulated wait. For ``_HOLD_NS``, only a new wait by this thread can move the clock."""
@@ -159,7 +159,7 @@ class Clock:
             self._waited_ns = -_HOLD_NS
             self._quiet_ns = 0
             self._holder = threading.current_thread()
-            self._polling.forget()
+            self._polling.reset()
 
     def advance(self, duration_ns: int) -> None:
         """Fast-forward the clock, stopping at each deadline to let timers fire and outgoing calls finish.
@@ -181,7 +181,7 @@ class Clock:
 
     def _await_tasks(self) -> bool:
         """Wait briefly for outgoing Ray calls and object-to-object calls to finish. Return whether they all have."""
-        until_ns = monotonic_ns() + _TASK_PATIENCE_NS
+        until_ns = monotonic_ns() + _TASK_TIMEOUT_NS
         while all(replica.finish_object_calls() for replica in self.replicas):
             if not self._is_busy():
                 return True
@@ -191,7 +191,7 @@ class Clock:
         return False
 
     def _is_busy(self) -> bool:
-        return self.has_work() or any(replica.offered for replica in self.replicas)
+        return self.has_work() or any(replica.outbox_batch for replica in self.replicas)
 
     def check_snapshots(self) -> None:
         """Call ``InProcessReplica.check_snapshots`` for all ensembles, including stopped ones."""
@@ -210,15 +210,15 @@ class Clock:
     def _run(self) -> None:
         """Run the clock's thread: while any caller waits, periodically credit the elapsed real time to the wait."""
         while not self._is_closed:
-            self._bell.get()
-            looked_ns = monotonic_ns()
+            self._wakeups.get()
+            checked_ns = monotonic_ns()
             while self._waits and not self._is_closed:
                 sleep(_POLL_S)
-                before_ns = looked_ns
-                looked_ns = monotonic_ns()
+                before_ns = checked_ns
+                checked_ns = monotonic_ns()
                 try:
                     with self._moving:
-                        self._count_wait(min(looked_ns - before_ns, _LONGEST_POLL_NS))
+                        self._count_wait(min(checked_ns - before_ns, _MAX_POLL_NS))
                 except ConcoordError:  # That ensemble has stopped, and its calls fail. Other ensembles continue.
                     logger.exception("a local ensemble has stopped in a timer")
 
@@ -231,13 +231,13 @@ class Clock:
         """
         before = {replica: replica.timer_errors for replica in self._replicas}
         # A caller may poll for something that has no deadline, such as the next permit of a rate limiter.
-        of_poll = [] if self._polling.is_over() else [self.time_ns + waited_ns]
-        while self._is_waited_for() and (deadline_ns := self._next_deadline_ns(*of_poll)) is not None:
+        poll_deadlines = [] if self._polling.is_over() else [self.time_ns + waited_ns]
+        while self._is_waited_for() and (deadline_ns := self._next_deadline_ns(*poll_deadlines)) is not None:
             self._waited_ns += waited_ns
             self._quiet_ns += waited_ns
             # The elapsed time and the polling deadline apply only to the first iteration.
             waited_ns = 0
-            of_poll = []
+            poll_deadlines = []
             distance_ns = deadline_ns - self.time_ns
             if self._waited_ns < distance_ns:
                 break
@@ -258,7 +258,7 @@ class Clock:
         """Return the earliest replica deadline, client timeout or time in ``more``, clamped to now. None if none."""
         deadlines = [*more, *(replica.next_deadline_ns() for replica in self.replicas)]
         for call, (deadline_ns, _) in self._timeouts.copy().items():
-            if call.ending is None:
+            if call.outcome is None:
                 deadlines.append(deadline_ns)
             else:
                 del self._timeouts[call]

@@ -16,7 +16,7 @@ from concoord_ray.on_ray.cluster import named_actors
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.paxos.messages import Role
 
-_PATIENCE_S = 120.0
+_TIMEOUT_S = 120.0
 _POLL_S = 0.05
 
 
@@ -70,7 +70,7 @@ class Faults:
                 session.
         """
         client = connection_to(self.ensemble.name).client
-        client.wait_until_open(_PATIENCE_S)
+        client.wait_until_open(_TIMEOUT_S)
         kill_session(session or client.tracker.session_id or 0, ensemble=self.ensemble.name)
 
     def wait_ready(self) -> EnsembleStatus:
@@ -100,9 +100,9 @@ class Faults:
         return member
 
     def _wait_until(self, holds: Callable[[EnsembleStatus], bool]) -> EnsembleStatus:
-        until_s = time.monotonic() + _PATIENCE_S
+        until_s = time.monotonic() + _TIMEOUT_S
         while not holds(status := self.ensemble.status()):
             if time.monotonic() > until_s:
-                raise CallTimeout(f"The ensemble has not settled within {_PATIENCE_S:.0f} s: {status}")
+                raise CallTimeout(f"The ensemble has not settled within {_TIMEOUT_S:.0f} s: {status}")
             time.sleep(_POLL_S)
         return status

@@ -25,7 +25,7 @@ from concoord_ray.api.ensembles.status_warnings import refuse_untested_python
 from concoord_ray.api.objects import import_time_handles
 from concoord_ray.api.operations.sessions import kill_session
 from concoord_ray.client.client_thread import Client
-from concoord_ray.client.pending_call import GIVES_BACK, PARKS, TAKES, PendingCall
+from concoord_ray.client.pending_call import ACQUIRES, PARKS, RELEASES, PendingCall
 from concoord_ray.errors import CallTimeout, ConfigurationError
 from concoord_ray.executor.sandbox.sandbox import SANDBOX
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, standing_in
@@ -34,7 +34,7 @@ from concoord_ray.on_ray.cluster.records.settings import config_of
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import REFUSED, Call, Keep, MethodFlag, encode_message
 from concoord_ray.roles.messaging.member_directory import Boot
-from concoord_ray.runtime.timer import LONGEST_DELAY_S
+from concoord_ray.runtime.timer import MAX_DELAY_S
 from concoord_ray.testing.clock import Clock
 from concoord_ray.testing.local_tasks import LocalTasks
 from concoord_ray.testing.mocks import sharing_mocks
@@ -43,7 +43,7 @@ from concoord_ray.testing.replica import InProcessReplica
 from concoord_ray.testing.restarts import without_warnings_of_old_states
 
 #: Very long timeouts, so that a process that is paused at a breakpoint loses neither its session nor its leader.
-_PATIENT = {"session_ttl_s": 1e6, "election_timeout_s": 1e6}
+_LONG_TIMEOUTS = {"session_ttl_s": 1e6, "election_timeout_s": 1e6}
 _INSIDE = (
     "This call was made inside a replicated method, or at a debugger's prompt there, and calls run one at a time. Use "
     "the object itself, such as self, instead of a handle."
@@ -54,7 +54,7 @@ _FOR_EVER = (
 )
 _FORKED = "A local ensemble exists only in the test's own process, and this is a child. Use concoord_ensemble."
 #: How often a blocked thread checks for a deadlock.
-_LOOK_AGAIN_S = 1.0
+_DEADLOCK_CHECK_S = 1.0
 #: How often ``wait_for_waiters`` counts the waiting calls.
 _POLL_S = 0.001
 #: With ``max_concurrency``, even a read or a release may wait.
@@ -80,17 +80,17 @@ class _SteppingClient(Client):
     @override
     def _run_call(self, call: PendingCall) -> None:
         """Execute a blocking call. Raise instead of hanging if it is nested in a method, or nothing could wake it."""
-        if SANDBOX.has_this_thread and not call.flags & GIVES_BACK:  # A finalizer may release a lock.
+        if SANDBOX.has_this_thread and not call.flags & RELEASES:  # A finalizer may release a lock.
             raise ConfigurationError(_INSIDE)
         if self.is_on_loop:
             super()._run_call(call)
             return
         self.begin(call)
-        while not call.wait(_LOOK_AGAIN_S):
-            if call.flags & _MAY_WAIT and self.clock.is_deadlocked() and call.ending is None:
+        while not call.wait(_DEADLOCK_CHECK_S):
+            if call.flags & _MAY_WAIT and self.clock.is_deadlocked() and call.outcome is None:
                 self.replica.check_snapshots()
                 raise ConfigurationError(_FOR_EVER.format(method=getattr(call.command, "method", "This call")))
-        if not call.flags & GIVES_BACK:
+        if not call.flags & RELEASES:
             self.replica.check_snapshots()
 
     @property
@@ -103,13 +103,13 @@ class _SteppingClient(Client):
     def begin(self, call: PendingCall) -> None:
         if self.pid != os.getpid():
             raise ConfigurationError(_FORKED)
-        self.clock.note_call(call, self.replica)
+        self.clock.on_call(call, self.replica)
         if not self.is_on_loop and type(call.command) is not Keep:  # Only the loop sends a command without a session.
             self._attempt(call)
-        if call.ending is None:
+        if call.outcome is None:
             super().begin(call)  # The loop retries the same entry, and the state machine deduplicates it.
             if call not in self.with_refs:
-                self.clock.note_wait(lambda: call.ending is not None)
+                self.clock.on_wait(lambda: call.outcome is not None)
 
     def _attempt(self, call: PendingCall) -> None:
         """Try to execute a call directly on this thread, after all earlier calls.
@@ -122,14 +122,14 @@ class _SteppingClient(Client):
         entry = self.tracker.assign_seq(call)
         if entry is None or len(entry.command) > self.boot.config.max_payload_bytes:
             return
-        call.may_be_sent = not call.readonly
+        call.sent_by_fast_path = not call.readonly
         replies = [self.replica.read(entry)] if call.readonly else self.replica.decide(entry)
         for reply in replies:
             if (reply.session, reply.seq) == (entry.session, entry.seq) and reply.outcome is not REFUSED:
                 self.tracker.answered(call, reply)
                 # Each acquire attempt has a new ``block``. Ignore it, so that the clock can detect a polling loop.
                 asked = replace(call.command, block=None) if type(call.command) is Call else call.command
-                self.clock.note_answer((encode_message(asked), bytes(reply.payload)))
+                self.clock.on_reply((encode_message(asked), bytes(reply.payload)))
 
 
 class _LocalConnection(EnsembleConnection):
@@ -147,8 +147,8 @@ class _LocalConnection(EnsembleConnection):
         client = self.client
         client.with_refs.add(call)
         # A call whose argument is a failed ref does not go through ``begin``.
-        client.clock.note_call(call, client.replica)
-        kind = LocalAwaitedRef if call.flags & TAKES else LocalRef
+        client.clock.on_call(call, client.replica)
+        kind = LocalAwaitedRef if call.flags & ACQUIRES else LocalRef
         return kind(client.replica, client.clock, call, finished)
 
     @override
@@ -160,8 +160,8 @@ class _LocalConnection(EnsembleConnection):
         """Check local refs without ``ray.wait``, which the clock would mistake for a polling caller."""
         if not all(ref.settled_future().done() for ref in refs if isinstance(ref, LocalRef)):
             return False
-        of_ray = [ref for ref in refs if not isinstance(ref, LocalRef)]
-        return not of_ray or super().are_ready(of_ray)
+        ray_refs = [ref for ref in refs if not isinstance(ref, LocalRef)]
+        return not ray_refs or super().are_ready(ray_refs)
 
     @override
     def check_has_ray(self) -> None:
@@ -174,7 +174,7 @@ class _Ensembles:
     def __init__(self, settings: Mapping[str, Any], *, restarts: bool) -> None:
         refuse_untested_python()
         self._restarts = restarts
-        self._settings = {"acceptors": 1, "replicas": 1, **_PATIENT, **settings}
+        self._settings = {"acceptors": 1, "replicas": 1, **_LONG_TIMEOUTS, **settings}
         config_of(**self._settings)  # Refuse bad settings now, and not at the first call.
         self.clock = Clock()
         self.tasks = LocalTasks(self.clock)
@@ -195,7 +195,7 @@ class _Ensembles:
                 config = config_of(**{**settings, **self._settings})
                 plan = Plan(name=name, ensemble=uuid.uuid4().hex, secret=secrets.token_bytes(32), config=config)
                 started = _LocalConnection(plan, self.clock, restarts=self._restarts)
-                started.client.replica.on_orders = partial(self.tasks.wake, started.client.replica)
+                started.client.replica.on_requests = partial(self.tasks.wake, started.client.replica)
                 self.running[name] = started
             return self.running[name]
 
@@ -243,7 +243,7 @@ class LocalEnsemble:
         It stands still until ``advance`` moves it, or until a caller has waited for a deadline in real time. In
         methods, ``concoord.now()`` returns this time plus a microsecond for each call.
         """
-        return (self._clock.began_ns + self._clock.time_ns) / 1e9
+        return (self._clock.origin_ns + self._clock.time_ns) / 1e9
 
     def advance(self, seconds: float) -> None:
         """Move the clock forward without waiting.
@@ -258,8 +258,8 @@ class LocalEnsemble:
                 so this is raised at the end, with the callback's traceback.
             ValueError: If ``seconds`` is negative.
         """
-        if not 0 <= seconds <= LONGEST_DELAY_S:
-            raise ValueError(f"advance({seconds!r}): give a number of seconds from 0 to {LONGEST_DELAY_S:.0e}")
+        if not 0 <= seconds <= MAX_DELAY_S:
+            raise ValueError(f"advance({seconds!r}): give a number of seconds from 0 to {MAX_DELAY_S:.0e}")
         for replica in self._clock.replicas:
             replica.acknowledge()
         self._clock.advance(round(seconds * 1e9))
@@ -347,9 +347,9 @@ def local(*, restart_every_call: bool = False, **settings: Any) -> Iterator[Loca
         contextlib.closing(_Ensembles(settings, restarts=restart_every_call)) as ensembles,
         standing_in(ensembles),
         known_to_ray(),
-        ensembles.tasks.in_place_of_ray(),
+        ensembles.tasks.replacing_ray(),
         sharing_mocks(),
-        import_time_handles.created_again(in_every_ensemble=True),
+        import_time_handles.recreated(in_every_ensemble=True),
     ):
         yield LocalEnsemble(ensembles.clock)
         ensembles.clock.check_snapshots()

@@ -31,7 +31,7 @@ _ASYNC_CALLS = 1000
 _METHODS_OF_RAY = ("__ray_ready__", "__ray_terminate__")
 
 
-class TaskFunctionsOfTest(NamedTuple):
+class TaskHelpers(NamedTuple):
     """The functions of ``local_tasks`` that actors need too."""
 
     #: Returns the given number of new refs, for the results of one call.
@@ -45,13 +45,13 @@ class TaskFunctionsOfTest(NamedTuple):
 class _Process:
     """One incarnation of an actor: an instance of its class, from construction until it is killed."""
 
-    def __init__(self, cls: type, args: Any, kwargs: Any, options: dict[str, Any], of_test: TaskFunctionsOfTest):
+    def __init__(self, cls: type, args: Any, kwargs: Any, options: dict[str, Any], helpers: TaskHelpers):
         """Start constructing the instance on a new thread. For an async actor, also start an event loop."""
-        self._of_test = of_test
+        self._helpers = helpers
         self._class_name = cls.__name__
         is_async = any(inspect.iscoroutinefunction(member) for _, member in inspect.getmembers(cls))
         self._loop = asyncio.new_event_loop() if is_async else None
-        self._most_threads = options.get("max_concurrency") or (_ASYNC_CALLS if is_async else 1)
+        self._max_threads = options.get("max_concurrency") or (_ASYNC_CALLS if is_async else 1)
         self._n_threads = 0
         #: The calls to run. None stops the worker threads.
         self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
@@ -70,7 +70,7 @@ class _Process:
             self._instance = self._invoke(outcome, cls, *values, **keywords)
 
         outcome: Future[Any] = Future()
-        self._of_test.run(construct, args, kwargs, {}, [outcome])
+        self._helpers.run(construct, args, kwargs, {}, [outcome])
         if (error := outcome.exception()) is not None:
             self.end("".join(["has raised in its constructor:\n", *traceback.format_exception_only(error)]))
         self._is_constructed.set()
@@ -116,14 +116,14 @@ class _Process:
         method.__name__ = name
         with self._lock:
             self._unfinished.update(futures)
-            needs_thread = self._n_threads < min(self._most_threads, len(self._unfinished))
+            needs_thread = self._n_threads < min(self._max_threads, len(self._unfinished))
             self._n_threads += needs_thread
         for future in futures:
             future.add_done_callback(self._unfinished.discard)
         if self.death:
             self._fail_calls()
             return
-        self._calls.put(partial(self._of_test.run, method, args, kwargs, {}, futures))
+        self._calls.put(partial(self._helpers.run, method, args, kwargs, {}, futures))
         if needs_thread:
             _start_thread(self._run_calls)
 
@@ -154,7 +154,7 @@ class _Process:
 
     def _fail_calls(self) -> None:
         for future in self._unfinished.copy():
-            self._of_test.settle(future, died(self.death))
+            self._helpers.settle(future, died(self.death))
 
 
 def _start_thread(function: Callable[..., None], *args: Any) -> None:
@@ -164,12 +164,12 @@ def _start_thread(function: Callable[..., None], *args: Any) -> None:
 class LocalActor:
     """The handle of a local actor, for the test and its tasks. Any public name may be a method of the actor."""
 
-    def __init__(self, cls: type, args: Any, kwargs: Any, options: dict[str, Any], of_test: TaskFunctionsOfTest):
+    def __init__(self, cls: type, args: Any, kwargs: Any, options: dict[str, Any], helpers: TaskHelpers):
         self._class = cls
-        self._of_test = of_test
+        self._helpers = helpers
         self._actor_id = os.urandom(16)
         self._restarts = options.get("max_restarts") or 0
-        self._start = partial(_Process, cls, args, kwargs, options, of_test)
+        self._start = partial(_Process, cls, args, kwargs, options, helpers)
         self._process = self._start()
 
     @property  # type: ignore[misc]
@@ -218,6 +218,6 @@ class LocalMethod(NamedTuple):
 
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
         """Call the method, and return its ref or refs."""
-        refs = self.actor._of_test.new_refs(self.n_results)
+        refs = self.actor._helpers.new_refs(self.n_results)
         self.actor._process.call(self.name, args, kwargs, [ref.future() for ref in refs])
         return refs[0] if self.n_results == 1 else refs

@@ -29,16 +29,16 @@ from typing_extensions import override
 from concoord_ray.client.calls import unpack
 from concoord_ray.on_ray.caller.stored_refs import lost_error, value_of
 from concoord_ray.on_ray.dispatcher.loop import Dispatcher
-from concoord_ray.on_ray.dispatcher.shelf import Shelf
+from concoord_ray.on_ray.dispatcher.poison_calls import CrashCounts
+from concoord_ray.on_ray.dispatcher.ref_store import RefStore
 from concoord_ray.on_ray.dispatcher.submitter import TASK_RETRIES
-from concoord_ray.on_ray.dispatcher.suspects import CrashCounts
 from concoord_ray.on_ray.ray_private.actor_handles import failed_call, fields_of, handle_of
 from concoord_ray.on_ray.ray_private.remote_functions import parts_of
 from concoord_ray.protocol.commands import Command, Entry, OpenSession, encode_message
 from concoord_ray.protocol.outgoing import RefKey, RefResult, ResultKind, SentRef
 from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray_tasks
 from concoord_ray.testing.clock import Clock
-from concoord_ray.testing.local_actors import LOCAL, LocalActor, LocalMethod, TaskFunctionsOfTest
+from concoord_ray.testing.local_actors import LOCAL, LocalActor, LocalMethod, TaskHelpers
 from concoord_ray.testing.object_refs import LocalRef
 from concoord_ray.testing.replica import InProcessReplica
 
@@ -130,7 +130,7 @@ class LocalTasks:
         self.crashes = CrashCounts()
         #: By ensemble and job.
         self._dispatchers: dict[tuple[str, str], Dispatcher] = {}
-        self._shelf_of: dict[tuple[str, str], Shelf] = {}
+        self._shelf_of: dict[tuple[str, str], RefStore] = {}
         #: The tasks and refs that have entered or left an ensemble. They are retained until the block ends.
         self._tasks: dict[bytes, Any] = {}
         self._refs: dict[str, Any] = {}
@@ -142,7 +142,7 @@ class LocalTasks:
         clock.has_work = lambda: any(dispatcher.is_busy for dispatcher in self._dispatchers.copy().values())
 
     @contextlib.contextmanager
-    def in_place_of_ray(self) -> Iterator[None]:
+    def replacing_ray(self) -> Iterator[None]:
         """Patch the picklers so that tasks, refs and local actors are pickled by identity, and patch ``ray.kill``.
 
         On exit, kill all local actors and stop the worker threads.
@@ -170,14 +170,14 @@ class LocalTasks:
         key = replica.client.boot.ensemble, job
         dispatcher = self._dispatchers.get(key)  # Its thread removes it when the ensemble ends.
         if dispatcher is None:
-            self._shelf_of[key] = Shelf()
+            self._shelf_of[key] = RefStore()
             dispatcher = self._dispatchers[key] = Dispatcher(job, _LocalLink(replica), self._shelf_of[key], self)
             threading.Thread(target=self._serve, args=(replica, key), name="concoord-dispatcher", daemon=True).start()
         dispatcher.wake()
 
     def _serve(self, replica: InProcessReplica, key: tuple[str, str]) -> None:
         while not (self._is_closed or replica.client.is_closed):
-            self._dispatchers[key].turn()
+            self._dispatchers[key].run_once()
         del self._dispatchers[key]
 
     # Tasks.
@@ -200,7 +200,7 @@ class LocalTasks:
             return _call_with_values(chosen.remote, args, kwargs)
         function, options = parts_of(chosen)
         if isinstance(function, type):
-            actor = LocalActor(function, args, kwargs, options, TaskFunctionsOfTest(self._new_refs, _run_task, _settle))
+            actor = LocalActor(function, args, kwargs, options, TaskHelpers(self._new_refs, _run_task, _settle))
             self._actors[actor.concoord_id()] = actor
             return actor
         refs = self._new_refs(options.get("num_returns") or 1)
@@ -290,13 +290,13 @@ class LocalTasks:
         return ref
 
 
-def _kill(of_ray: Callable[..., None], actor: Any, *, no_restart: bool = True) -> None:
+def _kill(original: Callable[..., None], actor: Any, *, no_restart: bool = True) -> None:
     if type(actor) is actor_handles.AwaitedActor:
         actor = actor.concoord_handle()
     if type(actor) is LocalActor:
         actor.concoord_kill(no_restart=no_restart)
     else:
-        of_ray(actor, no_restart=no_restart)
+        original(actor, no_restart=no_restart)
 
 
 def _call_with_values(function: Callable[..., Any], args: Any, kwargs: Any) -> Any:

@@ -25,7 +25,7 @@ from concoord_ray.client.client_thread import Client
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.client.request_retries import Failed
 from concoord_ray.errors import CallCancelled
-from concoord_ray.on_ray.caller.awaited_refs import AwaitedResult, NoticesCancellation
+from concoord_ray.on_ray.caller.awaited_refs import AwaitedResult, CancellableAwait
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Outcome
 from concoord_ray.runtime.pickling.values.exceptions import as_cause, error_text
@@ -62,21 +62,21 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
 
     def __await__(self) -> Generator[Any, None, Any]:
         call = self._call
-        awaited = asyncio.wrap_future(self._kept_future())
-        self.clock.note_wait(lambda: call.ending is not None or awaited.done())
+        awaited = asyncio.wrap_future(self._pinned_future())
+        self.clock.on_wait(lambda: call.outcome is not None or awaited.done())
         yield from awaited.__await__()
         return self.copy_of_result()
 
     def future(self) -> Future[Any]:
         """Return a future of the call's result. From now on, the clock counts the call as waited for."""
         call = self._call
-        self.clock.note_wait(lambda: call.ending is not None)
-        return self._kept_future()
+        self.clock.on_wait(lambda: call.outcome is not None)
+        return self._pinned_future()
 
-    def _kept_future(self) -> Future[Any]:
+    def _pinned_future(self) -> Future[Any]:
         """Return the future, and keep this ref alive until the future is done, as Ray does."""
-        kept = [self]
-        self._future.add_done_callback(lambda _: kept.clear())
+        pinned = [self]
+        self._future.add_done_callback(lambda _: pinned.clear())
         return self._future
 
     def cancel(self) -> None:
@@ -96,11 +96,11 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
 
     def wait_if_answered(self) -> None:
         """If the call has finished, wait for the thread that decodes its result."""
-        if self._published.ending is not None and not self._future.done():
+        if self._published.outcome is not None and not self._future.done():
             concurrent.futures.wait([self._future])
 
 
-class LocalAwaitedRef(NoticesCancellation, LocalRef):
+class LocalAwaitedRef(CancellableAwait, LocalRef):
     """The ObjectRef of an ``@acquires`` call. As on Ray, dropping it or cancelling its await cancels the call."""
 
     def __init__(
@@ -116,12 +116,12 @@ class LocalAwaitedRef(NoticesCancellation, LocalRef):
 
         super().__init__(replica, clock, call, resolved, result.published)
         weakref.finalize(self, client.on_loop, client.tracker.drop, call).atexit = False
-        result.follow()
+        result.subscribe()
 
     @override
     def _await_result(self) -> Generator[Any, None, Any]:
         call = self._call
-        self.clock.note_wait(lambda: call.ending is not None)
+        self.clock.on_wait(lambda: call.outcome is not None)
         if not (yield from self._result.wait()):
             return (yield from LocalRef.__await__(self))
         result = call.result()
@@ -131,7 +131,7 @@ class LocalAwaitedRef(NoticesCancellation, LocalRef):
 
 
 def _cancel_if_waiting(client: Client, call: PendingCall) -> None:
-    if call.ending is None:
+    if call.outcome is None:
         client.tracker.cancel(call)
 
 
@@ -156,9 +156,9 @@ def _resolve_ref(client: Client, future: Future[Any], finished: Callable[[], Non
 
 def _as_ray_raises(error: BaseException, call: PendingCall) -> BaseException:
     """Return the exception that ``ray.get`` would raise for a call's error in a real ensemble."""
-    if isinstance(error, CallCancelled) and isinstance(call.ending, Failed):
+    if isinstance(error, CallCancelled) and isinstance(call.outcome, Failed):
         return ray.exceptions.TaskCancelledError()
-    reply = call.ending
+    reply = call.outcome
     text = summary_of(error)
     if isinstance(reply, Reply) and reply.outcome == Outcome.RAISED:
         text = error_text(reply.payload)
@@ -194,20 +194,20 @@ def _wait_for(refs: list[Any], count: int, timeout: float | None, *, ends_at_err
     The wait is reported to the virtual clock, so that deadlines can pass. ``ends_at_error`` stops at the first failure.
     """
     futures = [ref.settled_future() if isinstance(ref, LocalRef) else ref.future() for ref in refs]
-    own = [ref for ref in refs if isinstance(ref, LocalRef)]
+    local_refs = [ref for ref in refs if isinstance(ref, LocalRef)]
     has_returned = False
 
     def is_over() -> bool:
-        for ref in own:
+        for ref in local_refs:
             ref.wait_if_answered()
         done = [future for future in futures if future.done()]
         has_failed = ends_at_error and any(future.exception() for future in done)
         return has_returned or len(done) >= count or has_failed
 
-    if own and timeout == 0:  # The caller does not wait, but it may be polling.
-        own[0].clock.note_answer(tuple(future.done() for future in futures))
-    elif own:
-        own[0].clock.note_wait(is_over)
+    if local_refs and timeout == 0:  # The caller does not wait, but it may be polling.
+        local_refs[0].clock.on_reply(tuple(future.done() for future in futures))
+    elif local_refs:
+        local_refs[0].clock.on_wait(is_over)
     try:
         with contextlib.suppress(concurrent.futures.TimeoutError):
             for future in islice(concurrent.futures.as_completed(futures, timeout), count):
@@ -215,7 +215,7 @@ def _wait_for(refs: list[Any], count: int, timeout: float | None, *, ends_at_err
                     break
     finally:
         has_returned = True
-        own.clear()  # The clock must not keep a ref alive: dropping it cancels its call.
+        local_refs.clear()  # The clock must not keep a ref alive: dropping it cancels its call.
     return futures
 
 
@@ -224,11 +224,11 @@ def _value_of(ref: Any, future: Future[Any]) -> Any:
     return ref.copy_of_result() if isinstance(ref, LocalRef) else value
 
 
-def _get(of_ray: Callable[..., Any], object_refs: Any, *, timeout: float | None = None, **options: Any) -> Any:
+def _get(original: Callable[..., Any], object_refs: Any, *, timeout: float | None = None, **options: Any) -> Any:
     if isinstance(object_refs, LocalRef):
-        return _get(of_ray, [object_refs], timeout=timeout)[0]
+        return _get(original, [object_refs], timeout=timeout)[0]
     if _are_for_ray(object_refs):
-        return of_ray(object_refs, timeout=timeout, **options)
+        return original(object_refs, timeout=timeout, **options)
     futures = _wait_for(object_refs, len(object_refs), timeout, ends_at_error=True)
     values = [_value_of(ref, future) for ref, future in zip(object_refs, futures, strict=True) if future.done()]
     if len(values) < len(futures):
@@ -237,7 +237,7 @@ def _get(of_ray: Callable[..., Any], object_refs: Any, *, timeout: float | None 
 
 
 def _wait(
-    of_ray: Callable[..., Any],
+    original: Callable[..., Any],
     ray_waitables: Any,
     *,
     num_returns: int = 1,
@@ -246,7 +246,7 @@ def _wait(
 ) -> Any:
     """Replace ``ray.wait``. Lists without a ``LocalRef`` are passed on to the original function."""
     if _are_for_ray(ray_waitables):
-        return of_ray(ray_waitables, num_returns=num_returns, timeout=timeout, **options)
+        return original(ray_waitables, num_returns=num_returns, timeout=timeout, **options)
     if len(set(ray_waitables)) < len(ray_waitables):
         raise ValueError("ray.wait needs a list of different refs.")
     if ray_waitables and not 0 < num_returns <= len(ray_waitables):
@@ -257,8 +257,8 @@ def _wait(
     return list(ready), [ref for ref in ray_waitables if ref not in ready]
 
 
-def _cancel(of_ray: Callable[..., Any], ray_waitable: Any, **options: Any) -> None:
+def _cancel(original: Callable[..., Any], ray_waitable: Any, **options: Any) -> None:
     if isinstance(ray_waitable, LocalRef):
         ray_waitable.cancel()
     else:
-        of_ray(ray_waitable, **options)
+        original(ray_waitable, **options)

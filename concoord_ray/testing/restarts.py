@@ -22,13 +22,13 @@ from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.context import Alarm, Primitive, current
-from concoord_ray.runtime.pickling.state.trial_pickling import size_of
-from concoord_ray.runtime.stack_and_memory_limits import or_nothing
+from concoord_ray.runtime.pickling.state.probe_pickling import size_of
+from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 #: The maximum number of rounds per command that get a restart, since tasks may wake each other for ever.
-_MOST_ROUNDS = 100
+_MAX_ROUNDS = 100
 #: A task with more consecutive ``sleep(0)`` calls than this is polling, and further restarts would show nothing new.
-_MOST_SPINS = 10
+_MAX_SPINS = 10
 
 
 class _NextRound(Primitive):
@@ -39,7 +39,7 @@ class _NextRound(Primitive):
         self._callbacks = callbacks
 
     @override
-    def _rings(self, alarm: Alarm) -> None:
+    def _on_alarm(self, alarm: Alarm) -> None:
         for callback in self._callbacks:
             current().effects.schedule(callback)
 
@@ -52,17 +52,17 @@ class Restarts:
         self._on_failure = on_failure
         #: Whether nothing has run since the last restart.
         self._is_fresh = False
-        self._has_put_off = False
+        self._has_deferred = False
         self._n_rounds = 0
         self._n_entries = 0
 
     def begin_slot(self, machine: StateMachine, n_entries: int) -> None:
         """Reset the per-slot state, and install the hook that defers rounds."""
-        self._n_rounds = self._n_rounds + 1 if self._has_put_off else 0
-        self._has_put_off = False
+        self._n_rounds = self._n_rounds + 1 if self._has_deferred else 0
+        self._has_deferred = False
         self._is_fresh = not n_entries
         self._n_entries = n_entries
-        machine.effects.callbacks.put_off = partial(self._put_off, machine)
+        machine.effects.callbacks.intercept = partial(self._defer, machine)
 
     def end_slot(self) -> bool:
         """Restart from a snapshot. Return whether a round was deferred, so that another slot must follow."""
@@ -70,28 +70,28 @@ class Restarts:
             self._restart()
         except SnapshotFailed as failure:
             # Ignore the failure if a deferred round may still make the state picklable.
-            if not self._has_put_off:
+            if not self._has_deferred:
                 self._on_failure(failure)
-        return self._has_put_off
+        return self._has_deferred
 
-    def _put_off(self, machine: StateMachine, callbacks: list[coroutines.Callback]) -> bool:
+    def _defer(self, machine: StateMachine, callbacks: list[coroutines.Callback]) -> bool:
         """Defer a round to a timer that fires after the next restart, if that is safe and useful. True if deferred."""
-        if self._is_fresh or self._n_rounds >= _MOST_ROUNDS:
+        if self._is_fresh or self._n_rounds >= _MAX_ROUNDS:
             self._is_fresh = False
             return False
         if 0 <= MARKER.entry < self._n_entries - 1:  # Deferring would run the slot's next entry before the round.
             return False
-        if all(task is not None and task.n_spins > _MOST_SPINS for task in map(coroutines.task_of, callbacks)):
+        if all(task is not None and task.n_spins > _MAX_SPINS for task in map(coroutines.task_of, callbacks)):
             return False
         # An unreferenced object would be deleted before the deferred round could make the call that keeps it alive.
-        if not machine.state.keepers.is_kept(callbacks[0].owner.object_id):
+        if not machine.state.refcounts.is_referenced(callbacks[0].owner.object_id):
             return False
         with saving(machine.effects):
             # A task may hand any value to the next round, such as a ``re.Match``. A snapshot would drop it.
-            if not or_nothing(size_of, callbacks, {}, sys.maxsize):
+            if not call_or_empty(size_of, callbacks, {}, sys.maxsize):
                 return False
         machine.state.timers.set(Alarm(_NextRound(callbacks), machine.effects.time_ns))
-        self._has_put_off = True
+        self._has_deferred = True
         return True
 
 

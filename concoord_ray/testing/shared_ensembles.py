@@ -17,7 +17,7 @@ from concoord_ray.client.pagination import list_all
 from concoord_ray.config import Config
 from concoord_ray.errors import NoSuchObject
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to, detach
-from concoord_ray.on_ray.cluster.records import gcs_notes, settings
+from concoord_ray.on_ray.cluster.records import gcs_entries, settings
 from concoord_ray.protocol.commands import Delete, ListObjects
 
 _DEFAULT = settings.variable_of("ensemble")
@@ -74,7 +74,7 @@ class SharedEnsembles:
                 self._size = 0
                 self._module_objects.close()
                 if ray.is_initialized():
-                    gcs_notes.set_job_default(ray.get_runtime_context().get_job_id(), "")
+                    gcs_entries.set_job_default(ray.get_runtime_context().get_job_id(), "")
 
     def _start_empty(self) -> ensemble.Ensemble:
         """Start the ensemble of the current size, or delete all its objects if it is already running."""
@@ -86,8 +86,8 @@ class SharedEnsembles:
         for object_id, _ in list_all(partial(client.call, readonly=True), ListObjects(unnamed=True)):
             with contextlib.suppress(NoSuchObject):  # It was deleted together with the object that stored it.
                 client.call(Delete(object_id))
-        gcs_notes.set_job_default(ray.get_runtime_context().get_job_id(), name)
-        self._module_objects.enter_context(import_time_handles.created_again(in_every_ensemble=False))
+        gcs_entries.set_job_default(ray.get_runtime_context().get_job_id(), name)
+        self._module_objects.enter_context(import_time_handles.recreated(in_every_ensemble=False))
         return started
 
     def _stop_ensembles(self) -> None:

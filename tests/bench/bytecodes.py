@@ -161,8 +161,8 @@ def _counted_members() -> Iterator[_CountedMembers]:
         setup, _, main = executor_process._PROGRAM.rpartition("; ")
         with (
             patch.object(executor_process, "_PROGRAM", f"{setup}; {counting}; {main}"),
-            patch.object(fast_path, "PATIENCE_S", 0.9),  # Or a busy machine would send calls the slow way.
-            patch.object(pacing, "_LEAST_CALLS", pacing._MOST_CALLS),  # As in a loop whose calls have proved quick.
+            patch.object(fast_path, "REPLY_TIMEOUT_S", 0.9),  # Or a busy machine would send calls the slow way.
+            patch.object(pacing, "_MIN_CALLS", pacing._MAX_CALLS),  # As in a loop whose calls have proved quick.
             contextlib.closing(_CountedMembers(Path(directory))) as members,
         ):
             plan = SimpleNamespace(name=members.name, ensemble=members.ensemble)

@@ -22,7 +22,7 @@ import concoord_ray as concoord
 from concoord_ray.client.calls import unpack
 from concoord_ray.client.client_thread import Hints
 from concoord_ray.client.leader_connection import LeaderConnection
-from concoord_ray.client.request_retries import Ending
+from concoord_ray.client.request_retries import CallOutcome
 from concoord_ray.client.session import ClientSession
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from concoord_ray.on_ray.cluster import named_actors
@@ -202,14 +202,14 @@ class _Sessions(LeaderConnection):
         for session in self._opening.values():
             session.open(now_s)
 
-    def ended(self, ending: Ending) -> None:
-        session = self._open[unpack(ending)] = self._opening.pop(ending.seq)
-        session.opened(unpack(ending))
+    def ended(self, outcome: CallOutcome) -> None:
+        session = self._open[unpack(outcome)] = self._opening.pop(outcome.seq)
+        session.opened(unpack(outcome))
         self.requests.submit(Request(session.entry(self._wait)), time.monotonic())
 
-    def kept(self, message: Kept) -> None:
+    def lease_renewed(self, message: Kept) -> None:
         if message.session:
-            self._open[message.session].kept(message)
+            self._open[message.session].on_renewed(message)
 
     def tick(self, now_s: float) -> None:
         self._ticks += 1

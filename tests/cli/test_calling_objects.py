@@ -10,7 +10,7 @@ import pytest
 
 import concoord_ray
 from concoord_ray.cli.kill_session import ended_as_text
-from concoord_ray.cli.ps import uses_as_text
+from concoord_ray.cli.ps import lock_table_as_text
 from concoord_ray.executor.state_machine.effects.effects import LogEffects
 from concoord_ray.executor.state_machine.inspection.outgoing_reports import describe_outgoing
 from concoord_ray.objects import Counter, Semaphore
@@ -45,7 +45,7 @@ def test_ps_and_kill_session_name_an_object_and_its_task() -> None:
         orders.options(name="tea, milk").remote().take_both.remote(a, b, ready),
         orders.remote().take_both.remote(b, a, ready),
     )
-    text = uses_as_text(concoord.ps())
+    text = lock_table_as_text(concoord.ps())
     place = r"test_calling_objects.py:\d+ in take_both +session (\d+): task 1\n"
     assert re.search(rf"Order #\d+ +waits for a \(Lock\) +{place} +Order 'tea, milk' +holds it", text), text
     holder = re.search(rf"Order 'tea, milk' +held .* {place}", text)
@@ -55,7 +55,7 @@ def test_ps_and_kill_session_name_an_object_and_its_task() -> None:
 
 def test_restore_the_caller_and_the_status_say_that_a_copys_calls_are_held(monkeypatch: pytest.MonkeyPatch) -> None:
     printed: list[bytes] = []
-    monkeypatch.setattr(LogEffects, "take_output", lambda _self, _call, data, **_: printed.append(data))
+    monkeypatch.setattr(LogEffects, "capture_output", lambda _self, _call, data, **_: printed.append(data))
     log = Log()
     client = log.open()
     counter = Handle(client.create(Counter))
@@ -68,11 +68,11 @@ def test_restore_the_caller_and_the_status_say_that_a_copys_calls_are_held(monke
 
     for _ in range(2):
         client.call(copy, "count", counter)
-    (note,) = log.machines[0].usage().notes_at(0)
+    (note,) = log.machines[0].usage().notices_at(0)
     assert re.search(f"object {copy} .* wait until you resume it", note)
     assert printed == [f"Warning: {note}\n".encode()] * len(log.machines)
     client.ask(Resume(copy, releases_calls=True))
-    assert not log.machines[0].usage().notes_at(0)
+    assert not log.machines[0].usage().notices_at(0)
 
 
 def test_the_status_names_an_object_that_holds_up_a_semaphore() -> None:
@@ -80,5 +80,5 @@ def test_the_status_names_an_object_that_holds_up_a_semaphore() -> None:
     client = log.open()
     client.call(client.create(Order, name="greedy"), "take_five", Handle(client.create(Semaphore, 2)))
     log.settle()
-    (note,) = log.machines[0].usage().notes_at(60 * SECOND_NS)
+    (note,) = log.machines[0].usage().notices_at(60 * SECOND_NS)
     assert re.search(r"\(Order 'greedy'\) at .* asks for 5 permits", note)

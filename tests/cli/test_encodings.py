@@ -10,8 +10,8 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.api.operations.sessions import session_uses
-from concoord_ray.cli.ps import uses_as_text
+from concoord_ray.api.operations.sessions import session_lock_table
+from concoord_ray.cli.ps import lock_table_as_text
 from tests.integration.waiting import PATIENCE_S, until
 
 #: The name of a file in Latin-1, as ``os.listdir`` returns it.
@@ -24,9 +24,9 @@ def test_reports_escape_the_name_of_a_holder_or_waiter() -> None:
     lock.acquire(name=NAME)
     waiting = lock.acquire.remote(name=NAME)
     until(lambda: concoord.ps().n_waiting)
-    assert uses_as_text(concoord.ps()).count(r"caf\udce9") >= 2
+    assert lock_table_as_text(concoord.ps()).count(r"caf\udce9") >= 2
     (holder,) = concoord.inspect("books").use.holders
-    assert holder.name == session_uses(holder.session).used[0].holders[0].name == r"caf\udce9"
+    assert holder.name == session_lock_table(holder.session).used[0].holders[0].name == r"caf\udce9"
     assert lock.inspect().holders[0].name == NAME
     lock.release(name=NAME)
     assert ray.get(waiting, timeout=PATIENCE_S)

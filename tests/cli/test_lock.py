@@ -85,7 +85,7 @@ print("saved", signal.sigpending())
         line = ["sh", "-c", '"$@"; echo next step', "sh", sys.executable, "-c", step]
         with os.fdopen(writing, "w") as stdout, running(line, os.environ, stdout) as program:
             assert output.readline() == "runs\n"
-            program.pass_on(signal.SIGTERM)
+            program.forward(signal.SIGTERM)
             assert program.wait(until=lambda: False) == 143
         assert output.read() == "saved set()\n"
 

@@ -15,7 +15,7 @@ from concoord_ray.api.ensembles.health import EnsembleStatus, MemberStatus
 from concoord_ray.cli.inspect import report_as_plain, report_as_text
 from concoord_ray.cli.kill_session import ended_as_text
 from concoord_ray.cli.output import columns, duration, show
-from concoord_ray.cli.ps import object_lines, title_of, uses_as_text
+from concoord_ray.cli.ps import lock_table_as_text, object_lines, title_of
 from concoord_ray.cli.status import status_as_plain, status_as_text
 from concoord_ray.errors import QuorumLost
 from concoord_ray.logs import printable
@@ -181,7 +181,7 @@ def use(**fields: Any) -> ObjectUse:
 
 
 def test_each_object_has_a_block_with_its_holders_and_waiters() -> None:
-    assert uses_as_text(Uses(120, 14, 10_000, 3, (use(),))).splitlines() == [
+    assert lock_table_as_text(Uses(120, 14, 10_000, 3, (use(),))).splitlines() == [
         "Objects in use: 3 of 120. Waiting calls: 10,000.",
         "",
         "ledger (Lock): held, 10,000 waiting",
@@ -199,7 +199,7 @@ def test_each_object_has_a_block_with_its_holders_and_waiters() -> None:
 def test_deadlocks_come_first_and_only_a_certain_one_is_called_so() -> None:
     cycle = (use(n_waiting=1, waiting=(replace(WAITING, actor="ann"),)),)
     deadlocks = Deadlock(cycle), Deadlock(cycle, "one of the calls has a timeout")
-    lines = [" ".join(line.split()) for line in uses_as_text(Uses(1, 2, 1, 1, cycle, deadlocks)).splitlines()]
+    lines = [" ".join(line.split()) for line in lock_table_as_text(Uses(1, 2, 1, 1, cycle, deadlocks)).splitlines()]
     assert lines[2].startswith("DEADLOCK: ")
     assert lines[3:7] == [
         "actor ann waits for ledger (Lock) session 9: pid 4712 on node-3, thread 2, task 7",

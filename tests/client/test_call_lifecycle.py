@@ -66,7 +66,7 @@ class Process:
         self.tracker.connected(LEADER)
         self.receive(Leading())
         self.tracker.open_session()
-        self.tracker.perform()
+        self.tracker.flush()
         self.open(SESSION)
 
     def open(self, session: int) -> None:
@@ -84,7 +84,7 @@ class Process:
         flags = MethodFlag.PARKS | MethodFlag.AWAITS_LOSS if awaits_loss else MethodFlag.PARKS
         call = PendingCall(acquire(owner), flags=flags)
         self.tracker.begin(call)
-        self.tracker.perform()
+        self.tracker.flush()
         return call
 
     def look(self, times: int = 1) -> None:
@@ -105,7 +105,7 @@ class Process:
         """Return the acknowledgements that it would send next."""
         call = PendingCall(CloseSession(), readonly=False)
         self.tracker.begin(call)
-        self.tracker.perform()
+        self.tracker.flush()
         assert call.entry is not None
         self.sent[:] = [(to, message) for to, message in self.sent if _seq_of(message) != call.entry.seq]
         return call.entry.acks
@@ -172,10 +172,10 @@ def test_an_expired_lease_ends_the_calls_that_await_its_loss(process: Process) -
     lost, acquiring = process.begin(awaits_loss=True), process.begin()
     ttl_s = process.tracker.messenger.boot.config.session_ttl_s
     process.tracker.tick(time.monotonic() + ttl_s - 1)
-    assert lost.ending is None
+    assert lost.outcome is None
     process.tracker.tick(time.monotonic() + ttl_s + 1)
     assert lost.result() is True
-    assert acquiring.ending is None
+    assert acquiring.outcome is None
 
 
 def expired(seq: int, *, was_idle: bool) -> Reply:
@@ -190,7 +190,7 @@ def test_calls_move_in_order_from_an_idle_session_that_expired_to_a_new_one(proc
     process.receive(expired(2, was_idle=True))
     process.open(SESSION + 1)
     assert process.commands()[1:] == [(1, acquire("a")), (2, acquire("b")), (3, acquire("c"))]
-    assert [call.ending for call in calls] == [None] * 3
+    assert [call.outcome for call in calls] == [None] * 3
 
 
 def test_a_loss_that_only_a_cancellation_found_fails_the_next_call(process: Process) -> None:
@@ -199,7 +199,7 @@ def test_a_loss_that_only_a_cancellation_found_fails_the_next_call(process: Proc
     assert process.tracker.left_session == SESSION
     with pytest.raises(SessionExpired, match="not sent"):
         process.begin().result()
-    assert (process.tracker.left_session, process.begin().ending) == (OWN, None)
+    assert (process.tracker.left_session, process.begin().outcome) == (OWN, None)
 
 
 # Gateways that watch this process.
@@ -232,14 +232,14 @@ def test_a_grant_that_its_cancelled_caller_did_not_take_is_released(process: Pro
     call = process.begin()
     for step in (partial(process.answer, 1, True), partial(process.tracker.cancel, call))[::order]:
         step()
-        process.tracker.perform()
+        process.tracker.flush()
     assert process.commands() == [(1, acquire("1")), (2, Cancel(1))]
     process.look()
     assert process.acks() == ()
     process.answer(2, 1)
     assert process.acks() == ((1, 2),)
     process.tracker.cancel(call)
-    process.tracker.perform()
+    process.tracker.flush()
     assert process.commands() == []
 
 
@@ -258,7 +258,7 @@ def test_a_grant_that_a_withdrawal_finds_goes_to_the_waiting_caller(process: Pro
     """The first leader's reply is lost. The next one accepts the withdrawal, but is too busy for the call."""
     call = process.begin()
     process.tracker.timeouts.time_out(call)
-    process.tracker.perform()
+    process.tracker.flush()
     process.receive(Busy(SESSION, 1))
     process.answer(2, 2)
     assert process.acks() == ((2, 2),)
@@ -290,10 +290,10 @@ def test_a_timed_out_call_without_a_reply_ends_and_is_not_sent_again(process: Pr
     grace_s = process.tracker.messenger.boot.config.cancel_timeout_s
     call = process.begin()
     process.tracker.timeouts.time_out(call)
-    process.tracker.perform()
+    process.tracker.flush()
     assert process.commands() == [(1, acquire("1")), (2, Cancel(1, timed_out=True))]
     process.tracker.tick(time.monotonic() + grace_s - 1)
-    assert call.ending is None
+    assert call.outcome is None
     process.tracker.tick(time.monotonic() + grace_s)
     with pytest.raises(OutcomeUnknown, match="may yet be"):
         call.result()
@@ -340,7 +340,7 @@ def test_the_error_without_a_leader_names_silent_registries(sent: Sent) -> None:
     tracker = CallTracker(boot(Role.CLIENT), NoDiscovery(), "a test")
     call = PendingCall(acquire("1"), readonly=False)
     tracker.begin(call)
-    tracker.perform()
+    tracker.flush()
     tracker.tick(time.monotonic() + 2 * tracker.messenger.boot.config.quorum_timeout_s)
     with pytest.raises(QuorumLost, match=r"heard of no replica.* registry 0, .* does not answer") as raised:
         call.result()
@@ -366,7 +366,7 @@ def test_a_refused_session_fails_pending_calls_and_is_opened_again(sent: Sent) -
     tracker.receive(LEADER, [Leading()])
     call = PendingCall(acquire("1"), readonly=False)
     tracker.begin(call)
-    tracker.perform()
+    tracker.flush()
     ((_, opening),) = sent
     assert isinstance(opening, Request)
     refusal = encode_message(Refusal("Overloaded", "max_sessions is 1"))
@@ -375,7 +375,7 @@ def test_a_refused_session_fails_pending_calls_and_is_opened_again(sent: Sent) -
         call.result()
     sent.clear()
     tracker.begin(PendingCall(acquire("1"), readonly=False))
-    tracker.perform()
+    tracker.flush()
     ((_, again),) = sent
     assert isinstance(again, Request)
     assert again.entry.seq != opening.entry.seq
@@ -443,7 +443,7 @@ def test_closing_a_client_leaves_sent_calls_with_an_unknown_outcome(sent: Sent, 
 
 def test_a_read_that_has_to_store_something_is_sent_again_as_a_command(process: Process) -> None:
     process.tracker.begin(call := PendingCall(acquire("1"), readonly=True))
-    process.tracker.perform()
+    process.tracker.flush()
     assert call.entry is not None
     process.receive(Reply(SESSION, call.entry.seq, Outcome.REFUSED, encode_message(Refusal("ProtocolViolation", ""))))
     assert process.commands() == [(1, replace(acquire("1"), was_read=True))]
@@ -467,7 +467,7 @@ def test_the_report_of_a_recovery_passes_to_the_next_call_if_its_caller_has_left
     not_told: list[Command] = [Lookup("name"), Call(1, "__repr__", "1", b"")]
     for seq, untold in enumerate(not_told, 1):
         process.tracker.begin(PendingCall(untold))
-        process.tracker.perform()
+        process.tracker.flush()
         assert process.commands() == [(seq, untold)]
     process.tracker.cancel(process.begin())
     answer_question()

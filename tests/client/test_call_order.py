@@ -62,7 +62,7 @@ class Caller(Process):
 
     def step(self, step: Any, *arguments: Any) -> None:
         step(*arguments)
-        self.tracker.perform()
+        self.tracker.flush()
 
     def out(self) -> list[str]:
         """Return the names of the commands that were sent since the last time. A read in the log has a "!"."""
@@ -106,7 +106,7 @@ def test_writes_are_sent_at_once_and_each_names_the_pipelined_one_before_it(call
 
 def test_the_copy_of_the_fast_path_does_not_stand_for_earlier_writes(caller: Caller) -> None:
     caller.make("w1")
-    caller.make("w2", may_be_sent=True)
+    caller.make("w2", sent_by_fast_path=True)
     caller.make("w3")
     caller.out()
     assert caller.after("w3") == ["w1", "w2"]
@@ -125,7 +125,7 @@ def test_calls_that_other_threads_wait_for_hold_nothing_up(caller: Caller) -> No
     for name in ("w1", "r1", "w2", "r2"):
         caller.make(name, waits=True)
     assert caller.out() == ["w1", "r1", "w2", "r2"]
-    assert caller.tracker.may_pass(PendingCall(Delete(1)))
+    assert caller.tracker.may_bypass_loop(PendingCall(Delete(1)))
 
 
 def test_a_write_waits_for_an_earlier_read(caller: Caller) -> None:
@@ -159,7 +159,7 @@ def test_a_read_that_was_tried_too_soon_waits_for_the_writes_reply(caller: Calle
     read = caller.make("r1", about=USERS)
     caller.out()
     caller.refuse("r1", OUT_OF_ORDER)
-    assert (caller.out(), read.ending) == ([], None)
+    assert (caller.out(), read.outcome) == ([], None)
     caller.reply("w1")
     assert (caller.out(), caller.after("r1")) == (["r1"], [])
 
@@ -168,7 +168,7 @@ def test_a_read_that_is_answered_before_an_earlier_one_is_made_again(caller: Cal
     calls = [caller.make(name) for name in ("r1", "r2", "r3", "w1")]
     caller.out()
     caller.reply("r2", "r1", "r3")
-    assert [call.ending is not None for call in calls] == [True, False, False, False]
+    assert [call.outcome is not None for call in calls] == [True, False, False, False]
     for name in ("r2", "r3"):
         assert caller.out() == [name]
         caller.reply(name)
@@ -206,7 +206,7 @@ def test_a_parked_call_has_had_its_turn(caller: Caller, flags: int) -> None:
     assert caller.out() == ["w1", "EndWait"]
     caller.reply("EndWait")
     assert caller.out() == ["r1"]
-    assert caller.tracker.may_pass(PendingCall(Delete(1)))
+    assert caller.tracker.may_bypass_loop(PendingCall(Delete(1)))
 
 
 def test_the_reply_to_a_blocking_write_shows_that_only_earlier_writes_have_had_their_turn(caller: Caller) -> None:
@@ -215,7 +215,7 @@ def test_the_reply_to_a_blocking_write_shows_that_only_earlier_writes_have_had_t
     caller.out()
     caller.reply("w2")
     assert caller.out() == ["r1"]
-    assert not caller.tracker.may_pass(PendingCall(Delete(1)))
+    assert not caller.tracker.may_bypass_loop(PendingCall(Delete(1)))
 
 
 def test_a_read_waits_for_the_cancellation_that_follows_a_blocking_write(caller: Caller) -> None:
@@ -234,9 +234,9 @@ def test_a_read_waits_for_the_cancellation_that_follows_a_blocking_write(caller:
 def test_a_call_that_is_cancelled_in_the_line_is_not_sent_and_clears_nothing_else(caller: Caller, name: str) -> None:
     caller.make(name)
     caller.step(caller.tracker.cancel, caller.make("r2" if name == "w1" else "w2"))
-    assert (caller.out(), caller.tracker.may_pass(PendingCall(Delete(1)))) == ([name], False)
+    assert (caller.out(), caller.tracker.may_bypass_loop(PendingCall(Delete(1)))) == ([name], False)
     caller.reply(name)
-    assert (caller.out(), caller.tracker.may_pass(PendingCall(Delete(1)))) == ([], True)
+    assert (caller.out(), caller.tracker.may_bypass_loop(PendingCall(Delete(1)))) == ([], True)
 
 
 def test_a_blocking_read_that_is_sent_again_does_not_wait_for_later_calls(caller: Caller) -> None:
@@ -244,14 +244,14 @@ def test_a_blocking_read_that_is_sent_again_does_not_wait_for_later_calls(caller
     caller.make("w1")
     caller.make("r2", waits=True)
     caller.out()
-    caller.step(caller.tracker._send_again, first)
+    caller.step(caller.tracker._requeue, first)
     assert caller.out() == ["r1"]
 
 
 def test_a_call_that_is_sent_again_is_not_overtaken_by_the_next(caller: Caller) -> None:
     first = caller.make("w1", waits=True)
     caller.out()
-    caller.tracker._send_again(first)
+    caller.tracker._requeue(first)
     caller.make("w2")
     assert caller.out() == ["w1", "w2"]
 
@@ -267,7 +267,7 @@ def test_a_write_that_came_too_early_is_sent_again_behind_the_refused_one(caller
     caller.out()
     caller.receive(Busy(SESSION, 1))
     caller.refuse("w2", OUT_OF_ORDER)
-    assert (caller.out(), second.ending) == ([], None)
+    assert (caller.out(), second.outcome) == ([], None)
     caller.pass_time(1)
     assert caller.out() == ["w1", "w2"]
 
@@ -361,7 +361,7 @@ def test_a_read_behind_a_release_fails_when_there_is_no_leader(caller: Caller) -
 
 
 def test_a_call_without_its_arguments_holds_back_all_threads_calls_to_that_object(caller: Caller) -> None:
-    held = caller.make("w1", lacks_arguments=True)
+    held = caller.make("w1", awaits_dependencies=True)
     caller.make("w2")
     caller.make("w3", owner="1/5")  # An asyncio task of the same thread.
     caller.make("w4", about=SECOND)
@@ -389,13 +389,13 @@ def test_a_caller_knows_that_its_call_is_held_back_before_the_loop_does(caller: 
 
 
 def test_an_awaited_call_without_its_arguments_holds_back_no_other_task(caller: Caller) -> None:
-    caller.make("w1", owner="1/5", waits=True, lacks_arguments=True)
+    caller.make("w1", owner="1/5", waits=True, awaits_dependencies=True)
     caller.make("w2", owner="1/6")
     assert caller.out() == ["w2"]
 
 
 def test_a_call_that_times_out_without_its_arguments_frees_those_behind_it(caller: Caller) -> None:
-    held = caller.make("w1", lacks_arguments=True)
+    held = caller.make("w1", awaits_dependencies=True)
     caller.make("w2")
     caller.step(caller.tracker.timeouts.time_out, held)
     caller.step(caller.tracker.complete, held, held.command)

@@ -32,7 +32,7 @@ class Caller(Process):
 
     def receive(self, message: Any) -> None:
         self.tracker.requests.receive(0, message, self.now_s)
-        self.tracker.perform()
+        self.tracker.flush()
 
     def call_later(self, delay_s: float, step: Callable[[Any], None], function: Callable[[], None]) -> Any:
         timer = (self.now_s + delay_s, lambda: step(function))
@@ -43,7 +43,7 @@ class Caller(Process):
         """Start a call like ``acquire(blocking=False)``."""
         call = PendingCall(acquire("1"), flags=PARKS, wait_s=0.0)
         self.tracker.begin(call)
-        self.tracker.perform()
+        self.tracker.flush()
         return call
 
     def pause(self, seconds: float) -> None:
@@ -72,7 +72,7 @@ def caller(sent: Sent, monkeypatch: pytest.MonkeyPatch) -> Caller:
 def test_a_call_is_given_up_and_cancelled_just_before_cancel_timeout_s(caller: Caller) -> None:
     call = caller.tries()
     caller.run(2.6)
-    assert call.ending is None
+    assert call.outcome is None
     caller.run(0.3)
     with pytest.raises(OutcomeUnknown):
         call.result()
@@ -95,7 +95,7 @@ def test_one_slow_moment_does_not_fail_the_rest_of_a_burst(caller: Caller) -> No
     caller.answer_slowly(burst[50:63])
     caller.receive(HeldUp(""))
     caller.answer_slowly(burst[63:])
-    assert call.ending is None
+    assert call.outcome is None
 
 
 def test_a_call_is_given_up_behind_a_burst_of_its_own_slow_calls(caller: Caller) -> None:
@@ -113,12 +113,12 @@ def test_a_call_is_not_given_up_while_its_end_is_behind_a_later_burst(caller: Ca
     (end_wait,) = (seq for seq, command in caller.commands() if type(command) is EndWait)
     caller.answer(end_wait)
     caller.run(10)
-    assert call.ending is None
+    assert call.outcome is None
 
 
 @pytest.mark.parametrize("is_answered", [False, True])
 def test_many_late_timeouts_cause_few_commands(sent: Sent, monkeypatch: pytest.MonkeyPatch, is_answered: bool) -> None:
-    monkeypatch.setattr(call_timeouts, "_MOST_END_WAITS", 2)
+    monkeypatch.setattr(call_timeouts, "_MAX_END_WAITS", 2)
     caller = Caller(sent, monkeypatch)
     _, _, *rest = (caller.tries() for _ in range(50))
     if is_answered:
@@ -126,13 +126,13 @@ def test_many_late_timeouts_cause_few_commands(sent: Sent, monkeypatch: pytest.M
     else:
         caller.run(3)
     assert [command for _, command in caller.commands() if type(command) is EndWait] == [EndWait(1), EndWait(2)]
-    assert (rest[0].ending is None) is is_answered
+    assert (rest[0].outcome is None) is is_answered
 
 
 def _send_by_fast_path(caller: Caller, call: PendingCall) -> int:
     entry = caller.tracker.assign_seq(call)
     assert entry is not None
-    call.may_be_sent = True
+    call.sent_by_fast_path = True
     return entry.seq
 
 
@@ -146,7 +146,7 @@ def test_a_call_that_the_fast_path_has_sent_is_not_held_back_and_gets_its_result
     for call in (with_ref, slow):
         caller.tracker.begin(call)
     caller.run(0.3)
-    assert slow.ending is None
+    assert slow.outcome is None
     caller.answer(seq, "done")
     assert slow.result() == "done"
 
@@ -158,7 +158,7 @@ def test_a_call_that_times_out_while_its_own_thread_still_has_it_is_cancelled_by
     seq = _send_by_fast_path(caller, call)
     caller.tracker.begin(call)
     caller.run(0.01)
-    assert call.ending is None
+    assert call.outcome is None
     assert caller.commands()[-1][1] == Cancel(seq, timed_out=True)
 
 

@@ -141,7 +141,7 @@ def test_completed_calls_are_not_withdrawn(client: Client, answering: Answering)
     assert asyncio.run(client.call_async(ACQUIRE, flags=MethodFlag.PARKS)) is True
     client.close()
     assert answering.cancelled.empty()
-    assert all(answering.answered.get().is_taken for _ in range(2))
+    assert all(answering.answered.get().is_received for _ in range(2))
 
 
 def test_calls_fail_after_the_end_of_the_clients_loop(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -185,10 +185,10 @@ def test_blocking_an_event_loop_logs_one_warning_per_place(
             for _ in range(2):
                 wait()
         with monkeypatch.context() as patched:  # A call that ends in time gets no warning.
-            patched.setattr("concoord_ray.client.client_thread._LOOP_HELD_UP_S", PATIENCE_S)
+            patched.setattr("concoord_ray.client.client_thread._LOOP_BLOCKED_S", PATIENCE_S)
             await hold()
 
-    monkeypatch.setattr("concoord_ray.client.client_thread._LOOP_HELD_UP_S", 0.001)
+    monkeypatch.setattr("concoord_ray.client.client_thread._LOOP_BLOCKED_S", 0.001)
     with local_ensemble(monkeypatch) as ensemble:
         lock = ensemble.make(Lock)
         asyncio.run(main())

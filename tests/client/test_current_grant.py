@@ -573,12 +573,12 @@ def test_a_block_ends_for_its_thread_with_its_ray_task() -> None:
 def test_only_open_blocks_pile_up_in_a_chain_of_tasks() -> None:
     context, lasting = contextvars.Context(), current_grant.BlockContext(Printer, (), "1")
     context.run(lasting.enter)
-    for _ in range(2 * current_grant._MOST_ENDED):
+    for _ in range(2 * current_grant._MAX_ENDED_BLOCKS):
         block = current_grant.BlockContext(Printer, (), "1")
         context.run(block.enter)
         block.leave()
     blocks = context[current_grant._blocks]
-    assert (blocks[0], len(blocks)) == (lasting, current_grant._MOST_ENDED + 2)
+    assert (blocks[0], len(blocks)) == (lasting, current_grant._MAX_ENDED_BLOCKS + 2)
 
 
 @ray.remote

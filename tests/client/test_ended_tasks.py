@@ -16,8 +16,8 @@ def ended_after(tasks: TasksWithGrants, ticks: int) -> list[str]:
 def test_a_task_has_ended_after_some_idle_ticks_and_until_it_is_forgotten() -> None:
     running = {"task"}
     tasks = TasksWithGrants(running.__contains__)
-    tasks.note_caller(CALLER)
-    tasks.note_caller("2")  # A caller outside of any task.
+    tasks.watch_caller(CALLER)
+    tasks.watch_caller("2")  # A caller outside of any task.
     assert (ended_after(tasks, IDLE_TICKS), tasks.is_any_running) == ([], True)
     running.clear()
     assert (ended_after(tasks, IDLE_TICKS - 1), tasks.is_any_running) == ([], False)
@@ -30,7 +30,7 @@ def test_a_new_call_restarts_the_count_and_a_late_one_does_not() -> None:
     tasks = TasksWithGrants(lambda _: False)
     tasks.watch_again(CALLER)
     assert ended_after(tasks, IDLE_TICKS - 1) == []
-    tasks.note_caller(CALLER)
+    tasks.watch_caller(CALLER)
     assert ended_after(tasks, IDLE_TICKS - 1) == []
     tasks.watch_again(CALLER)
     assert ended_after(tasks, 1) == ["task"]

@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 import pytest
 
-from concoord_ray.client.fast_path import PATIENCE_S, FastConnection, in_background
+from concoord_ray.client.fast_path import REPLY_TIMEOUT_S, FastConnection, in_background
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.errors import CallTimeout, OutcomeUnknown
 from concoord_ray.objects import Counter, Lock, Semaphore
@@ -68,7 +68,7 @@ def patient_fast_path(here: Members, monkeypatch: pytest.MonkeyPatch) -> FastCon
     No other one can be opened meanwhile, since a socket takes no such timeout.
     """
     path = fast_path(here)
-    monkeypatch.setattr("concoord_ray.client.fast_path.PATIENCE_S", TEST_PATIENCE_S / 2)
+    monkeypatch.setattr("concoord_ray.client.fast_path.REPLY_TIMEOUT_S", TEST_PATIENCE_S / 2)
     monkeypatch.setattr("concoord_ray.client.fast_path._LATE_S", TEST_PATIENCE_S)
     until(lambda: here.client.tracker._order.is_clear and not here.client._inbox)
     return path
@@ -139,7 +139,7 @@ def test_calls_that_outlast_a_brief_wait_run_once_and_keep_the_connection(
     for method, flags in (("release", RELEASE), ("acquire", ACQUIRE), ("describe", 0)) * 3:
         call = PendingCall(calling(permits, method), flags=flags)
         here.client.run_briefly(call, 0.0)
-        assert call.may_be_sent
+        assert call.sent_by_fast_path
         assert call.wait(TEST_PATIENCE_S)
         call.result()
         until(lambda: not here.client._inbox)
@@ -232,7 +232,7 @@ def test_a_slow_call_moves_to_the_event_loop_and_runs_once(here: Members, monkey
     path = patient_fast_path(here, monkeypatch)
     lock, other = here.create(Lock).object_id, here.another_client()
     other.call(calling(lock, "acquire"), flags=ACQUIRE)
-    release = threading.Timer(3 * PATIENCE_S, lambda: other.call(calling(lock, "release"), flags=RELEASE))
+    release = threading.Timer(3 * REPLY_TIMEOUT_S, lambda: other.call(calling(lock, "release"), flags=RELEASE))
     release.start()
     assert here.client.call(calling(lock, "acquire"), flags=ACQUIRE) is True
     release.join()
@@ -253,10 +253,10 @@ def test_a_call_times_out_though_the_process_gets_signals_all_the_time(here: Mem
     at_last = threading.Timer(TEST_PATIENCE_S, other.close)
     at_last.start()
     before = signal.signal(signal.SIGALRM, lambda *_: None)
-    signal.setitimer(signal.ITIMER_REAL, PATIENCE_S / 4, PATIENCE_S / 4)
+    signal.setitimer(signal.ITIMER_REAL, REPLY_TIMEOUT_S / 4, REPLY_TIMEOUT_S / 4)
     try:
         with pytest.raises(CallTimeout):
-            here.client.call(calling(lock, "acquire"), flags=ACQUIRE, timeout_s=3 * PATIENCE_S)
+            here.client.call(calling(lock, "acquire"), flags=ACQUIRE, timeout_s=3 * REPLY_TIMEOUT_S)
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)

@@ -89,7 +89,7 @@ def test_a_gateway_without_clients_retires_unless_its_own_node_has_members(
     sent: Sent, monkeypatch: pytest.MonkeyPatch, replica_on: str, meant_for: str, retires: bool
 ) -> None:
     one = gateway(CLIENT, meant_for=meant_for)
-    monkeypatch.setattr(one.messenger, "aim", lambda *_: None)
+    monkeypatch.setattr(one.messenger, "set_targets", lambda *_: None)
     one.messenger.learn(LEADER, Directory((MemberReport(LEADER, Address("127.0.0.1", 1), replica_on, 1),)))
     one.tick(time.monotonic() + LONG_S)
     assert not one.has_retired.is_set()

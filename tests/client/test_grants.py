@@ -17,7 +17,7 @@ from concoord_ray.client.request_retries import Failed
 from concoord_ray.errors import CallTimeout, GrantLost, NoSuchObject, ObjectHeld, OutcomeUnknown, SessionExpired
 from concoord_ray.objects.locks import Condition, Lock, RLock
 from concoord_ray.objects.semaphores import Semaphore
-from concoord_ray.objects.work_queue import WorkQueue, _TakenBack
+from concoord_ray.objects.work_queue import WorkQueue, _RevokedDeliveries
 from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.protocol.commands import About, BlockCalls, Construct, Delete
 from concoord_ray.runtime.methods import method_flags
@@ -222,8 +222,8 @@ def test_a_block_whose_delivery_was_taken_back_says_so(ensemble: LocalEnsemble, 
 
 
 def test_a_queue_that_has_forgotten_a_delivery_does_not_call_it_done(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.objects.work_queue._MOST_TAKEN_BACK", 1)
-    taken = _TakenBack()
+    monkeypatch.setattr("concoord_ray.objects.work_queue._MAX_REVOKED", 1)
+    taken = _RevokedDeliveries()
     taken.add("1/5", "early")
     taken.add("2/7", "late")
     assert [taken.reason_for(receipt)[:8] for receipt in ("1/5", "2/7", "3/6")] == ["it ended", "late", ""]

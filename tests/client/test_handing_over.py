@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from concoord_ray.client import leader_connection, pending_call, sleep_and_wake
-from concoord_ray.client.pending_call import AWAITS_LOSS, GIVES_BACK, PARKS, PendingCall
+from concoord_ray.client.pending_call import AWAITS_LOSS, PARKS, RELEASES, PendingCall
 from concoord_ray.client.sleep_and_wake import PausingTimeout
 from concoord_ray.errors import CallTimeout, OutcomeUnknown, QuorumLost
 from concoord_ray.paxos.messages import Member, Role
@@ -32,7 +32,7 @@ class Waiting(Caller):
     def starts(self, flags: int = PARKS, timeout_s: float | None = None) -> PendingCall:
         call = PendingCall(acquire("1"), flags=flags, timeout_s=timeout_s)
         self.tracker.begin(call)
-        self.tracker.perform()
+        self.tracker.flush()
         return call
 
     def waits(self, seconds: float, *, has_progress: bool) -> None:
@@ -53,7 +53,7 @@ def caller(sent: Sent, monkeypatch: pytest.MonkeyPatch) -> Waiting:
 
 def in_flight(caller: Waiting) -> list[PendingCall]:
     """Start a call of each kind that a timer of the client would end."""
-    others = ((PARKS, None), (PARKS, 1.0), (GIVES_BACK, 15.0), (PARKS | AWAITS_LOSS, None))
+    others = ((PARKS, None), (PARKS, 1.0), (RELEASES, 15.0), (PARKS | AWAITS_LOSS, None))
     return [caller.tries(), *(caller.starts(*each) for each in others)]
 
 
@@ -68,7 +68,7 @@ def test_no_call_ends_while_there_is_progress_and_the_next_leader_has_time_to_an
     for _ in range(15):
         caller.pause(0.1)
         caller.tracker.tick(caller.now_s)
-    assert [call.ending for call in started] == [None] * len(started)
+    assert [call.outcome for call in started] == [None] * len(started)
     assert not caller.tracker.may_have_expired()
     assert not patience.is_over()
 
@@ -79,7 +79,7 @@ def test_all_calls_end_once_there_is_no_more_progress(caller: Waiting) -> None:
     unsent = caller.starts()
     caller.waits(9.0, has_progress=False)
     assert lost.result() is True
-    assert [call.ending for call in (*started, unsent)] == [None] * 5
+    assert [call.outcome for call in (*started, unsent)] == [None] * 5
     caller.waits(10.0, has_progress=False)
     for call in started:
         with pytest.raises(OutcomeUnknown):
@@ -117,7 +117,7 @@ def test_a_client_that_was_sent_on_goes_to_a_third_run_and_never_back(
 ) -> None:
     blue, green, third = (Target(Member(Role.REGISTRY, 0, each), Address("a host", each)) for each in (1, 2, 3))
     aimed: dict[Role, dict[Member, Address]] = {}
-    monkeypatch.setattr(Peers, "aim", lambda _, role, targets: aimed.update({role: dict(targets)}))
+    monkeypatch.setattr(Peers, "set_targets", lambda _, role, targets: aimed.update({role: dict(targets)}))
     monkeypatch.setattr(Peers, "targets", lambda _, role: aimed.get(role, {}))
     process = Process(sent)
 

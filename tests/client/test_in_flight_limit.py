@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from concoord_ray.client import in_flight_limit
-from concoord_ray.client.in_flight_limit import CoroutineLine, Window
-from concoord_ray.client.pending_call import GIVES_BACK, NO_RESULT, PendingCall
+from concoord_ray.client.in_flight_limit import AdmissionQueue, Window
+from concoord_ray.client.pending_call import NO_RESULT, RELEASES, PendingCall
 from concoord_ray.config import Config
 from concoord_ray.errors import Overloaded
 from concoord_ray.protocol.commands import Call
@@ -25,7 +25,7 @@ def call_of(size_bytes: int = 1, flags: int = 0) -> PendingCall:
 def full_window(*, is_for_parking: bool = False, patience_s: float = 0.01) -> tuple[Window, PendingCall]:
     """Return a window for three calls, and the one large call that fills it."""
     config = Config(max_calls_per_process=3, max_bytes_per_process=100, quorum_timeout_s=patience_s)
-    window, large = Window(config, CoroutineLine(), lambda: False, is_for_parking=is_for_parking), call_of(LARGE)
+    window, large = Window(config, AdmissionQueue(), lambda: False, is_for_parking=is_for_parking), call_of(LARGE)
     window.wait(large)
     window.enter(large)
     return window, large
@@ -36,7 +36,7 @@ def test_coroutines_enter_in_order_as_far_as_they_fit_and_pass_on_unused_turns()
     entered: dict[int, PendingCall] = {}
 
     async def enter(number: int) -> None:
-        await window.turn(str(number))
+        await window.wait_async(str(number))
         if number != 2:  # As if its arguments could not be pickled.
             window.enter(entered.setdefault(number, call_of()))
 
@@ -60,7 +60,7 @@ def test_a_stuck_window_refuses_a_thread_but_no_release_and_no_small_call(is_for
     window, _ = full_window(is_for_parking=is_for_parking)
     with pytest.raises(Overloaded, match="max_bytes_per_process"):
         window.wait(call_of(LARGE))
-    window.wait(call_of(LARGE, flags=GIVES_BACK))
+    window.wait(call_of(LARGE, flags=RELEASES))
     for small in (call_of(), call_of()):
         window.wait(small)
         window.enter(small)
@@ -114,20 +114,20 @@ async def test_a_stuck_window_blocks_an_event_loop_only_once_until_it_moves(monk
 async def test_a_stuck_window_of_calls_that_may_wait_refuses_a_coroutine() -> None:
     window, _ = full_window(is_for_parking=True)
     with pytest.raises(Overloaded, match=r"may wait.*max_calls_per_process"):
-        await asyncio.wait_for(window.turn("caller"), PATIENCE_S)
+        await asyncio.wait_for(window.wait_async("caller"), PATIENCE_S)
 
 
 async def test_a_waiting_coroutine_holds_up_its_own_caller_but_no_consumer() -> None:
     window, large = full_window(is_for_parking=True, patience_s=PATIENCE_S)
-    other = Window(Config(), window.line, lambda: False, is_for_parking=False)
-    turns = (window.turn("producer"), other.turn("producer"), window.turn("producer", is_small=True))
+    other = Window(Config(), window.admission_queue, lambda: False, is_for_parking=False)
+    turns = (window.wait_async("producer"), other.wait_async("producer"), window.wait_async("producer", is_small=True))
     waiting = [asyncio.create_task(turn) for turn in turns]
     await asyncio.sleep(0)
-    await window.turn("consumer", is_small=True)
-    await other.turn("consumer")
+    await window.wait_async("consumer", is_small=True)
+    await other.wait_async("consumer")
     with pytest.raises(Overloaded):
-        await window.turn("impatient", timeout_s=0.01)
+        await window.wait_async("impatient", timeout_s=0.01)
     assert not any(task.done() for task in waiting)
     window.leave(large)
     await asyncio.wait_for(asyncio.gather(*waiting), PATIENCE_S)
-    assert not window.line.callers
+    assert not window.admission_queue.callers

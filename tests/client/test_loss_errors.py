@@ -23,7 +23,7 @@ def answer(question: PendingCall, value: object) -> None:
 def after_restart(*, held_something: bool) -> LossNotice:
     notice = LossNotice()
     notice.expect(ENSEMBLE, 7, ensemble=ENSEMBLE)
-    question = notice.ask_about_former_session(8)
+    question = notice.query_previous_session(8)
     assert (notice.holds_back(calling("get")), notice.holds_back(question)) == (True, False)
     answer(question, held_something)
     return notice
@@ -37,11 +37,11 @@ def test_the_error_goes_to_the_first_caller_of_a_method_that_still_waits() -> No
     notice = after_restart(held_something=True)
     assert not notice.holds_back(calling("__repr__"))
     impatient, patient = calling("get"), calling("get")
-    question = notice.ask_and_tell(impatient, name="default", ensemble=ENSEMBLE)
+    question = notice.query_and_report(impatient, name="default", ensemble=ENSEMBLE)
     impatient.fail(CallCancelled("It has stopped waiting."))
     answer(question, 0)
     assert notice.is_for(patient)
-    answer(notice.ask_and_tell(patient, name="default", ensemble=ENSEMBLE), 0)
+    answer(notice.query_and_report(patient, name="default", ensemble=ENSEMBLE), 0)
     with pytest.raises(SessionExpired, match="stopped and started again"):
         patient.result()
     assert not notice.holds_back(calling("get"))

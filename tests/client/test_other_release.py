@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from concoord_ray.client.pending_call import GIVES_BACK, PendingCall
+from concoord_ray.client.pending_call import RELEASES, PendingCall
 from concoord_ray.errors import OtherVersion, OutcomeUnknown
 from concoord_ray.protocol import version_compatibility
 from concoord_ray.protocol.callers import BlockId
@@ -38,7 +38,7 @@ def process(sent: Sent, monkeypatch: pytest.MonkeyPatch) -> Process:
 def begun(process: Process, command: Command, flags: int = 0) -> PendingCall:
     call = PendingCall(command, flags=flags)
     process.tracker.begin(call)
-    process.tracker.perform()
+    process.tracker.flush()
     return call
 
 
@@ -59,7 +59,7 @@ def test_defaults_and_harmless_fields_are_sent(process: Process, command: Comman
     assert process.commands() == [(1, command)]
 
 
-@pytest.mark.parametrize("flags", [0, GIVES_BACK])
+@pytest.mark.parametrize("flags", [0, RELEASES])
 def test_a_call_is_not_repeated_after_a_return_to_the_last_release(process: Process, flags: int) -> None:
     process.receive(OURS)
     call = begun(process, NEW[1], flags)

@@ -9,7 +9,7 @@ import pytest
 
 from concoord_ray.client import pacing
 from concoord_ray.client.pacing import Mark, Pacer
-from concoord_ray.client.pending_call import GIVES_BACK, NO_RESULT, PARKS, PendingCall
+from concoord_ray.client.pending_call import NO_RESULT, PARKS, RELEASES, PendingCall
 from concoord_ray.protocol.commands import Call
 from tests.client.test_call_order import FIRST, Caller
 from tests.support.roles import Sent
@@ -84,7 +84,7 @@ def test_a_delay_that_is_not_theirs_keeps_no_calls_short(monkeypatch: pytest.Mon
 def test_releases_and_the_first_calls_never_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     ensemble = Ensemble(monkeypatch)
     ensemble.loop(call_of("put"), 1, n_calls=8)
-    ensemble.loop(call_of("release", flags=GIVES_BACK), 1)
+    ensemble.loop(call_of("release", flags=RELEASES), 1)
     assert ensemble.now_s == 0
 
 
@@ -95,7 +95,7 @@ async def test_an_event_loop_is_not_blocked(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_a_loop_waits_only_once_for_an_ensemble_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pacing, "_PATIENCE_S", 0.05)
+    monkeypatch.setattr(pacing, "_MAX_WAIT_S", 0.05)
     late = Mark()
     unused = [Mark(), late]
     pacer, call = Pacer(unused.pop), call_of("write")
@@ -110,14 +110,14 @@ def test_a_loop_waits_only_once_for_an_ensemble_that_does_not_answer(monkeypatch
 def test_a_mark_wakes_all_threads_when_earlier_calls_have_had_their_turn(
     sent: Sent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pacing, "_PATIENCE_S", 2 * PATIENCE_S)
+    monkeypatch.setattr(pacing, "_MAX_WAIT_S", 2 * PATIENCE_S)
     caller, mark = Caller(sent), Mark()
     caller.make("w1", flags=PARKS)
-    caller.step(caller.tracker.place_mark, mark)
+    caller.step(caller.tracker.enqueue_mark, mark)
     caller.make("w2")
-    assert (caller.out(), mark.ending) == (["w1", "EndWait", "w2"], None)
+    assert (caller.out(), mark.outcome) == (["w1", "EndWait", "w2"], None)
     with ThreadPoolExecutor(2) as pool:
-        waits = [pool.submit(mark.wait_for_turn, math.inf) for _ in range(2)]
+        waits = [pool.submit(mark.wait_until_reached, math.inf) for _ in range(2)]
         caller.reply("EndWait")
         for wait in waits:
             wait.result(PATIENCE_S)

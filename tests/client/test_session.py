@@ -6,7 +6,7 @@ import pytest
 
 from concoord_ray.client.leader_tracking import Absence
 from concoord_ray.client.request_retries import Failed, RequestSender, ToReplica
-from concoord_ray.client.session import ClientSession, SessionKeeper
+from concoord_ray.client.session import ClientSession, ClientSessions
 from concoord_ray.config import Config
 from concoord_ray.errors import OutcomeUnknown, Overloaded, QuorumLost
 from concoord_ray.protocol.client_messages import Busy, KeepAlive, Kept, Leading, NotLeader, Read, Reply, Request
@@ -48,7 +48,7 @@ def sent(one: RequestSender) -> list[ToReplica]:
 
 
 def ended(one: RequestSender) -> list[Reply | Failed]:
-    taken, one.endings = one.endings, []
+    taken, one.outcomes = one.outcomes, []
     return taken
 
 
@@ -240,7 +240,7 @@ def test_a_request_that_is_always_refused_fails_with_overloaded() -> None:
     one = requests()
     one.submit(request(1), 0.0)
     now_s = 0.0
-    while not one.endings:
+    while not one.outcomes:
         refuse(one, sent(one), now_s)
         now_s += 0.2
         one.tick(now_s)
@@ -275,7 +275,7 @@ def test_a_refused_request_that_an_earlier_leader_got_has_an_unknown_outcome() -
     sent(one)  # To the first leader, which does not answer.
     one.receive(1, Leading(), 0.0)
     now_s = 0.0
-    while not one.endings:
+    while not one.outcomes:
         assert now_s < PATIENCE_S + 2
         for _ in sent(one):
             one.receive(1, Busy(5, 1), now_s)
@@ -525,10 +525,10 @@ def test_the_lease_may_be_lost_once_its_last_renewal_is_too_old() -> None:
     one.tick(1.0)
     ((_, keep_alive),) = sent(sender)
     assert isinstance(keep_alive, KeepAlive)
-    one.kept(Kept(keep_alive.session, keep_alive.sent_ns))
+    one.on_renewed(Kept(keep_alive.session, keep_alive.sent_ns))
     assert not one.may_be_lost(1.0 + LEASE_S)
     assert one.may_be_lost(1.1 + LEASE_S)
-    one.kept(Kept(keep_alive.session + 1, int(9e9)))
+    one.on_renewed(Kept(keep_alive.session + 1, int(9e9)))
     assert one.may_be_lost(1.1 + LEASE_S)
 
 
@@ -611,8 +611,8 @@ def test_the_error_names_connected_replicas_that_do_not_answer() -> None:
     assert "connected to none" in str(one.leadership.absence())
 
 
-def keeper_with_session() -> SessionKeeper:
-    keeper = SessionKeeper(RequestSender(Config(), 0.0, lambda: Absence("", "")), Config(), "a test")
+def keeper_with_session() -> ClientSessions:
+    keeper = ClientSessions(RequestSender(Config(), 0.0, lambda: Absence("", "")), Config(), "a test")
     keeper.open(77, 0.0)
     assert keeper.is_opening
     keeper.opened(5)

@@ -75,7 +75,7 @@ def test_another_list_is_refused_before_any_call(other: Any, is_first: bool) -> 
         left_in = "a" if is_first else "0"
         assert concoord.list_objects(ensemble=left_in) == []
         racing = patch.multiple(
-            "concoord_ray.api.objects.spread_families", _find_complete=lambda *_: None, _lacks_name=lambda *_: True
+            "concoord_ray.api.objects.spread_families", _find_complete=lambda *_: None, _is_name_missing=lambda *_: True
         )
         with racing, pytest.raises(concoord.ConfigurationError, match="cannot be changed"):
             counters(second)

@@ -56,7 +56,7 @@ assert count > 0
 """
 AWAIT_DRAINS = """
 import time, ray
-from concoord_ray.on_ray.cluster.records.gcs_notes import drained_nodes
+from concoord_ray.on_ray.cluster.records.gcs_entries import drained_nodes
 ray.init()
 while len(drained_nodes()) < 3:
     time.sleep(0.2)

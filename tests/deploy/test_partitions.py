@@ -15,7 +15,7 @@ import ray
 import concoord_ray as concoord
 from concoord_ray import MemberStatus
 from concoord_ray.on_ray.cluster.records.gcs import find_events, find_layout, find_plan
-from concoord_ray.on_ray.cluster.records.gcs_notes import drained_nodes, mark_drained
+from concoord_ray.on_ray.cluster.records.gcs_entries import drained_nodes, mark_drained
 from tests.deploy.hosts import FIRST, OWN, PATIENCE_S, Host, run_behind_filters
 from tests.integration.load import Load
 from tests.integration.members import await_full_strength, leader

@@ -25,11 +25,11 @@ def on_a_copy(field_of: Any) -> Any:
     ("owner", "write", "broken", "probe"),
     [
         (corrections, "_set_dict", do_nothing, corrections._can_replace_dicts),
-        (corrections, "_exchange", do_nothing, corrections._can_move_in_deques),
+        (corrections, "_swap_fields", do_nothing, corrections._can_move_in_deques),
         (corrections, "_index_of", on_a_copy(corrections._index_of), corrections._can_move_indexes),
-        (set_layouts, "_write_table", do_nothing, set_layouts._repeats_a_history),
+        (set_layouts, "_write_table", do_nothing, set_layouts._can_copy_layouts),
         (hash_of_none, "tp_hash", on_a_copy(hash_of_none.tp_hash), hash_of_none.can_set_hashes),
-        (hash_numbers, "_kept_hash", on_a_copy(hash_numbers._kept_hash), hash_numbers._can_clear_hashes),
+        (hash_numbers, "_cached_hash", on_a_copy(hash_numbers._cached_hash), hash_numbers._can_clear_hashes),
     ],
 )
 def test_a_probe_sees_the_effect(owner: Any, write: str, broken: Any, probe: Any) -> None:

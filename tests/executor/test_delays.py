@@ -54,7 +54,7 @@ def test_timeouts_behind_a_hanging_method_name_it_and_late_grants_are_given_back
     slow, lock = here.create(Slow).object_id, here.create(Lock).object_id
     hanging = here.client.submit(calling(slow, "wait_for_file", str(tmp_path / "go")))
     try:
-        until(lambda: here.client.tracker.requests.in_the_way == "Slow.wait_for_file")
+        until(lambda: here.client.tracker.requests.slow_method == "Slow.wait_for_file")
         trying = here.client.submit(calling(lock, "acquire", blocking=False), flags=PARKS, wait_s=0.0)
         sessionless = here.another_client()
         with pytest.raises(CallTimeout, match=r"retry is safe.*behind Slow\.wait_for_file"):
@@ -70,8 +70,8 @@ def test_timeouts_behind_a_hanging_method_name_it_and_late_grants_are_given_back
     hanging.result(PATIENCE_S)
     until(lambda: not here.client.call(calling(lock, "locked")))
     leader = leader_of(here)
-    assert leader.messenger.own_report().load.methods[0].method == "Slow.wait_for_file"
-    load = leader.messenger.own_report().load
+    assert leader.messenger.local_report().load.methods[0].method == "Slow.wait_for_file"
+    load = leader.messenger.local_report().load
     assert (load.objects[0][0], load.callers[0][0]) == (f"Slow, object {slow}", "session 1 (a test)")
     assert leader.measure().counts[metric_definitions.BUSY, ""] >= 1.0
 
@@ -153,7 +153,7 @@ def test_the_thread_that_pyarrow_starts_is_no_reason_to_load_the_state_anew() ->
             here.client.call(calling(threaded, "start", name))
             slot = max(here.applied_slots())
             until(lambda: supervisor._next_slot >= slot and not supervisor.rollback._ahead_bytes)  # noqa: B023
-            assert supervisor._snapshots.fork_lacks_threads is is_missed
+            assert supervisor._snapshots.fork_misses_threads is is_missed
 
 
 class NotesNiceness:

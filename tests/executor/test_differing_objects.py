@@ -21,7 +21,7 @@ from concoord_ray.protocol.commands import DescribeObject, Resume
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.reports import decode_report
 from concoord_ray.protocol.user_code_faults import RAISES_IN_REPLAY
-from concoord_ray.roles.replication.repair_pauses import RepairPauses
+from concoord_ray.roles.replication.repair_backoff import RepairBackoff
 from concoord_ray.runtime.methods import readonly
 from tests.executor.sandbox.test_captured_stdout import caller
 from tests.executor.state_machine.families.test_families import of_key
@@ -110,7 +110,7 @@ def await_checks(here: Members) -> None:
 
     async def is_done() -> bool:
         cores = [each._core for key, each in here.roles.items() if key[0] is Role.REPLICA]
-        are_at_rest = all(core.is_at_rest(time.monotonic()) for core in cores)
+        are_at_rest = all(core.is_quiescent(time.monotonic()) for core in cores)
         return are_at_rest and len({each.applied_slot for each in cores}) == 1
 
     until(lambda: here._run(is_done()))
@@ -137,8 +137,8 @@ def is_alerting(here: Members, name: str) -> bool:
 def here() -> Iterator[Members]:
     """Two replicas whose repairs make hardly any pauses."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("concoord_ray.roles.replication.repair_pauses.SHARE", 1.0)
-        patch.setattr("concoord_ray.roles.replication.repair_pauses._LONGEST_PAUSE_S", 0.1)
+        patch.setattr("concoord_ray.roles.replication.repair_backoff.MAX_TIME_SHARE", 1.0)
+        patch.setattr("concoord_ray.roles.replication.repair_backoff._MAX_PAUSE_S", 0.1)
         with members(replicas=2, **STEADY) as made, others_unharmed(made):
             yield made
             assert quarantined(made) == [set()] * 2
@@ -229,7 +229,7 @@ def test_an_upgrade_ends_the_warning_although_a_follower_still_differs(
 ) -> None:
     pids = create(here, name="mended")
     with monkeypatch.context() as patch:
-        patch.setattr(RepairPauses, "begin_if_due", lambda *_: False)
+        patch.setattr(RepairBackoff, "begin_if_due", lambda *_: False)
         call(here, pids, "store")
         until(lambda: warning_on(here, "mended"))
         here.client.call(upgrading(pids, Pids))
@@ -242,7 +242,7 @@ def test_an_upgrade_ends_the_warning_although_a_follower_still_differs(
 
 
 def test_a_follower_that_differs_gives_no_backup(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RepairPauses, "begin_if_due", lambda *_: False)
+    monkeypatch.setattr(RepairBackoff, "begin_if_due", lambda *_: False)
     with members(replicas=2, **STEADY) as two:
         call(two, create(two), "store")
         await_checks(two)
@@ -251,7 +251,7 @@ def test_a_follower_that_differs_gives_no_backup(monkeypatch: pytest.MonkeyPatch
 
 
 def test_an_object_that_was_reported_goes_on_when_a_replay_contradicts_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RepairPauses, "begin_if_due", lambda *_: False)
+    monkeypatch.setattr(RepairBackoff, "begin_if_due", lambda *_: False)
     monkeypatch.setattr("concoord_ray.roles.replication.snapshot_schedule.SnapshotSchedule.is_due", lambda *_: False)
     with members(replicas=2, **QUICK) as here, others_unharmed(here):
         pids = create(here, name="taking")

@@ -11,7 +11,7 @@ import pytest
 
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.applied import NotesChanged
+from concoord_ray.protocol.applied import NoticesChanged
 from concoord_ray.protocol.commands import Delete
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.user_code_faults import FaultKind
@@ -49,7 +49,7 @@ class Trapper(Worker):
 
 def warnings(here: Members) -> str:
     replicas = [role for (kind, _), role in here.roles.items() if kind is Role.REPLICA]
-    return " ".join(note.text for role in replicas for note in vars(role)["_anti_entropy"].notes)
+    return " ".join(note.text for role in replicas for note in vars(role)["_anti_entropy"].notices)
 
 
 @pytest.mark.parametrize(
@@ -107,5 +107,5 @@ def test_the_keys_of_a_family_are_given_up_together_until_a_later_upgrade() -> N
     log.blame(workers, client.entry(upgrading(workers, Worker)), kind=FaultKind.CHECK)
     assert (is_checked(), ask(client, workers, 1, "add")) == (False, 2)
     client.upgrade(workers, Fixed)
-    assert log.applied.events_of(NotesChanged) == [NotesChanged(())]
+    assert log.applied.events_of(NoticesChanged) == [NoticesChanged(())]
     assert is_checked()

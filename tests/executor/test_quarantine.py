@@ -681,7 +681,7 @@ def test_an_object_that_needs_a_librarys_threads_outlives_snapshots_and_rollback
     with members(**QUICK) as here:
         keeper, bad = here.create(Keeper).object_id, here.create(Buggy).object_id
         supervisor = here.roles[Role.REPLICA, 0]._supervisor
-        until(lambda: supervisor._snapshots.fork_lacks_threads)
+        until(lambda: supervisor._snapshots.fork_misses_threads)
         os.kill(supervisor._executor.pid, signal.SIGKILL)  # No snapshot has shown yet that it needs the threads.
         for total in (1, 3):
             assert call(here, keeper, "add") == total

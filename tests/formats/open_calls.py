@@ -111,7 +111,7 @@ class Saved(NamedTuple):
 
 
 def _create(client: Client, cls: Any, *arguments: Any, **options: Any) -> int:
-    creation = concoord.ReplicatedClass[..., Any](cls, **options)._creation(arguments, {})
+    creation = concoord.ReplicatedClass[..., Any](cls, **options)._build_command(arguments, {})
     return int(result(client.ask(creation)).object_id)
 
 

@@ -19,7 +19,7 @@ from concoord_ray.errors import ConfigurationError, Diverged, OtherVersion, Stor
 from concoord_ray.executor.state_machine.quarantine.quarantine import CannotExecute
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.on_ray.cluster import members
-from concoord_ray.on_ray.cluster.initial_snapshot import check_kept_calls
+from concoord_ray.on_ray.cluster.initial_snapshot import check_retained_calls
 from concoord_ray.on_ray.cluster.node_disks import disk_scan, node_disk, start_from_disks
 from concoord_ray.on_ray.cluster.node_disks.state_on_disks import find_replaced, find_saved
 from concoord_ray.on_ray.cluster.progress import ignore_progress
@@ -180,10 +180,10 @@ def test_a_backup_is_read_unless_it_is_too_old(snapshot: bytes, tmp_path: Path) 
 def test_the_log_in_an_archive_follows_a_snapshot_of_its_own_release(snapshot: bytes, tmp_path: Path) -> None:
     chain = Chain(f"file://{tmp_path}", "default")
     old = RunInfo("old", "here", 1, "here", 3, "3.12", release=OLDEST_RELEASE)
-    assert chain.claim(old, None, seed=snapshot)
+    assert chain.claim(old, None, bootstrap=snapshot)
     machine = StateMachine("here")
     machine.restore(snapshot, load=False)
-    assert chain.claim(replace(old, run_id="new", release=RELEASE), chain.last(), seed=machine.moved_to("here"))
+    assert chain.claim(replace(old, run_id="new", release=RELEASE), chain.last(), bootstrap=machine.moved_to("here"))
     assert format_of(chain.state(chain.end().manifest).snapshot) == RULES_VERSION
 
 
@@ -205,11 +205,11 @@ def test_calls_that_the_last_release_has_kept_for_a_quarantined_object_are_not_r
     log.replay_with_fault(worker, slot)
     machine = log.machines[0]
     own = bytes(machine.snapshot())
-    check_kept_calls(SavedState.of(own), "it")
+    check_retained_calls(SavedState.of(own), "it")
     with pytest.raises(
         OtherVersion, match=f"only concoord_ray {OLDEST_RELEASE} can replay.*worker.*Nothing was changed"
     ):
-        check_kept_calls(SavedState.of(in_format(own, OLDEST_FORMAT)), "it")
+        check_retained_calls(SavedState.of(in_format(own, OLDEST_FORMAT)), "it")
 
     # A hand-over takes such a state all the same.
     for incident in machine.state.quarantines.incidents.values():

@@ -31,7 +31,7 @@ from concoord_ray import objects
 from concoord_ray.cli.classic import samples
 from concoord_ray.config import Config
 from concoord_ray.executor.outgoing.call_arguments import call_key
-from concoord_ray.executor.state_machine.tables.handle_references import LOST_KEEPERS
+from concoord_ray.executor.state_machine.tables.handle_references import LOST_REFERRERS
 from concoord_ray.paxos.messages import Member, Role, Truncated
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.callers import BlockId, CallSite, Creator
@@ -56,7 +56,7 @@ from concoord_ray.protocol.snapshots import STATE_FORMAT, header
 from concoord_ray.protocol.version_compatibility import RELEASE
 from concoord_ray.runtime.coroutines import asyncio_private, frames
 from concoord_ray.runtime.coroutines.source import AsyncSource, read_source
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import ship_by_value
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import register_if_by_value
 from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle
 from concoord_ray.runtime.pickling.values.opaque_values import make_opaque
 from concoord_ray.storage.archive.chain import Chain
@@ -82,7 +82,7 @@ JOB = "a cluster/a job"
 
 def _creation(name: str, cls: Any, *args: Any, **kwargs: Any) -> Create:
     """Return the command that the decorator sends to create an object, without the path of its source."""
-    command = concoord.ReplicatedClass[..., Any](cls, name=name)._creation(args, kwargs)
+    command = concoord.ReplicatedClass[..., Any](cls, name=name)._build_command(args, kwargs)
     about = msgspec.structs.replace(command.about, place="")
     return msgspec.structs.replace(command, owner="main", about=about, creator=Creator("", "app.py", 1))
 
@@ -273,7 +273,7 @@ def _use_jobs_and_flushes(client: Client) -> None:
         client.park(event, "wait")
         if is_recovered:
             for machine in client.log.machines:
-                machine.state.keepers.keep_for(LOST_KEEPERS, [event])
+                machine.state.refcounts.pin_for_job(LOST_REFERRERS, [event])
 
 
 def orders_after(dispatcher: Client, term: int, news: dict[int, CallNews]) -> list[Order]:
@@ -372,7 +372,7 @@ def main() -> None:
         "dataclasses",
         "reprlib",
     ):  # Functions take the paths of their modules along.
-        ship_by_value(name.partition(".")[0])  # Decided by the true path.
+        register_if_by_value(name.partition(".")[0])  # Decided by the true path.
         sys.modules[name].__file__ = name.replace(".", "/") + ".py"
     source = (Path(__file__).parent / "app.py").read_text(encoding="utf-8")
     exec(compile(source, app.__file__, "exec"), vars(app))  # Bytecode takes the path of its file along too.

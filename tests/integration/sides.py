@@ -25,7 +25,7 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.api.operations import draining
 from concoord_ray.on_ray.cluster import named_actors
-from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
+from concoord_ray.on_ray.cluster.records import gcs, gcs_entries
 from concoord_ray.on_ray.ray_private.worker import log_file_stem
 from tests.integration.waiting import until
 
@@ -362,7 +362,7 @@ def shut_down_patiently() -> None:
 
 
 def undo_drain() -> None:
-    gcs_notes.mark_drained(draining.find_node(None), is_drained=False)
+    gcs_entries.mark_drained(draining.find_node(None), is_drained=False)
 
 
 def join_as_client() -> None:

@@ -32,7 +32,7 @@ def work():
     allocator.Trimmer().trim()
     print(faults, resident_bytes() - before_bytes)
 
-allocator.keep_until_trimmed()
+allocator.retain_until_trimmed()
 work() if sys.argv[1] == "main" else threading.Thread(target=work).start()
 """
 

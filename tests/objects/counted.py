@@ -37,10 +37,10 @@ class CountedSemaphore(DSemaphore):
         with self._watching_the_total():
             super().release(n=n, name=name)
 
-    def _give_back(self, grant: Any) -> None:
+    def _undo_grant(self, grant: Any) -> None:
         self._expected += grant if type(grant) is int else self._granted.pop(grant.number)
         with self._watching_the_total():
-            super()._give_back(grant)
+            super()._undo_grant(grant)
 
     def _release_scope(self, scope: Scope) -> None:
         for hold in self._holdings:

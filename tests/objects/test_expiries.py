@@ -349,7 +349,7 @@ def test_a_release_frees_the_newer_permits_before_it_is_late(n: int, told: Any, 
 
 
 def test_only_the_latest_expired_grants_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(expiries, "_MOST_EXPIRED", 2)
+    monkeypatch.setattr(expiries, "_MAX_EXPIRED", 2)
     story = Story(Lock)
     tokens = []
     for _ in range(3):

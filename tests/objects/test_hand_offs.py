@@ -249,7 +249,7 @@ def test_detached_grants_inside_an_object_are_listed_also_after_an_upgrade(tell:
 
 def notes(story: Story) -> tuple[str, ...]:
     machine = story.log.machines[0]
-    return machine.usage().notes_at(machine.state.clock.time_ns)
+    return machine.usage().notices_at(machine.state.clock.time_ns)
 
 
 @pytest.mark.parametrize("cause", ["acquire", "resize"])

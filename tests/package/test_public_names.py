@@ -12,7 +12,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray import objects, threadingobject
-from concoord_ray.objects.bases import ShippedPrimitive
+from concoord_ray.objects.bases import BuiltinPrimitive
 
 
 def run(script: str) -> str:
@@ -33,7 +33,7 @@ def test_the_public_names_are_those_that_type_checkers_see() -> None:
 def test_a_shipped_class_is_public_and_a_primitive_has_concoords_name_too(name: str) -> None:
     plain = objects.PLAIN[name]
     assert getattr(concoord, name).__bases__ == (plain,)
-    if issubclass(plain, ShippedPrimitive):
+    if issubclass(plain, BuiltinPrimitive):
         assert f"D{name}" in threadingobject.__all__
         assert getattr(threadingobject, f"D{name}") is plain
 

@@ -21,7 +21,7 @@ def election(index: int = 0, seed: int = 0) -> LeaderElection:
 def test_timeouts_are_drawn_from_the_seed_between_one_and_two_election_timeouts() -> None:
     def draws(one: LeaderElection) -> Iterator[float]:
         for _ in range(100):
-            one.wait(10.0)
+            one.reset_deadline(10.0)
             yield one.deadline_s
 
     drawn, again, other = (set(draws(election(seed=seed))) for seed in (3, 3, 4))

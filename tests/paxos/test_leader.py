@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from concoord_ray.paxos.leader import LATE_S, Leader
-from concoord_ray.paxos.messages import Ballot, Decided, P1a, P1b, P2a, P2b, Thrift
+from concoord_ray.paxos.messages import Ballot, Decided, P1a, P1b, P2a, P2b, ThriftyQuorum
 from tests.paxos.pieces import (
     NOOP,
     acceptance,
@@ -188,7 +188,7 @@ def test_a_bulk_value_goes_to_the_last_acceptor_only_if_it_is_late_for_its_size(
     for source in (2, 0):
         leader.receive_p2b(acceptor(source), acceptance(MINE, 0), 0.0)
     sent_by(leader)
-    leader.thrift = Thrift(view().acceptors)  # As at each heartbeat.
+    leader.thrifty_quorum = ThriftyQuorum(view().acceptors)  # As at each heartbeat.
     leader.propose(bytes(10 << 20), 1.0)
     assert asked() == [0, 2]
     leader.tick(1.0 + 2 * LATE_S)

@@ -159,7 +159,7 @@ def test_phase_1_ignores_acceptors_that_have_truncated_the_requested_slots() -> 
 def scouting_behind() -> Replica:
     """Return a replica in phase 1 from slot 0, after an answer of an acceptor that has truncated the slots below 2."""
     one = follower()
-    one.election.wait(0.0)
+    one.election.reset_deadline(0.0)
     one._scout(0.0)
     one.receive(acceptor(0), replace(promise(one.leader.ballot), truncated_below=2), 0.0)
     assert one.is_behind

@@ -7,10 +7,10 @@ from http import HTTPStatus
 import pytest
 
 from concoord_ray.protocol.family_keys import (
-    home_of,
     key_of,
     keyed_name,
     other_ensembles_error,
+    shard_of,
     split_name,
     text_of_key,
 )
@@ -35,7 +35,7 @@ def test_other_names_belong_to_no_family() -> None:
 
 
 def test_keys_stay_in_their_ensembles() -> None:
-    assert "".join(home_of(text, ("a", "b", "c")) for text in [*"0123456789", "'é'"]) == "ccbbbbbacac"
+    assert "".join(shard_of(text, ("a", "b", "c")) for text in [*"0123456789", "'é'"]) == "ccbbbbbacac"
     assert "created for one ensemble, and is asked for with ['a', 'b']" in str(
         other_ensembles_error("users", (), ("a", "b"))
     )

@@ -123,4 +123,4 @@ def test_lost_acceptors_are_replaced_again_and_again_although_an_object_cannot_b
 
 def votes(here: Members, index: int) -> bool:
     """Return whether an acceptor has joined a view."""
-    return here.roles[Role.ACCEPTOR, index].messenger.own_report().view is not None
+    return here.roles[Role.ACCEPTOR, index].messenger.local_report().view is not None

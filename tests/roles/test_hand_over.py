@@ -70,13 +70,13 @@ def test_a_client_hears_of_progress_from_both_runs_and_is_answered_by_the_second
 
     release, leadership, began_s = pair.last(), client.tracker.requests.leadership, time.monotonic()
     until(
-        lambda: pair.green._run(pair.new.seeding.expect(release.number)) or (leadership._progress_at_s or 0) > began_s
+        lambda: pair.green._run(pair.new.bootstrap.expect(release.number)) or (leadership._progress_at_s or 0) > began_s
     )
     pair.green._run(pair.new.seed(open_snapshot(pair.chain.state(release)).moved_to(pair.green.ensemble, 1)))
     pair.claim(release)
-    progress_at_s = pair.new.seeding._progress_at_s
-    pair.green._run(pair.new.seeding.expect(release.number))
-    assert pair.new.seeding._progress_at_s == progress_at_s  # Another replica may lead by now, and end sessions.
+    progress_at_s = pair.new.bootstrap._progress_at_s
+    pair.green._run(pair.new.bootstrap.expect(release.number))
+    assert pair.new.bootstrap._progress_at_s == progress_at_s  # Another replica may lead by now, and end sessions.
 
     monkeypatch.delattr(Supervisor, "restore")  # The state was loaded before the claim.
     pair.green.begin(release.next_slot)

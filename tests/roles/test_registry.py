@@ -46,7 +46,7 @@ def impatient() -> Iterator[None]:
         patched.setattr(registry_module, "time", clock)
         patched.setattr(messenger, "_REPORT_INTERVAL_S", 0.02)
         patched.setattr(messenger, "SILENT_AFTER_S", SILENT_AFTER_S)
-        patched.setattr(messenger, "_FORGET_AFTER_S", FORGET_AFTER_S)
+        patched.setattr(messenger, "_EVICT_AFTER_S", FORGET_AFTER_S)
         patched.setattr(registry_module, "SILENT_AFTER_S", SILENT_AFTER_S)
         patched.setattr(registry_module, "_PUSH_INTERVAL_S", 0.04)
         patched.setattr(registry_module, "_ASK_INTERVAL_S", 0.2)
@@ -65,7 +65,7 @@ class Ray:
     async def registries(self) -> dict[int, tuple[Address, int]]:
         if self.registry is None:
             return {}
-        report = self.registry.messenger.own_report()
+        report = self.registry.messenger.local_report()
         return {0: (report.address, report.member.incarnation)}
 
 

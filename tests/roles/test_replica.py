@@ -103,12 +103,12 @@ async def test_a_full_old_connection_does_not_block_the_new_one() -> None:
     peers.opened(old)
     old.has_room = False
     replies.send([(CLIENT, answer(1))])
-    assert CLIENT in core.outbox.crowded
+    assert CLIENT in core.outbox.congested
     peers.opened(new)
     peers.closed(old)
     replies.send([(CLIENT, answer(2))])
     assert new.sent[1:] == [answer(2)]
-    assert not core.outbox.crowded
+    assert not core.outbox.congested
 
 
 @pytest.mark.parametrize("began", ["candidacy", "phase 1", "leadership"])
@@ -132,11 +132,11 @@ async def test_a_displaced_replica_does_not_lead_by_an_earlier_election(began: s
     for step in steps:
         step()
     assert consensus.is_leader is (began == "leadership")
-    role._displace(role._core, Member(Role.REPLICA, 0, 777))
+    role._update_displaced(role._core, Member(Role.REPLICA, 0, 777))
     answer_pings()
     promise()
     role.tick(time.monotonic() + 1000.0)
     assert not consensus.is_leader
-    role._displace(role._core, role.messenger.me)
+    role._update_displaced(role._core, role.messenger.me)
     consensus.tick(consensus.election.deadline_s)
     assert consensus.election.candidacy is Candidacy.CANDIDATE

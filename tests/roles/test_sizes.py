@@ -43,7 +43,7 @@ def test_a_snapshot_lists_its_largest_objects_and_families() -> None:
 
 
 @pytest.mark.parametrize(
-    ("megabytes", "is_at_rest", "wanted_slot"),
+    ("megabytes", "is_quiescent", "wanted_slot"),
     [
         ((30, 130, 32), False, 3),
         ((30, 130), False, 0),
@@ -58,7 +58,7 @@ def test_a_large_change_of_memory_makes_a_snapshot_due(
 ) -> None:
     schedule = SnapshotSchedule(Config())
     for slot, each in enumerate(megabytes, 1):
-        schedule.record_memory(each * MB, slot, is_at_rest=is_at_rest)
+        schedule.record_memory(each * MB, slot, is_quiescent=is_at_rest)
     assert schedule.wanted_slot == wanted_slot
 
 

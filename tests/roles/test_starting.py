@@ -52,7 +52,7 @@ async def test_seed_is_refused_once_the_replica_has_begun(tmp_path: Path) -> Non
     it = boot(Role.REPLICA, storage=str(tmp_path))
     replica = ReplicaRole(it, HERE, Begun())
     await replica.start()
-    await until_async(lambda: replica.messenger.own_report().view is not None)
+    await until_async(lambda: replica.messenger.local_report().view is not None)
     executor = StateMachine(it.ensemble)
     executor.state.next_slot = 500
     with pytest.raises(ConfigurationError, match=r"has already started.*concoord\.recover"):
@@ -72,6 +72,6 @@ async def test_a_seed_becomes_a_snapshot_once_the_replica_begins(tmp_path: Path)
     await given.stop()
     begins = ReplicaRole(it, HERE, Begun())
     await begins.start()
-    await until_async(lambda: begins.messenger.own_report().applied_slot == 500)
+    await until_async(lambda: begins.messenger.local_report().applied_slot == 500)
     await begins.stop()
     assert f"snapshot-{500:020}" in [path.name for path in it.data_directory().iterdir()]

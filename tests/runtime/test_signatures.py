@@ -12,7 +12,7 @@ from concoord_ray.objects import Condition, Event, Lock, Map, Queue, RateLimiter
 from concoord_ray.protocol.commands import About, ObjectInfo
 from concoord_ray.runtime.methods import blocking, method_flags
 from concoord_ray.runtime.signatures import wait_parameters
-from concoord_ray.runtime.wait_limits import longest_wait_s
+from concoord_ray.runtime.wait_limits import max_wait_s
 
 
 class Gate:
@@ -53,7 +53,7 @@ class Gate:
 def test_the_longest_wait(cls: type, method: str, args: Any, kwargs: Any, expected: float | None) -> None:
     flags = method_flags(cls)
     info = ObjectInfo(1, None, cls.__name__, flags, about=About(waits=wait_parameters(cls, flags)))
-    assert longest_wait_s(info, method, args, kwargs) == expected
+    assert max_wait_s(info, method, args, kwargs) == expected
 
 
 def test_the_shipped_methods_have_no_limit_by_default_unless_they_never_wait() -> None:

@@ -35,7 +35,7 @@ def _sees_no_successor(self: ChainWriter) -> None:
 @mutant(Chain, "append", Kind.ARCHIVE, "WritersKnowTheChain", seeds=60, first_seed=90)
 def _trusts_its_put(original: Any, self: Chain, manifest: Manifest, *more: Any) -> Any:
     """A put under a deleted number counts."""
-    with patch.object(Chain, "_is_whole", lambda *_: True):
+    with patch.object(Chain, "_is_intact", lambda *_: True):
         return original(self, manifest, *more)
 
 
@@ -43,7 +43,7 @@ def _trusts_its_put(original: Any, self: Chain, manifest: Manifest, *more: Any) 
 def _takes_a_taken_number_for_its_own(original: Any, self: Chain, manifest: Manifest, *more: Any) -> ChainEnd:
     """A number that is taken counts as written."""
     original(self, manifest, *more)
-    return ChainEnd(manifest, is_whole=True)
+    return ChainEnd(manifest, is_intact=True)
 
 
 @mutant(NextSnapshot, "begin_upload", Kind.ARCHIVE, "ArchiveIsRestorable", seeds=20)
@@ -64,7 +64,7 @@ def _prunes_by_age_alone(self: Chain, last: Manifest, retention_s: float) -> Non
         self.bucket.delete([key_of(number) for number in range(1, kept.number)])
 
 
-@mutant(upload_policy, "_has_all", Kind.ARCHIVE, "ReleaseHasEverything", seeds=30)
+@mutant(upload_policy, "_has_final_state", Kind.ARCHIVE, "ReleaseHasEverything", seeds=30)
 def _releases_at_once(replica: Replica, manifest: Manifest) -> bool:
     """A release does not wait for the last view."""
     return replica.is_ending and manifest.snapshot is not None
@@ -82,7 +82,7 @@ def _stops_alone(self: ReplicaCore, now_s: float) -> None:
     """A fenced leader only steps down."""
     self.replica.election.is_barred = True
     self.replica.abdicate(now_s)
-    self._notice_leadership(now_s)
+    self._check_leadership(now_s)
 
 
 @mutant(ArchiveReport, "is_over", Kind.ARCHIVE, "FencedRunsSaveEverything", seeds=40)

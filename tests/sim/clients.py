@@ -15,7 +15,7 @@ from collections.abc import Callable
 from concoord_ray.client.call_lifecycle import CallTracker
 from concoord_ray.client.calls import Encoded, EncodedError, portable
 from concoord_ray.client.pending_call import AWAITS_LOSS, PendingCall
-from concoord_ray.client.request_retries import Ending, Failed
+from concoord_ray.client.request_retries import CallOutcome, Failed
 from concoord_ray.config import Config
 from concoord_ray.errors import OutcomeUnknown
 from concoord_ray.protocol.client_messages import Reply
@@ -48,19 +48,19 @@ class WatchedTracker(CallTracker):
         #: Each of these is called once, when the next read has ended.
         self.after_next_read: list[Callable[[], None]] = []
 
-    def ended(self, ending: Ending) -> None:
-        call = self._sent.get((ending.session, ending.seq))
+    def ended(self, outcome: CallOutcome) -> None:
+        call = self._sent.get((outcome.session, outcome.seq))
         if call is not None:
-            check_received(call, ending)
-        super().ended(ending)
-        while ending.seq < 0 and self.after_next_read:
+            check_received(call, outcome)
+        super().ended(outcome)
+        while outcome.seq < 0 and self.after_next_read:
             self.after_next_read.pop()()
 
     def broken(self, error: BaseException) -> None:
         Process.current.failed(error)
 
 
-def check_received(call: PendingCall, ending: Ending) -> None:
+def check_received(call: PendingCall, ending: CallOutcome) -> None:
     """Check a client's reply against the replicas'. News of a lost grant may come from the client itself."""
     if (
         isinstance(ending, Reply)
@@ -72,9 +72,9 @@ def check_received(call: PendingCall, ending: Ending) -> None:
         Process.current.watch.once.received((ending.session, ending.seq), ending.payload)
 
 
-def _call_then(command: Command, then: Callable[[Ending], None]) -> PendingCall:
+def _call_then(command: Command, then: Callable[[CallOutcome], None]) -> PendingCall:
     call = PendingCall(command)
-    call.on_end = lambda _: None if call.ending is None else then(call.ending)
+    call.on_end = lambda _: None if call.outcome is None else then(call.outcome)
     return call
 
 
@@ -123,7 +123,7 @@ class ClientProcess:
             self.process.call_soon(call.remote.cancel)
         self._hand_over(lambda tracker: tracker.cancel(call))
 
-    def ask(self, command: Command, then: Callable[[Ending], None]) -> None:
+    def ask(self, command: Command, then: Callable[[CallOutcome], None]) -> None:
         """Send another command, and call ``then`` with its outcome."""
         self._hand_over(lambda tracker: tracker.begin(_call_then(command, then)))
 
@@ -136,7 +136,7 @@ class ClientProcess:
             else:
                 tracker.begin(_call_then(CloseSession(), ended))
 
-        def ended(ending: Ending) -> None:
+        def ended(ending: CallOutcome) -> None:
             if isinstance(ending, Failed):
                 self._hand_over(close)
             else:
@@ -153,7 +153,7 @@ class ClientProcess:
 
         def run(tracker: CallTracker) -> None:
             step(tracker)
-            tracker.perform()
+            tracker.flush()
 
         def take() -> None:
             if self.tracker is not None:
@@ -174,10 +174,10 @@ class ClientProcess:
             tracker.gateway.resolved.append(key)
         if isinstance(seen, Failed):  # The gateway has given up on this process.
             tracker.cancel(call)
-            call.ending = seen
+            call.outcome = seen
         else:
-            assert call.ending is not None
-            assert seen == portable(call.ending), "a ref has resolved to something other than its call's result"
+            assert call.outcome is not None
+            assert seen == portable(call.outcome), "a ref has resolved to something other than its call's result"
         call.wake()
 
 

@@ -26,5 +26,5 @@ def _forgets_sending(*_: Any) -> bool:
 @mutant(CallTimeouts, "time_out", Kind.ERRORS, "NoFailureWithoutFaults", seeds=1, first_seed=11)  # It has no faults.
 def _gives_up_at_once(timeouts: CallTimeouts, call: PendingCall) -> None:
     """A call that times out has an unknown outcome, although the log could have decided it."""
-    if call.ending is None:
-        timeouts._give_up(call)
+    if call.outcome is None:
+        timeouts._abandon(call)

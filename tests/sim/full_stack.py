@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 import msgspec
 
 from concoord_ray.client.calls import is_refused_as, unpack
-from concoord_ray.client.request_retries import Ending, Failed
+from concoord_ray.client.request_retries import CallOutcome, Failed
 from concoord_ray.errors import SessionExpired, StorageError
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role
@@ -260,7 +260,7 @@ class FullStack(Cluster[Life]):
         """Request a size, as ``resizing`` does, again until the log has it."""
         self.size, self.resized_slot = size, sys.maxsize
 
-        def told(ending: Ending) -> None:
+        def told(ending: CallOutcome) -> None:
             if isinstance(ending, Failed) or is_refused_as(ending, SessionExpired):
                 self._operator.ask(command, told)
             elif self.size == size:

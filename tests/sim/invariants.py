@@ -44,7 +44,7 @@ from concoord_ray.protocol.batches import Batch, SlotDigests
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Outcome, decode_refusal
 from concoord_ray.protocol.saved_state import SavedState
-from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord, may_follow_from_difference
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord, may_follow_from_divergence
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.pickling.values.exceptions import error_summary
 from concoord_ray.storage.disk.decided_log_files import read_saved
@@ -546,7 +546,7 @@ class ReportsFollowTheRules:
             self.slots.setdefault(name, slot)
         for fault in batch.fault_records:
             name = state.objects.class_name(fault.objects[0]) if fault.objects else ""
-            is_for_difference = fault.kind is FaultKind.REPLY or may_follow_from_difference(fault)
+            is_for_difference = fault.kind is FaultKind.REPLY or may_follow_from_divergence(fault)
             if is_for_difference and self.slots.get(name, slot) < slot:
                 raise Broken(self, f"an object that was reported is quarantined for a difference: {fault}")
 
@@ -780,7 +780,7 @@ def _counted(semaphore: Any) -> str:
 
 def _work_queue(queue: Any) -> str:
     first = queue._putters.first()
-    if (queue._ready and len(queue._receivers)) or (first is not None and queue._has_room(len(first.note[0]))):
+    if (queue._ready and len(queue._receivers)) or (first is not None and queue._has_capacity(len(first.note[0]))):
         return "a call waits, though there is an item or room"
     in_flight = list(queue._in_flight.values())
     ready = [item_id for line in queue._ready._lines.values() for item_id in line]

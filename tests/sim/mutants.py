@@ -109,7 +109,7 @@ def _takes_first(scout: Any, accepted: Any) -> None:
     """Phase 1 adopts the first value it gets, whatever its ballot."""
     # Ignore ballots, as ConCoord's ``pmax`` did.
     for pvalue in accepted:
-        scout.shown.setdefault(pvalue.slot, pvalue)
+        scout.reported.setdefault(pvalue.slot, pvalue)
 
 
 @mutant(View, "quorum", Kind.PROTOCOL, "ChosenByMajority", seeds=5)
@@ -154,8 +154,8 @@ def _first_page_only(original: Any, self: Leader, source: Any, message: P1b, *mo
 @mutant(Leader, "_adopt", Kind.PROTOCOL, "ChosenByMajority", seeds=20)
 def _fills_with_noops(original: Any, self: Any, scout: Any, *more: Any) -> None:
     """A new leader replaces accepted values by no-ops."""
-    for slot, pvalue in scout.shown.items():
-        scout.shown[slot] = msgspec.structs.replace(pvalue, value=self._noop)
+    for slot, pvalue in scout.reported.items():
+        scout.reported[slot] = msgspec.structs.replace(pvalue, value=self._noop)
     original(self, scout, *more)
 
 
@@ -362,7 +362,7 @@ def _counts_at_once(original: Any, self: SnapshotSchedule, slot: int, learner: L
 @mutant(SnapshotSchedule, "is_due", Kind.PROTOCOL, "Liveness", seeds=100)
 def _only_when_grown(original: Any, self: SnapshotSchedule, replica: Replica) -> bool:
     """No snapshot is written when an epoch begins."""
-    return self._log_bytes >= max(self._last_bytes, self._least_bytes) and bool(original(self, replica))
+    return self._log_bytes >= max(self._last_bytes, self._min_growth_bytes) and bool(original(self, replica))
 
 
 @mutant(snapshot_schedule, "_PARTS_OF_FULL_LOG", Kind.FULL, "Liveness", seeds=100)

@@ -17,16 +17,16 @@ def _takes_any_term(original: Any, calls: Any, session: Any, name: str, term: in
     return original(calls, session, name, calls._state.dispatchers.last_term)
 
 
-@mutant(OutboxCall, "note_offer", Kind.OUTBOX, "CallsLeaveOnce", seeds=10)
+@mutant(OutboxCall, "mark_offered", Kind.OUTBOX, "CallsLeaveOnce", seeds=10)
 def _forgets_offer(call: Any) -> None:
     """An outgoing call counts as lost only if its dispatcher had confirmed it."""
 
 
-@mutant(ActorLife, "note_repeat", Kind.OUTBOX, "CallsLeaveOnce", seeds=20)
+@mutant(ActorLife, "on_resubmit", Kind.OUTBOX, "CallsLeaveOnce", seeds=20)
 def _keeps_old_handle(life: Any) -> None:
     """The state keeps the handle that an actor had before its dispatcher was lost."""
 
 
-@mutant(OutgoingCalls, "_answer_await_orders", Kind.OUTBOX, "Liveness", seeds=10)
+@mutant(OutgoingCalls, "_complete_long_poll", Kind.OUTBOX, "Liveness", seeds=10)
 def _never_wakes(calls: Any, job: Any) -> None:
     """A dispatcher is not told of a timer's outgoing call."""

@@ -1,4 +1,4 @@
-"""Clients of objects that call Ray. The same clients take turns as the dispatcher, with the real ``Ledger``.
+"""Clients of objects that call Ray. The same clients take turns as the dispatcher, with the real ``ExchangeBuffer``.
 
 So dispatchers die, pause, lose answers and sessions, and go on after they were replaced. One object's calls differ
 between replicas. Some of the other's go to actors, which it creates and kills. Both are quarantined now and then.
@@ -15,7 +15,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from concoord_ray.on_ray.dispatcher.ledger import Ledger
+from concoord_ray.on_ray.dispatcher.exchange_buffer import ExchangeBuffer
 from concoord_ray.protocol.commands import About, Attach, AwaitOrders, Command, Resume
 from concoord_ray.protocol.outgoing import CallSpec, Order, RefResult, ResultKind
 from concoord_ray.runtime.methods import readonly
@@ -75,7 +75,7 @@ class Gambler(Sender):
     """Makes other calls on each replica, so nothing is promised of them. It must not disturb those of the sender."""
 
 
-class _LedgerWithActors(Ledger):
+class _LedgerWithActors(ExchangeBuffer):
     """Also has the living actors of its term: the argument of each, by the id of its first result."""
 
     @functools.cached_property
@@ -128,7 +128,7 @@ class OutboxScripts(Scripts):
         if not isinstance(answer, bytes) or self._rng.random() < 0.1:  # A dispatcher that has paused drops the answer.
             return
         executions = self._record.executions
-        for order in ledger.take_answer(answer).orders:
+        for order in ledger.apply_reply(answer).orders:
             if order.submission is None or order.submission.creates_actor:
                 self._create_or_kill(order, ledger)
                 continue

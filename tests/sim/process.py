@@ -34,7 +34,7 @@ from concoord_ray.protocol.net import connection, sockets
 from concoord_ray.protocol.net.sockets import is_here
 from concoord_ray.roles.persistence import archiver, log_writer, snapshot_requests
 from concoord_ray.roles.process.stream_writer import write_output
-from concoord_ray.roles.replication import repair_pauses, trial_snapshots
+from concoord_ray.roles.replication import dry_run_snapshots, repair_backoff
 from concoord_ray.roles.supervision import rollback_point
 from concoord_ray.storage.archive import upload_policy
 from concoord_ray.storage.disk import acceptor_storage, vote_log
@@ -485,11 +485,11 @@ _TIMES = (
     (gateway, "_RETIRE_AFTER_S", 1e9),  # No simulated client could start another.
     (gateway, "_FIRST_CLIENT_WITHIN_S", 1e9),
     (snapshot_requests, "SNAPSHOT_RETRY_S", 0.3),
-    (trial_snapshots, "SNAPSHOT_RETRY_S", 0.3),
-    (repair_pauses, "_FIRST_PAUSE_S", 0.1),
-    (repair_pauses, "SHARE", 0.5),
+    (dry_run_snapshots, "SNAPSHOT_RETRY_S", 0.3),
+    (repair_backoff, "_FIRST_PAUSE_S", 0.1),
+    (repair_backoff, "MAX_TIME_SHARE", 0.5),
     (log_writer, "WRITE_INTERVAL_S", 0.3),
-    (trial_snapshots, "_TRIAL_INTERVAL_S", 0.1),
+    (dry_run_snapshots, "_MIN_INTERVAL_S", 0.1),
     (acceptor_storage, "_GROWTH_BYTES", 2000),
     (vote_log, "_COPIED_BYTES", 500),
     (vote_log, "_ZEROS_BYTES", 500),

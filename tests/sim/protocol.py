@@ -15,7 +15,7 @@ from concoord_ray.paxos.messages import Member, Outputs, P1a, P2a, Ping, Replica
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.batches import NOOP
 from concoord_ray.protocol.net.frames import Payload
-from concoord_ray.roles.messaging.messenger import AWAY_TICKS
+from concoord_ray.roles.messaging.messenger import PAUSED_TICKS
 from concoord_ray.roles.messaging.peer_sender import PeerSender
 from concoord_ray.roles.messaging.replica_timers import TICK_INTERVAL_S
 from concoord_ray.roles.messaging.wire import decode
@@ -42,7 +42,7 @@ class SimulatedPeers:
         self._network = network
         self._find = find
 
-    def has_room(self, to: Member, /) -> bool:
+    def has_capacity(self, to: Member, /) -> bool:
         return self._network.waiting_bytes(self._me, to) <= _WINDOW_BYTES
 
     def send_position(self, to: Member, /) -> Position | None:
@@ -193,7 +193,7 @@ class SimulatedReplica:
 
     def _tick(self) -> None:
         now_s = self.host.clock.now()
-        if now_s - self._ticked_at_s > AWAY_TICKS * TICK_INTERVAL_S:
+        if now_s - self._ticked_at_s > PAUSED_TICKS * TICK_INTERVAL_S:
             # After a pause, first read the messages that arrived meanwhile.
             self._ticked_at_s = now_s
             self.host.after(TICK_INTERVAL_S / 4, self._tick)

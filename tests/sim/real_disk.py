@@ -36,7 +36,7 @@ from concoord_ray.paxos.messages import (
     Truncated,
     View,
 )
-from concoord_ray.storage.disk.acceptor_storage import DurableStorage, set_aside
+from concoord_ray.storage.disk.acceptor_storage import DurableStorage, stash_directory
 from concoord_ray.storage.disk.watermark import WATERMARK_FILE as WATERMARK
 from concoord_ray.storage.disk.watermark import Watermark, read_watermark
 from tests.sim.disk import StoreProfile
@@ -415,7 +415,7 @@ class RealDisk:
         try:
             return self._opened(fresh), ""
         except StorageCorrupt as error:
-            set_aside(self._directory)
+            stash_directory(self._directory)
             return self._opened(fresh), str(error).replace(str(self._directory), "")
 
     def _opened(self, fresh: Member) -> DurableStorage:

@@ -89,7 +89,7 @@ def _says_so_first(original: Any, self: DurableStorage, records: Sequence[Record
     original(self, records)
 
 
-@mutant(acceptor_storage, "_served_mark", Kind.STORAGE, "UndamagedDiskIsAccepted", seeds=100)
+@mutant(acceptor_storage, "_read_active_watermark", Kind.STORAGE, "UndamagedDiskIsAccepted", seeds=100)
 def _serves_an_unfinished_creation(directory: Path) -> Any:
     """An unfinished creation counts as data."""
     return read_watermark(directory)

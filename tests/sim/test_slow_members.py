@@ -14,7 +14,7 @@ import pytest
 
 from concoord_ray.client.call_lifecycle import CallTracker
 from concoord_ray.client.calls import unpack
-from concoord_ray.client.request_retries import Ending
+from concoord_ray.client.request_retries import CallOutcome
 from concoord_ray.config import Config
 from concoord_ray.paxos import majority_times
 from concoord_ray.paxos.membership import Size
@@ -82,10 +82,10 @@ class Loaded(FullStack):
     def load(self, callers: int, think_s: float = 0.0) -> None:
         """Start callers, each of which makes one call after another."""
 
-        def created(ending: Ending) -> None:
+        def created(ending: CallOutcome) -> None:
             write = calling(unpack(ending).object_id, "write", 1)
 
-            def answered(ending: Ending) -> None:
+            def answered(ending: CallOutcome) -> None:
                 assert isinstance(ending, Reply), ending
                 self.answered += 1
                 self.scheduler.after(think_s, lambda: self._operator.ask(write, answered))
@@ -122,7 +122,7 @@ class Loaded(FullStack):
         return any(each.replica.view.has(life.me) and not each.replica.lagging for each in self.leaders)
 
     def slow_links(self) -> list[int]:
-        return [index for index, life in self.replicas.items() if life.role.messenger.own_report().slow_link]
+        return [index for index, life in self.replicas.items() if life.role.messenger.local_report().slow_link]
 
     @property
     def leader(self) -> int:
@@ -287,7 +287,7 @@ def test_skipping_ahead_and_making_way_at_every_chance_keep_all_invariants(
     for module, values in (
         (catching_up, {"_HEARTBEATS": 1, "_SKIP_ELECTIONS": 0.3}),
         (majority_times, {"_SAMPLES": 2, "_SAMPLE_S": 0.05, "NEAR_S": 0.0}),
-        (leadership_transfer, {"NEAR_S": 0.0, "_MUCH": 1, "_GRACE": 0.1}),
+        (leadership_transfer, {"NEAR_S": 0.0, "_SLOW_FACTOR": 1, "_GRACE": 0.1}),
     ):
         for name, value in values.items():
             monkeypatch.setattr(module, name, value)
@@ -305,7 +305,7 @@ def test_clients_that_reach_their_gateway_long_before_the_leader_keep_all_invari
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def connected(tracker: CallTracker, member: Member) -> None:
-        believed.append(member == tracker._gateways_news.leader)
+        believed.append(member == tracker._gateway_hint.leader)
         real(tracker, member)
 
     real, believed = CallTracker.connected, list[bool]()

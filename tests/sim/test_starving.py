@@ -51,7 +51,7 @@ class Starving(ProtocolOnly):
     def back_off(self) -> None:
         """Starve all members until every replica has a longer timeout."""
         self.starved = self.members()
-        patiences = [shell.replica.election.patience for shell in self.replicas.values()]
+        patiences = [shell.replica.election.backoff for shell in self.replicas.values()]
         assert self.world.run(300.0, lambda: all(each.timeout_s > CONFIG.election_timeout_s for each in patiences))
 
     def failover_s(self) -> float:
@@ -71,7 +71,7 @@ def test_elections_that_do_not_help_back_off(who: str, monkeypatch: pytest.Monke
         return cluster.watch.counts["elections"] - 1
 
     backing_off = elections()
-    monkeypatch.setattr(election, "_MOST_PATIENCE", 1)
+    monkeypatch.setattr(election, "_MAX_BACKOFF", 1)
     assert 2 * backing_off < elections()
 
 

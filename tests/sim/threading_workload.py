@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import Any
 
 from concoord_ray.objects import Barrier, BoundedSemaphore, Condition, Event, Lock, RLock, Semaphore
-from concoord_ray.objects.work_queue import _ENDING_TOGETHER_S
+from concoord_ray.objects.work_queue import _CORRELATED_FAILURE_S
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import Call, EndTask
 from concoord_ray.protocol.deliveries import Delivery
@@ -249,7 +249,7 @@ class GrantScripts(Scripts):
 
     def _final_state(self, name: str) -> Script:
         """Also work on the jobs that are left. One whose workers have died twice may still be delayed."""
-        yield Sleep(_ENDING_TOGETHER_S)
+        yield Sleep(_CORRELATED_FAILURE_S)
         yield self._call(name, "permits state", "inspect", of="permits", readonly=True)
         yield self._call(name, "jobs state", "inspect", of="jobs", readonly=True)
         yield self._call(name, "jobs", "receive_many", 1000, 0)

@@ -31,6 +31,6 @@ def _goes_on_waiting(*_: Any) -> None:
     """An object's acquire goes on after its await was cancelled."""
 
 
-@mutant(CallSender, "note_deletion", Kind.TRANSFERS, "NothingIsLeftHeld Liveness", seeds=10)
+@mutant(CallSender, "on_deletion", Kind.TRANSFERS, "NothingIsLeftHeld Liveness", seeds=10)
 def _overlooks_deletion(*_: Any) -> None:
     """A deleted object keeps its permit."""

@@ -277,7 +277,7 @@ class Thread:
 
     def _time_out(self, ask: Ask, call: SimulatedCall) -> None:
         """Withdraw the call, and cancel it if that takes too long."""
-        if call.ending is None:
+        if call.outcome is None:
             self._client.time_out(call)
             patience_s = self._client.config.cancel_timeout_s + _OWN_LOOP_S
             self._client.host.after(patience_s, lambda: self._cancel(ask, call))
@@ -285,7 +285,7 @@ class Thread:
     def _cancel(self, ask: Ask, call: SimulatedCall) -> None:
         """Cancel the call, and go on without its result."""
         has_ref = call.remote is not None and call.remote.done()  # Nothing cancels a ref that is resolved.
-        if call.is_taken or call.is_abandoned or has_ref:
+        if call.is_received or call.is_abandoned or has_ref:
             return
         call.is_abandoned = True
         if ask.op == "acquire":

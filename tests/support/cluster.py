@@ -10,14 +10,14 @@ import random
 from typing import Any
 
 from concoord_ray.client.leader_tracking import Absence
-from concoord_ray.client.request_retries import Ending, Failed, RequestSender
+from concoord_ray.client.request_retries import CallOutcome, Failed, RequestSender
 from concoord_ray.client.session import ClientSession
 from concoord_ray.config import Config
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, P1a, P2a, Ping, Role, View
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.applied import TurnTaken
+from concoord_ray.protocol.applied import SliceExecuted
 from concoord_ray.protocol.batches import NOOP
 from concoord_ray.protocol.client_messages import KeepAlive, Kept, Read, Reply, Request
 from concoord_ray.protocol.commands import Command, Entry
@@ -66,13 +66,13 @@ class Node:
             self.executor.apply(slot, value)
             if turn := decode_outline(value).turn:
                 n_answers = len(so_far.replies) - n_earlier_replies
-                so_far.events.append(TurnTaken(len(turn), len(turn) * self.timer_ns, n_answers))
+                so_far.events.append(SliceExecuted(len(turn), len(turn) * self.timer_ns, n_answers))
         self._undone = []
         applied = self.executor.take_applied()
-        core.anti_entropy.note_differences(applied.differences, rollback_slot=0)
+        core.anti_entropy.record_divergences(applied.differences, rollback_slot=0)
         core.executed(applied, now_s)
-        is_due = self._schedule.is_due(replica) and not core.state.contradicts_log and not core.state.trials.failure
-        if core.state.wants_snapshot or core.state.wants_trial or is_due:
+        is_due = self._schedule.is_due(replica) and not core.state.contradicts_log and not core.state.dry_runs.failure
+        if core.state.wants_snapshot or core.state.wants_dry_run or is_due:
             self._take_snapshot(now_s)
         for reading in reads:
             core.answer(self.executor.read(reading.entry, reading.since_slot) or reading)
@@ -84,7 +84,7 @@ class Node:
             # Nothing is quarantined here: fault records need a supervisor.
             state.snapshot_failed(str(faults[0]), (), now_s)
         else:
-            state.offer_snapshot(Snapshot(executor.next_slot, snapshot), now_s)
+            state.publish_snapshot(Snapshot(executor.next_slot, snapshot), now_s)
             self._schedule.record_durable(executor.next_slot, len(snapshot))  # As if it were on a disk at once.
             self.core.replica.progress.durable_slot = executor.next_slot
 
@@ -103,7 +103,7 @@ class Client:
         self.session = ClientSession(
             self.requests, cluster.config, nonce=self.me.incarnation, description="a test", now_s=cluster.now_s
         )
-        self.ended: dict[int, Ending] = {}
+        self.ended: dict[int, CallOutcome] = {}
 
     def submit(self, command: Command, *, readonly: bool = False) -> int:
         entry = self.session.entry(command, readonly=readonly)
@@ -133,7 +133,7 @@ class Client:
         return self.result(seq)
 
     def take_endings(self) -> None:
-        endings, self.requests.endings = self.requests.endings, []
+        endings, self.requests.outcomes = self.requests.outcomes, []
         for ending in endings:
             if self.session.is_opened_by(ending):
                 assert isinstance(ending, Reply), ending
@@ -216,7 +216,7 @@ class Cluster:
             self.now_s += TICK_S
             for node in self.nodes.values():
                 node.core.tick(self.now_s)
-                node.core.batcher.propose_upkeep(self.now_s, round((self.now_s + node.wall_ahead_s) * 1e9))
+                node.core.batcher.propose_maintenance(self.now_s, round((self.now_s + node.wall_ahead_s) * 1e9))
             for client in self.clients:
                 client.requests.tick(self.now_s)
                 client.session.tick(self.now_s)
@@ -246,7 +246,7 @@ class Cluster:
                 for client in self.clients:
                     if client.me == to and self._reach(node.me, to):
                         if isinstance(message, Kept):
-                            client.session.kept(message)
+                            client.session.on_renewed(message)
                         client.requests.receive(node.me.index, message, self.now_s)
                         moved = True
         for member, acceptor in self.acceptors.items():

@@ -23,7 +23,7 @@ from concoord_ray.on_ray.cluster.member_requests import Described
 from concoord_ray.on_ray.cluster.named_actors import Key
 from concoord_ray.on_ray.cluster.placement import placement_groups, ray_nodes
 from concoord_ray.on_ray.cluster.placement.placement import Node
-from concoord_ray.on_ray.cluster.records import gcs, gcs_notes, gcs_register
+from concoord_ray.on_ray.cluster.records import gcs, gcs_entries, gcs_register
 from concoord_ray.on_ray.cluster.records.layout import Layout
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.handover import desired_state
@@ -140,13 +140,13 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     """A cluster without actors."""
     fake = Cluster()
     monkeypatch.setattr(gcs, "records", lambda: fake.store)
-    monkeypatch.setattr(gcs_notes, "records", lambda: fake.store)
+    monkeypatch.setattr(gcs_entries, "records", lambda: fake.store)
     monkeypatch.setattr(gcs_register, "records", lambda: fake.store)
     monkeypatch.setattr(dispatchers, "records", lambda: fake.store)
     monkeypatch.setattr(ensemble_connection, "last_saved_in", {})
     monkeypatch.setattr(ensemble, "last_saved_in", ensemble_connection.last_saved_in)
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
-    monkeypatch.setattr(apply_layout, "realize", fake.realize)
+    monkeypatch.setattr(apply_layout, "apply", fake.realize)
     monkeypatch.setattr(ray_nodes, "find_nodes", lambda *_: {"n": Node("n")})
     monkeypatch.setattr(ray_nodes, "look_for_autoscaler", lambda: True)
     monkeypatch.setattr(apply_layout, "find_unplaced", lambda *_: set())
@@ -158,13 +158,13 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     )
     monkeypatch.setattr(members, "_announce_shutdown", fake.take_leave)
     monkeypatch.setattr(starting, "retry_missing_code", lambda _: None)
-    monkeypatch.setattr(starting, "report_former_clusters", lambda _: None)
+    monkeypatch.setattr(starting, "report_previous_clusters", lambda _: None)
     monkeypatch.setattr(starting, "adopt_calls", lambda _: None)
     monkeypatch.setattr(recovery, "adopt_calls", lambda _: None)
     monkeypatch.setattr(member_requests, "describe", fake.describe)
     monkeypatch.setattr(member_requests, "find_leader", lambda *_: {})
     monkeypatch.setattr(member_requests, "snapshot_of", fake.snapshot_of)
-    monkeypatch.setattr(member_requests, "seed", fake.seed)
+    monkeypatch.setattr(member_requests, "bootstrap", fake.seed)
     monkeypatch.setattr(member_requests, "announce_view", lambda *_: None)
     monkeypatch.setattr(named_actors, "kill", fake.running.discard)
     monkeypatch.setattr(member_requests, "delete_temp_data", lambda _: None)
@@ -173,7 +173,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(named_actors, "gateways_of", lambda _: [])
     monkeypatch.setattr(placement_groups, "group_names", lambda _: [])
     monkeypatch.setattr(recovery_state, "find_in_temp_dirs", lambda _, known: known)
-    monkeypatch.setattr(recovery, "_PATIENCE_ELECTIONS", 0)
+    monkeypatch.setattr(recovery, "_GRACE_ELECTIONS", 0)
     client = SimpleNamespace(wait_until_open=lambda _: None, call=lambda *_, **__: [])
     monkeypatch.setattr(desired_state, "detach", lambda _: None)
     for module in (ensemble, recovery):

@@ -161,7 +161,7 @@ class Members:
         """Return the directory of all members."""
 
         async def reports() -> Directory:
-            return Directory(tuple(role.messenger.own_report() for role in self.roles.values()))
+            return Directory(tuple(role.messenger.local_report() for role in self.roles.values()))
 
         return self._run(reports())
 
@@ -203,7 +203,7 @@ class Members:
     async def registries(self) -> dict[int, tuple[Address, int]]:
         return Directory(
             tuple(
-                role.messenger.own_report()
+                role.messenger.local_report()
                 for (kind, _), role in self.roles.items()
                 if kind is Role.REGISTRY and role.messenger._address is not None
             )

@@ -319,7 +319,7 @@ def test_a_handle_of_a_real_ensemble_does_not_reach_it(monkeypatch: pytest.Monke
 
 
 def test_a_call_that_nobody_could_end_raises_instead_of_hanging(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(in_process, "_LOOK_AGAIN_S", 0.01)
+    monkeypatch.setattr(in_process, "_DEADLOCK_CHECK_S", 0.01)
     monkeypatch.setattr(threading, "enumerate", lambda: [threading.current_thread()])  # Other tests may leave threads.
     jobs = concoord.Queue[str].remote()
     with pytest.raises(concoord.ConfigurationError, match=r"get would wait for ever.*timeout"):
@@ -331,7 +331,7 @@ def test_a_call_that_nobody_could_end_raises_instead_of_hanging(monkeypatch: pyt
 
 
 def test_a_call_waits_while_another_thread_may_end_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(in_process, "_LOOK_AGAIN_S", 0.001)
+    monkeypatch.setattr(in_process, "_DEADLOCK_CHECK_S", 0.001)
     ready = concoord.Event.remote()
     threading.Timer(0.05, ready.set).start()
     assert ready.wait()

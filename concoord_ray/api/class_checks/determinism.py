@@ -26,7 +26,7 @@ from concoord_ray.api.class_checks.determinism_rules import LOCAL_TIME, RAYS_MET
 from concoord_ray.api.class_checks.determinism_scan import findings
 from concoord_ray.errors import ConfigurationError, NotDeterministic
 from concoord_ray.errors.advice import ADVICE_ON_HELPERS
-from concoord_ray.runtime.class_members import is_shipped
+from concoord_ray.runtime.class_members import is_builtin
 
 #: The modes of the check: "refuse" raises for certain errors and warns of possible ones, "warn" warns of both, and
 #: "ignore" skips the check.
@@ -45,10 +45,10 @@ def check_determinism(cls: type, methods: Mapping[str, int], determinism: Determ
     if determinism not in ("refuse", "warn", "ignore"):
         raise ConfigurationError(f'determinism={determinism!r}: use "refuse", "warn" or "ignore".')
     # The built-in classes are checked by this package's tests, not in every process that imports them.
-    if determinism == "ignore" or is_shipped(cls):
+    if determinism == "ignore" or is_builtin(cls):
         return
     all_findings = findings(cls, methods)
-    certain = [finding for finding in all_findings if finding.rule.is_sure]
+    certain = [finding for finding in all_findings if finding.rule.is_certain]
     if certain and determinism == "refuse":
         message = "\n".join(map(str, certain))
         if all(finding.rule.can_run for finding in certain):

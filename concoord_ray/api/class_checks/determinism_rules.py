@@ -18,7 +18,7 @@ class Rule(NamedTuple):
     #: The names that break the rule, written as "module: name name; module.Class: name".
     names: str = ""
     #: Whether such code is certain to make replicas diverge. If False, the finding is only a warning.
-    is_sure: bool = True
+    is_certain: bool = True
     #: Whether such code runs at all on a replica, so that ``determinism="warn"`` can be suggested.
     can_run: bool = True
 
@@ -30,19 +30,21 @@ _CALLS_RAY = "calls Ray or the ensemble, and would do so on every replica"
 # fmt: off
 GLOBAL_SEED = Rule("seeds a global generator, which has a new seed in each call",
               "keep a seeded generator in an attribute, such as random.Random(seed)",
-              "random: seed; numpy.random: seed; torch: manual_seed", is_sure=False)
+              "random: seed; numpy.random: seed; torch: manual_seed", is_certain=False)
 SAME_CONSTANT = Rule("compares a string, a float or a tuple by identity, which a snapshot does not keep",
-                "compare with ==, ask math.isnan for a NaN, or use object() or an enum", is_sure=False)
+                "compare with ==, ask math.isnan for a NaN, or use object() or an enum", is_certain=False)
 PROCESS_SETTING = Rule("changes a setting of its process, which later calls and snapshots do not keep",
                  "use a with block in each method that needs it, as in 'with decimal.localcontext()'", """
     decimal: getcontext setcontext; csv: register_dialect; locale: setlocale; numpy: seterr; pandas: set_option;
-    torch: set_default_dtype set_default_device use_deterministic_algorithms""", is_sure=False)
+    torch: set_default_dtype set_default_device use_deterministic_algorithms""", is_certain=False)
 GRAD_MODE = Rule("changes a setting of its process, which all objects share, and snapshots do not keep",
-                 "write 'with torch.no_grad():' in each method that needs it", "torch: set_grad_enabled", is_sure=False)
+                 "write 'with torch.no_grad():' in each method that needs it", "torch: set_grad_enabled",
+                 is_certain=False)
 RAYS_METRICS = Rule("uses Ray's metrics, which are not exported from replicas",
                     "record them in the caller, or in an actor that reads the object", """
     ray.util.metrics: Counter Gauge Histogram; ray.serve.metrics: Counter Gauge Histogram;
-    ray.util.metrics.Counter: inc; ray.util.metrics.Gauge: set; ray.util.metrics.Histogram: observe""", is_sure=False)
+    ray.util.metrics.Counter: inc; ray.util.metrics.Gauge: set; ray.util.metrics.Histogram: observe""",
+    is_certain=False)
 #: The scan completes this rule's advice, which depends on the method and its class.
 BLOCKS_IN_RAY = Rule("blocks every call of the ensemble",
                      "'await ref', 'await asyncio.gather(*refs)' or 'await asyncio.wait(refs)'", "ray: get wait",
@@ -100,9 +102,9 @@ _RULES = (
         ray: put init shutdown nodes cluster_resources;
         concoord_ray: delete init inspect list_objects shutdown status"""),
     Rule("asks for an address, which differs between replicas", "number things by a counter of the object",
-         "builtins: id", is_sure=False),
+         "builtins: id", is_certain=False),
     Rule("reaches globals by their names, and replicas keep only those that the code itself names",
-         "keep the values in a dict", "builtins: globals", is_sure=False),
+         "keep the values in a dict", "builtins: globals", is_certain=False),
     PROCESS_SETTING,
     GRAD_MODE,
     GLOBAL_SEED,
@@ -111,14 +113,15 @@ _RULES = (
 NUMPYS_CLOCK = Rule("reads the clock of its replica", 'use numpy.datetime64(time.time_ns(), "ns")')
 REMOTE_CALL = Rule("uses .remote on a method of its own", "call it directly, as in self.method(...). If it is async, "
                    "await that, or give it to asyncio.create_task", can_run=False)
-SHARED_STATE = Rule("changes something outside of its object", "keep it in an attribute of the object", is_sure=False)
+SHARED_STATE = Rule("changes something outside of its object", "keep it in an attribute of the object",
+                    is_certain=False)
 WRITE_IN_READ = Rule("is @readonly, but changes its object, and only the leader would have that change",
                 "remove @readonly, or move the change to another method. For a cache, use functools.cached_property")
 SHARED_DICT = Rule("lets an object share its attributes with a dict, which are two copies in an argument or a result",
-              "define __getattr__ and __setattr__, or use types.SimpleNamespace", is_sure=False)
+              "define __getattr__ and __setattr__, or use types.SimpleNamespace", is_certain=False)
 LOCAL_TIME = Rule("uses the local time zone, which is UTC on replicas, but not in this process",
              "give the zone, here and in callers, as in datetime.now(timezone.utc) or "
-             'datetime.now(ZoneInfo("Europe/Paris")).date()', is_sure=False)
+             'datetime.now(ZoneInfo("Europe/Paris")).date()', is_certain=False)
 #: The functions that use the local time zone, by ``__qualname__``, each with the maximum argument count that does so.
 LOCAL_CLOCKS = {"datetime.now": 0, "datetime.today": 0, "date.today": 0, "datetime.fromtimestamp": 1,
                 "date.fromtimestamp": 1, "localtime": 1, "ctime": 1, "asctime": 0, "strftime": 1, "mktime": 1,
@@ -126,7 +129,7 @@ LOCAL_CLOCKS = {"datetime.now": 0, "datetime.today": 0, "date.today": 0, "dateti
 # fmt: on
 
 
-class Ban(NamedTuple):
+class DenylistEntry(NamedTuple):
     """A denylist entry: a function, class or other object that a rule names."""
 
     #: None if the object is exempt.
@@ -134,21 +137,21 @@ class Ban(NamedTuple):
     #: The object's name in messages, such as "os.getpid()".
     code_text: str
     #: The object itself, referenced here so that no other object can reuse its ``id``.
-    banned: Any
+    target: Any
 
 
-def find_bans() -> dict[int, Ban]:
+def resolve_denylist() -> dict[int, DenylistEntry]:
     """Resolve the names in ``_RULES`` to objects, keyed by ``id``. Only modules already imported are searched."""
-    bans: dict[int, Ban] = {}
+    denylist: dict[int, DenylistEntry] = {}
     for rule in _RULES:
         for group in rule.names.split(";"):
             path, _, names = group.strip().partition(": ")
-            for ban in _bans_in(path, names, rule):
-                bans.setdefault(id(ban.banned), ban)
-    return bans
+            for entry in _resolve_names(path, names, rule):
+                denylist.setdefault(id(entry.target), entry)
+    return denylist
 
 
-def _bans_in(path: str, names: str, rule: Rule) -> Iterator[Ban]:
+def _resolve_names(path: str, names: str, rule: Rule) -> Iterator[DenylistEntry]:
     """Resolve a rule's ``names`` in a module or class, such as "pathlib.Path". "*" is ``__all__``; "-x" exempts x."""
     module, _, class_name = path.rpartition(".")
     namespace = sys.modules.get(path) or getattr(sys.modules.get(module), "__dict__", {}).get(class_name)
@@ -157,16 +160,16 @@ def _bans_in(path: str, names: str, rule: Rule) -> Iterator[Ban]:
         is_exempt = listed.startswith("-")
         name = listed.removeprefix("-")
         if isinstance(namespace, type):
-            _, banned = find_definition(namespace.__mro__, name)
+            _, target = find_definition(namespace.__mro__, name)
         else:
-            banned = getattr(namespace, name, None)
-        if banned is os.environ:
-            yield Ban(rule, "os.environ", banned)
-        elif _is_bannable(banned):
-            yield Ban(None if is_exempt else rule, f"{path}.{name}()".removeprefix("builtins."), banned)
+            target = getattr(namespace, name, None)
+        if target is os.environ:
+            yield DenylistEntry(rule, "os.environ", target)
+        elif _is_listable(target):
+            yield DenylistEntry(None if is_exempt else rule, f"{path}.{name}()".removeprefix("builtins."), target)
 
 
-def _is_bannable(value: Any) -> bool:
+def _is_listable(value: Any) -> bool:
     """Return whether a value is a function, a method, or a class that is not an exception."""
     is_error = isinstance(value, type) and issubclass(value, BaseException)
     return (callable(value) or isinstance(value, classmethod)) and not is_error

@@ -37,7 +37,7 @@ from concoord_ray.api.class_checks.determinism_rules import (
     SHARED_STATE,
     WRITE_IN_READ,
     Rule,
-    find_bans,
+    resolve_denylist,
 )
 from concoord_ray.api.class_checks.library_classes import authors_module
 from concoord_ray.protocol.commands import MethodFlag, any_has
@@ -84,8 +84,8 @@ def findings(cls: type, methods: Mapping[str, int]) -> list[Finding]:
     time count. Local time counts only if this process is not on UTC.
     """
     # A class that chooses what to pickle may keep a cache outside of its state.
-    has_own_pickling = any(name in vars(base) for base in cls.__mro__[:-1] for name in _PICKLING_HOOKS)
-    reads = [] if has_own_pickling else [name for name, flags in methods.items() if flags & MethodFlag.READONLY]
+    has_custom_pickling = any(name in vars(base) for base in cls.__mro__[:-1] for name in _PICKLING_HOOKS)
+    reads = [] if has_custom_pickling else [name for name, flags in methods.items() if flags & MethodFlag.READONLY]
     scan = _scan(cls, methods)
     found = [finding for finding in scan.findings.values() if finding.rule is not LOCAL_TIME]
     found += (finding for name in reads for finding in _writes_of(cls, name))
@@ -165,7 +165,7 @@ class _ClassScan:
 
     def __init__(self, cls: type, methods: Mapping[str, int]) -> None:
         self._methods = methods
-        self.bans = find_bans()
+        self.denylist = resolve_denylist()
         #: By file, line and code. A line that several methods reach is reported for the first of them.
         self.findings: dict[tuple[str, int, str], Finding] = {}
         self.cls = cls
@@ -240,7 +240,7 @@ class _Instance(NamedTuple):
 _DECIMAL_CONTEXT = _Instance(object, object.__mro__)
 #: Stands for the checked class in ``type(self)``, ``self.__class__``, and its own name, which is not defined yet. Only
 #: its public class methods and static methods are followed.
-_OWN_CLASS = _Instance(type, ())
+_CHECKED_CLASS = _Instance(type, ())
 
 
 class _FunctionScan:
@@ -283,8 +283,8 @@ class _FunctionScan:
     def _value_of(self, step: _Instruction) -> Any:
         """Return the object that an instruction leaves on the stack, or None if unknown. Track local variables."""
         name = step.argument
-        if step.op in ("LOAD_GLOBAL", "LOAD_DEREF") and self._names_own_class(name):
-            return _OWN_CLASS
+        if step.op in ("LOAD_GLOBAL", "LOAD_DEREF") and self._names_checked_class(name):
+            return _CHECKED_CLASS
         if step.op in ("LOAD_GLOBAL", "LOAD_NAME"):
             return self._globals.get(name, getattr(builtins, name, None))
         if step.op.startswith(("LOAD_FAST", "LOAD_DEREF")):
@@ -306,13 +306,11 @@ class _FunctionScan:
             self._variables[name] = self._values[-1]
         return None
 
-    def _names_own_class(self, name: str) -> bool:
+    def _names_checked_class(self, name: str) -> bool:
         """Return whether ``name`` will be bound to the checked class. In a notebook it may still hold an old one."""
         cls = self._scan.cls
-        is_beside_class = self._globals.get("__name__") == cls.__module__
-        return (
-            name == cls.__name__ and is_beside_class and self._variables.get(name, self._globals.get(name)) is not cls
-        )
+        is_same_module = self._globals.get("__name__") == cls.__module__
+        return name == cls.__name__ and is_same_module and self._variables.get(name, self._globals.get(name)) is not cls
 
     def _is_self(self, value: Any) -> bool:
         return type(value) is _Instance and value.cls is self._scan.cls
@@ -322,8 +320,8 @@ class _FunctionScan:
         if isinstance(owner, ModuleType):
             return getattr(owner, name, None) if owner.__name__ in _LAZY else vars(owner).get(name)
         if name == "__class__" and self._is_self(owner):
-            return _OWN_CLASS
-        if owner is _OWN_CLASS and _is_public_class_method(self._scan.cls, name):
+            return _CHECKED_CLASS
+        if owner is _CHECKED_CLASS and _is_public_class_method(self._scan.cls, name):
             owner = self._scan.cls
         if owner is None:
             return None
@@ -341,17 +339,17 @@ class _FunctionScan:
     def _super(self) -> _Instance | None:
         """Return the value of ``super()``: ``self``, with only the classes after the one that defines this method."""
         instance = self._variables.get(self._code.co_varnames[0]) if self._code.co_argcount else None
-        own_class = self._variables.get("__class__")
-        if type(instance) is not _Instance or own_class not in instance.mro:
+        defining_class = self._variables.get("__class__")
+        if type(instance) is not _Instance or defining_class not in instance.mro:
             return None
-        return _Instance(instance.cls, instance.mro[instance.mro.index(own_class) + 1 :])
+        return _Instance(instance.cls, instance.mro[instance.mro.index(defining_class) + 1 :])
 
     def _check_value(self, value: Any, step: _Instruction, following: _Instruction) -> None:
         """Check a loaded value against the rules, and scan its code if it is user-defined."""
         if value is os.environ:  # The only denylisted object that is used without a call.
-            self._check_ban(value, step)
+            self._check_denylist(value, step)
         elif following.op == "IS_OP" and _is_copied_constant(value):
-            self._note(step, f"is {step.argument}", SAME_CONSTANT)
+            self._report(step, f"is {step.argument}", SAME_CONSTANT)
         elif callable(value) or isinstance(value, classmethod):
             if callable(value) and not isinstance(value, type):
                 self._scan.read(value, None)
@@ -373,24 +371,24 @@ class _FunctionScan:
         if called is Path:
             self._results[call_offset] = _Instance(Path, Path.__mro__)
         if called is type and following.op != "LOAD_CONST" and self._is_self(self._variables.get(following.argument)):
-            self._results[call_offset] = _OWN_CLASS
+            self._results[call_offset] = _CHECKED_CLASS
         if isinstance(called, type):
             for name in ("__new__", "__init__"):
                 self._scan.read(find_definition(called.__mro__, name)[1], called)
-        ban = self._scan.bans.get(id(called))
-        if ban is not None and ban.code_text == "decimal.getcontext()":
+        entry = self._scan.denylist.get(id(called))
+        if entry is not None and entry.code_text == "decimal.getcontext()":
             self._results[call_offset] = _DECIMAL_CONTEXT
-        elif ban is not None and ban.rule is GRAD_MODE:
+        elif entry is not None and entry.rule is GRAD_MODE:
             after_call = next(later for later in self._instructions if later.offset > call_offset)
             if after_call.opname == "POP_TOP":  # A with block or a decorator would restore the setting.
-                self._check_ban(called, step)
-        elif ban is None or ban.code_text != "sqlite3.connect()" or not self._is_in_memory(following):
-            self._check_ban(called, step)
+                self._check_denylist(called, step)
+        elif entry is None or entry.code_text != "sqlite3.connect()" or not self._is_in_memory(following):
+            self._check_denylist(called, step)
         if isinstance(called, (BuiltinFunctionType, ClassMethodDescriptorType)):
             self._check_local_time(called.__qualname__, call_offset, step)
         is_given_now = following.op == "LOAD_CONST" and following.argument in ("now", "today")
         if step.argument == "datetime64" and is_given_now:
-            self._note(step, f"numpy.datetime64({following.argument!r})", NUMPYS_CLOCK)
+            self._report(step, f"numpy.datetime64({following.argument!r})", NUMPYS_CLOCK)
 
     def _is_in_memory(self, argument: _Instruction) -> bool:
         """Return whether an instruction loads the name of SQLite's private database in memory."""
@@ -410,26 +408,26 @@ class _FunctionScan:
                 line = inspect.findsource(instance.cls)[1] + 1
                 self._scan.report(inspect.getfile(instance.cls), line, f"default_factory={name}", LOCAL_TIME)
                 return
-        self._note(step, f"{name}()", LOCAL_TIME)
+        self._report(step, f"{name}()", LOCAL_TIME)
 
-    def _check_ban(self, value: Any, step: _Instruction) -> None:
-        ban = self._scan.bans.get(id(value))
-        if ban is None or ban.rule is None:
+    def _check_denylist(self, value: Any, step: _Instruction) -> None:
+        entry = self._scan.denylist.get(id(value))
+        if entry is None or entry.rule is None:
             return
         if value is globals and "TypeCheckMemo" in self._code.co_varnames + self._code.co_names:  # typeguard's call.
             return
         # Seeding a global generator lasts for one call. That is a mistake only in a constructor.
-        if ban.rule is not GLOBAL_SEED or self._code.co_name == "__init__":
-            self._note(step, ban.code_text, ban.rule)
+        if entry.rule is not GLOBAL_SEED or self._code.co_name == "__init__":
+            self._report(step, entry.code_text, entry.rule)
 
     def _check_assignment(self, step: _Instruction, following: _Instruction) -> None:
         """Report an assignment to a global, or to an attribute of anything but ``self``."""
         stored, owner = self._values[-2:]
         if step.op == "STORE_GLOBAL":
-            self._note(step, f"global {step.argument}", SHARED_STATE)
+            self._report(step, f"global {step.argument}", SHARED_STATE)
         elif step.op == "STORE_ATTR":
             if step.argument == "__dict__" and stored is not None and owner is not _DECIMAL_CONTEXT:
-                self._note(step, "__dict__ = ...", SHARED_DICT)
+                self._report(step, "__dict__ = ...", SHARED_DICT)
             else:
                 self._check_changed_attribute(owner, step.argument, step)
         elif step.op in ("COPY", "DUP_TOP") and following.op == "LOAD_ATTR":  # As in ``Shop.sold += 1``.
@@ -438,18 +436,18 @@ class _FunctionScan:
     def _check_changed_attribute(self, owner: Any, attribute: str, step: _Instruction) -> None:
         if owner is _DECIMAL_CONTEXT:
             if not self._code.co_flags & inspect.CO_COROUTINE:  # A task has its own context, as in asyncio.
-                self._note(step, "decimal.getcontext()", PROCESS_SETTING)
+                self._report(step, "decimal.getcontext()", PROCESS_SETTING)
         elif owner is not None and type(owner) is not _Instance:  # A class, a module or a global's value.
-            self._note(step, f".{attribute} = ...", SHARED_STATE)
+            self._report(step, f".{attribute} = ...", SHARED_STATE)
 
     def _check_remote(self, step: _Instruction) -> None:
         """Report ``self.method.remote``."""
         receiver, method = self._values[-2:]
         is_own_method = type(receiver) is _Instance and type(method) is FunctionType and not hasattr(method, "remote")
         if step.op in _LOAD_ATTRIBUTE and step.argument == "remote" and is_own_method:
-            self._note(step, f"self.{method.__name__}.remote()", REMOTE_CALL)
+            self._report(step, f"self.{method.__name__}.remote()", REMOTE_CALL)
 
-    def _note(self, step: _Instruction, code_text: str, rule: Rule) -> None:
+    def _report(self, step: _Instruction, code_text: str, rule: Rule) -> None:
         self._scan.report(self._code.co_filename, step.line, code_text, rule)
 
 

@@ -21,7 +21,7 @@ from types import BuiltinFunctionType, CodeType, FunctionType
 
 from concoord_ray.api.class_checks.determinism_scan import called_names
 from concoord_ray.protocol.commands import MethodFlag
-from concoord_ray.runtime.class_members import find_definition, functions_in, is_shipped, nested_code, without_additions
+from concoord_ray.runtime.class_members import find_definition, functions_in, is_builtin, nested_code, without_additions
 from concoord_ray.runtime.pickling.class_versions.code_versions import sent_functions
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 
@@ -40,10 +40,10 @@ _DISPLAYS = frozenset({"BUILD_CONST_KEY_MAP", "BUILD_LIST", "BUILD_MAP", "BUILD_
 def timed_reads(cls: type, methods: Mapping[str, int]) -> dict[str, int]:
     """Return the flags of each read-only method, plus ``NEEDS_TIME``, ``MAY_SAVE`` and ``MAY_CHANGE`` as needed."""
     reads = [name for name, flags in methods.items() if flags & MethodFlag.READONLY]
-    if not reads or is_shipped(cls):
+    if not reads or is_builtin(cls):
         return {}
-    own_bases = [base for base in cls.__mro__ if not is_shipped(base)]
-    members = [member for base in own_bases for member in without_additions(vars(base)).values()]
+    user_bases = [base for base in cls.__mro__ if not is_builtin(base)]
+    members = [member for base in user_bases for member in without_additions(vars(base)).values()]
     functions = {
         function
         for member in members
@@ -65,14 +65,14 @@ def _flags_of(cls: type, method: str, functions: set[FunctionType]) -> MethodFla
                 flags |= MethodFlag.NEEDS_TIME | MethodFlag.MAY_SAVE
             if any(map(_CLOCKS.fullmatch, called)):
                 flags |= MethodFlag.NEEDS_TIME
-            if any(_changes_in(code)):
+            if any(_mutations_in(code)):
                 flags |= MethodFlag.MAY_CHANGE
             named = called.union(code.co_names)
             reached += [other for other in functions.difference(reached) if other.__name__ in named]
     return flags
 
 
-def _changes_in(code: CodeType) -> Iterator[bool]:
+def _mutations_in(code: CodeType) -> Iterator[bool]:
     """For each mutation in ``code``, yield False if its target is a container that ``code`` created, else True.
 
     This simulates the stack, ignoring jumps. An attribute, item or call result counts as the value that it came from.

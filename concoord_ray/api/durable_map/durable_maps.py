@@ -155,21 +155,21 @@ def durable_map(
         ```
     """
     _check_numbers(max_in_flight, retries, timeout, chunksize)
-    own = MapItems(items, key)
-    to_redo = redo if isinstance(redo, bool) else own.keys_to_redo(redo)
-    settings, data = _settings_for(function, own.classes, timeout)
+    map_items = MapItems(items, key)
+    to_redo = redo if isinstance(redo, bool) else map_items.keys_to_redo(redo)
+    settings, data = _settings_for(function, map_items.classes, timeout)
     settings |= _limit_settings(max_in_flight)
     settings["retries"] = int(retries)
-    handle = _begin_run(name, settings, data, redo=to_redo, has_items=bool(own.labels))
-    caller = _MapCaller(name, handle, own, int(chunksize), settings, accepts_changes=redo is False)
+    handle = _begin_run(name, settings, data, redo=to_redo, has_items=bool(map_items.labels))
+    caller = _MapCaller(name, handle, map_items, int(chunksize), settings, accepts_changes=redo is False)
     return caller.finish(data.uncompared)
 
 
 def _check_numbers(max_in_flight: Any, retries: Any, timeout: Any, chunksize: Any) -> None:
     counts = ("max_in_flight", 1 if max_in_flight is None else max_in_flight, 1), ("chunksize", chunksize, 1)
-    for keyword, number, least in (*counts, ("retries", retries, 0)):
-        if not isinstance(number, Integral) or int(number) < least:
-            raise ValueError(f"{keyword}={number!r}: give a whole number of at least {least}.")
+    for keyword, number, minimum in (*counts, ("retries", retries, 0)):
+        if not isinstance(number, Integral) or int(number) < minimum:
+            raise ValueError(f"{keyword}={number!r}: give a whole number of at least {minimum}.")
     if timeout is not None and not (isinstance(timeout, Real) and 0 < float(timeout) <= 1e8):
         raise ValueError(f"timeout={timeout!r}: give a positive number of seconds, at most 1e8, or None.")
 
@@ -178,7 +178,7 @@ def _first_of(labels: Collection[Any]) -> str:
     return ", ".join([*map(reprlib.repr, islice(labels, 10)), *(["..."] if len(labels) > 10 else [])])
 
 
-def _advise_redo(labels: Collection[Any]) -> str:
+def _recompute_advice(labels: Collection[Any]) -> str:
     listed = repr(list(labels))
     if len(listed) > _LISTED_CHARACTERS:
         return "pass redo=True, once, to delete all results and start over"
@@ -379,9 +379,9 @@ class _MapCaller:
         self._signature = settings["signature"] if items.labels and not accepts_changes else None
         self._data_signature = settings["data_signature"]
         self._status = _RunStatus()
-        self._start_over()
+        self._reset()
 
-    def _start_over(self) -> None:
+    def _reset(self) -> None:
         """Reset what this client has read. The streams must be reread from the start whenever a new run begins."""
         self._results: dict[bytes, Any] = {}
         self._tracebacks: dict[bytes, str] = {}
@@ -456,17 +456,17 @@ class _MapCaller:
         while not is_all:
             pages, status = self._handle.read(self._status.run, self._starts)
             is_all = sum(map(len, pages)) < self._page_bytes
-            self._note_status(_RunStatus(**status))
+            self._on_status(_RunStatus(**status))
             results, claims, failures = map(self._parse, range(len(pages)), pages)
             for keys, data, end in results:
                 if self._items.label_of is not None and (digests := map_workers.digests_in(data, len(keys))):
                     self._uncompared.append((keys, digests, end))
                 try:
-                    self._results |= self._own(keys, functools.partial(pickle.loads, data))
+                    self._results |= self._select_values(keys, functools.partial(pickle.loads, data))
                 except Exception as error:  # Unpickling runs user code, which may raise anything.
                     self._unreadable |= dict.fromkeys(keys, error)
             for keys, data, _ in failures:
-                self._tracebacks |= self._own(keys, functools.partial(_load_tracebacks, data, len(keys)))
+                self._tracebacks |= self._select_values(keys, functools.partial(_load_tracebacks, data, len(keys)))
             for keys, _, _ in (*results, *claims) if self._unclaimed else ():
                 for key in keys:
                     self._unclaimed.pop(key, None)
@@ -475,12 +475,12 @@ class _MapCaller:
         if self._accepts_changes:
             self._accept_changed_items()
 
-    def _note_status(self, status: _RunStatus) -> None:
+    def _on_status(self, status: _RunStatus) -> None:
         self._check_same(status.signature, self._signature)
         if status.run != self._status.run:
             # This needs a separate call: the previous release's clients reject unknown fields in the status.
             self._check_same(_known_data(self._handle), self._data_signature)
-            self._start_over()
+            self._reset()
         self._status = status
 
     def _check_same(self, theirs: Any, ours: Any) -> None:
@@ -490,16 +490,16 @@ class _MapCaller:
                 f"Another caller has taken over the map {self._name!r}, and runs {change}. Give each its own name."
             )
 
-    def _parse(self, which: int, page: bytes) -> list[tuple[list[bytes], bytes, int]]:
+    def _parse(self, stream: int, page: bytes) -> list[tuple[list[bytes], bytes, int]]:
         """Consume a page of one stream. Return the keys, data and end offset of each record that it completes."""
-        self._starts[which] += len(page)
-        unparsed = self._unparsed[which]
+        self._starts[stream] += len(page)
+        unparsed = self._unparsed[stream]
         unparsed += page
         records = iter(functools.partial(_object_module().take_record, unparsed), None)
         split_keys = _object_module().split_keys
-        return [(split_keys(keys), data, self._starts[which] - len(unparsed)) for keys, data in records]
+        return [(split_keys(keys), data, self._starts[stream] - len(unparsed)) for keys, data in records]
 
-    def _own(self, keys: list[bytes], load: Callable[[], list[Any]]) -> dict[bytes, Any]:
+    def _select_values(self, keys: list[bytes], load: Callable[[], list[Any]]) -> dict[bytes, Any]:
         """Return a record's values for this client's keys. A record with none of those keys is not unpickled."""
         if self._labels.keys().isdisjoint(keys):
             return {}
@@ -511,7 +511,7 @@ class _MapCaller:
         raise UnreadableValue(
             f"{len(errors):,} of the results of {self._name!r} cannot be unpickled in this process: {first!r}. They "
             f"are those of {_first_of(errors)}. Define or install what they need; or leave out their items, to get the "
-            f"other results; or {_advise_redo(errors)}."
+            f"other results; or {_recompute_advice(errors)}."
         ) from first
 
     def _changed_items(self) -> Iterator[tuple[bytes, int, bytes]]:
@@ -535,7 +535,7 @@ class _MapCaller:
                 f"{len(self._labels):,}",
                 self._name,
                 _first_of(changed),
-                _advise_redo(changed),
+                _recompute_advice(changed),
             )
 
     def _accept_changed_items(self) -> None:

@@ -71,11 +71,11 @@ class MapItems:
         #: The classes from ``__main__`` that the items use, by name.
         self.classes: dict[str, type] = {}
         for cls in set(map(type, self.by_label.values())):
-            self._note_class(cls)
+            self._record_class(cls)
         #: The labels by their keys.
         self.labels = self._hash_labels()
 
-    def _note_class(self, cls: type) -> str:
+    def _record_class(self, cls: type) -> str:
         if self._of_script.get(cls.__name__) is cls:
             self.classes[cls.__name__] = cls
         return qualified_name(cls)
@@ -83,10 +83,10 @@ class MapItems:
     def _hash_labels(self) -> dict[bytes, Any]:
         """Return the labels by their keys. Raises TypeError if a label has no stable hash, or two labels collide."""
         labels: dict[bytes, Any] = {}
-        hasher = ExactHasher(self._note_class, normalize=_as_compared)
+        hasher = ExactHasher(self._record_class, normalize=_normalized)
         for index, label in enumerate(self.by_label, 1):
             if not index % _ITEMS_PER_HASHER:
-                hasher = ExactHasher(self._note_class, normalize=_as_compared)
+                hasher = ExactHasher(self._record_class, normalize=_normalized)
             try:
                 key = hash_tokens((hasher.hashed(label),))
             except NoFingerprint as error:
@@ -187,9 +187,9 @@ def has_changed(item: Any, digest: bytes) -> bool:
     # Fast path: most items are unchanged, and pickles are much faster to compare. But equal items' pickles may differ.
     if of_value == _NO_HASH or (of_pickle != _NO_HASH and of_pickle == _hash_of_pickle(item)):
         return False
-    if (present := _hash_of_value(item)) == _NO_HASH:
-        present = _hash_of_plain_parts(item)
-    return present not in (of_value, _NO_HASH)
+    if (current := _hash_of_value(item)) == _NO_HASH:
+        current = _hash_of_plain_parts(item)
+    return current not in (of_value, _NO_HASH)
 
 
 def _hash_of_pickle(item: Any) -> bytes:
@@ -241,10 +241,10 @@ def _is_plain(value: Any) -> bool:
 
 
 def _as_bytes(value: Any) -> bytes:
-    return marshal.dumps(_in_one_form(value), _MARSHAL_VERSION)
+    return marshal.dumps(_canonical(value), _MARSHAL_VERSION)
 
 
-def _in_one_form(value: Any) -> Any:
+def _canonical(value: Any) -> Any:
     """Return a canonical form, the same for all equal plain values. Raises NoFingerprint for a non-plain value.
 
     An ``ExactHasher`` is many times slower, which would delay a run with a million rows.
@@ -257,19 +257,19 @@ def _in_one_form(value: Any) -> Any:
             return int(value)
         return ... if math.isnan(value) else value  # NaNs differ in their bits.
     if kind is list or kind is tuple:
-        return [part if type(part) in _NEED_NO_CONVERSION else _in_one_form(part) for part in value]
+        return [part if type(part) in _NEED_NO_CONVERSION else _canonical(part) for part in value]
     if kind is dict:
         is_sortable = set(map(type, value)) <= {str}
         keys = sorted(value) if is_sortable else sorted(value, key=_as_bytes)
-        return keys if is_sortable else _in_one_form(keys), _in_one_form([value[key] for key in keys])
+        return keys if is_sortable else _canonical(keys), _canonical([value[key] for key in keys])
     if kind is set:
         return (sorted(map(_as_bytes, value)),)
     if (plain := _as_plain(value)) is _NOT_PLAIN:
         raise NoFingerprint("it is not plain")
-    return _in_one_form(plain)
+    return _canonical(plain)
 
 
-def _as_compared(value: Any) -> Any:
+def _normalized(value: Any) -> Any:
     """Normalize numbers and strings, so that equal values such as 1, 1.0 and NumPy's 1 hash alike."""
     kind = type(value)
     if kind is int or kind is str or kind is tuple:
@@ -334,7 +334,7 @@ class BoundData:
         builtin = _as_plain(part)
         if builtin is _NOT_PLAIN and (builtin := _as_data(part)) is not _NOT_PLAIN:
             self._with_data.add(name)
-        if (builtin is _NOT_PLAIN or _is_more_than(part, builtin)) and not _is_service(part):
+        if (builtin is _NOT_PLAIN or _loses_information(part, builtin)) and not _is_service(part):
             self.uncompared.add(name)
         return builtin
 
@@ -345,7 +345,7 @@ def _is_service(value: Any) -> bool:
     return is_proxy(value) or isinstance(value, services)
 
 
-def _is_more_than(value: Any, builtin: Any) -> bool:
+def _loses_information(value: Any, builtin: Any) -> bool:
     """Return whether reducing ``value`` to its hashed form ``builtin`` loses information, so changes may be missed."""
     if value is builtin:
         return False
@@ -379,9 +379,9 @@ def _as_data(value: Any) -> Any:
     if _is_a(value, "torch.nn", "Module"):
         # The attributes that every module has differ between versions of PyTorch, and its hooks between runs.
         common = vars(sys.modules["torch.nn"].Module())
-        own = {name: part for name, part in vars(value).items() if name not in common}
+        declared = {name: part for name, part in vars(value).items() if name not in common}
         tensors = [*value.named_parameters(recurse=False), *value.named_buffers(recurse=False)]
-        return [type(value), value.training, own, tensors, *value.named_children()]
+        return [type(value), value.training, declared, tensors, *value.named_children()]
     if _is_a(value, "omegaconf", "Container"):
         return sys.modules["omegaconf"].OmegaConf.to_container(value)
     if type(value) is MappingProxyType:
@@ -411,7 +411,7 @@ def _as_plain(value: Any) -> Any:
         return _NOT_PLAIN
     if isinstance(value, Enum):
         return [value.name, value.value]
-    value = _as_compared(value)
+    value = _normalized(value)
     if value is None or type(value) in (int, float, str, bytes):
         return value
     if isinstance(value, _KNOWN_BY_TEXT):

@@ -9,8 +9,8 @@ from time import monotonic  # A test of a local ensemble may put mocks into the 
 
 _BAR_CHARACTERS = 20
 #: The interval after the first log line. It doubles with each further line.
-_FIRST_PAUSE_S = 5.0
-_LONGEST_PAUSE_S = 60.0
+_FIRST_INTERVAL_S = 5.0
+_MAX_INTERVAL_S = 60.0
 
 
 class ProgressDisplay:
@@ -23,7 +23,7 @@ class ProgressDisplay:
         self._n_reused = n_reused
         self._is_terminal = sys.stderr.isatty()
         self._began_s = self._due_s = monotonic()
-        self._pause_s = _FIRST_PAUSE_S
+        self._interval_s = _FIRST_INTERVAL_S
         #: The latest line, if it was not written.
         self._unwritten = ""
 
@@ -51,8 +51,8 @@ class ProgressDisplay:
         if monotonic() >= self._due_s:
             print(self._unwritten, file=sys.stderr, flush=True)  # noqa: T201
             self._unwritten = ""
-            self._due_s = monotonic() + self._pause_s
-            self._pause_s = min(2 * self._pause_s, _LONGEST_PAUSE_S)
+            self._due_s = monotonic() + self._interval_s
+            self._interval_s = min(2 * self._interval_s, _MAX_INTERVAL_S)
 
     def _text(self, n_done: int, n_failed: int, n_older_chunks: int) -> str:
         """Format the counts, the throughput of this run, and the estimated time left."""

@@ -223,7 +223,7 @@ def _call_within(timeout_s: float, function: Any, item: Any) -> Any:
             is_late = True
             raise KeyboardInterrupt  # It bypasses ``except Exception``, and also interrupts ``ray.get``.
 
-    former = signal.signal(signal.SIGALRM, interrupt)
+    previous_handler = signal.signal(signal.SIGALRM, interrupt)
     # A library's C code may never check for signals, so exit the process as a last resort.
     faulthandler.dump_traceback_later(timeout_s + _GRACE_S, exit=True, file=2)
     try:
@@ -239,7 +239,7 @@ def _call_within(timeout_s: float, function: Any, item: Any) -> Any:
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         faulthandler.cancel_dump_traceback_later()
-        signal.signal(signal.SIGALRM, former or signal.SIG_DFL)
+        signal.signal(signal.SIGALRM, previous_handler or signal.SIG_DFL)
     if is_late:
         raise too_late
     return result

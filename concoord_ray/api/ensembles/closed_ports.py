@@ -14,7 +14,7 @@ from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.protocol.net.connection import HANDSHAKE_TIMEOUT_S
 from concoord_ray.roles.messaging.member_directory import MemberReport
 
-_LOOK_AGAIN_S = 0.1
+_POLL_INTERVAL_S = 0.1
 #: A running member's port counts as closed once it has been unreachable for this long.
 _CLOSED_AFTER_S = 4.0
 #: If the port is in fact open, a retry succeeds within this time.
@@ -36,7 +36,7 @@ def find_closed_ports(plan: Plan) -> list[str]:
             return closed
         if closed:
             until_s = min(until_s, time.monotonic() + _NEXT_ATTEMPT_S)
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_POLL_INTERVAL_S)
 
 
 class Unreached(NamedTuple):
@@ -54,8 +54,8 @@ def find_unreached(plan: Plan, reports: Collection[MemberReport]) -> Iterator[Un
     dialers = [(_node_text(report), report.unreached) for report in reports]
     for connection in connections():
         if connection.plan.ensemble == plan.ensemble and connection.is_usable():
-            own = connection.client.tracker.messenger.peers.unreached()
-            dialers.append((f"this process on node {connection.node_id:.8}", own))
+            local_attempts = connection.client.tracker.messenger.peers.unreached()
+            dialers.append((f"this process on node {connection.node_id:.8}", local_attempts))
     for dialer, attempts in dialers:
         for member, address, for_s in attempts:
             if (member, address) in running:  # Otherwise the member is dead or has moved, and no port is to blame.

@@ -102,7 +102,7 @@ class Ensemble:
         """
         current = status(self.name)
         # The id can change without a shutdown: a guest cluster starts a new ensemble if the archive's owner is lost.
-        if current.id != self.id and self._own_plan() is None:
+        if current.id != self.id and self._live_plan() is None:
             raise shut_down_error(self.name)
         return current
 
@@ -129,7 +129,7 @@ class Ensemble:
             CallTimeout: After ``timeout_s``. The resize continues in the background.
         """
         check_has_members("resize()")
-        if (plan := self._own_plan()) is None:
+        if (plan := self._live_plan()) is None:
             raise shut_down_error(self.name)
         return in_cluster(resize, plan, replicas, acceptors, timeout_s)
 
@@ -141,10 +141,10 @@ class Ensemble:
                 archived yet**.
             timeout_s: The maximum time to wait, in seconds.
         """
-        if (plan := self._own_plan()) is not None:
+        if (plan := self._live_plan()) is not None:
             _shut_down(plan, force=force, timeout_s=timeout_s)
 
-    def _own_plan(self) -> Plan | None:
+    def _live_plan(self) -> Plan | None:
         """Return the plan of this reference's run, or of its successor after a restart; None after a shutdown."""
         plan = current_plan(self.name)
         return plan if plan is not None and plan.first_run_id == self._run_id else None
@@ -370,7 +370,7 @@ def _shut_down(plan: Plan, *, force: bool, timeout_s: float) -> None:
         relay.run(functools.partial(_shut_down, force=force, timeout_s=timeout_s), plan)
         detach(plan.name)
         return
-    gcs.check_own_release(plan.name, "shutdown()")
+    gcs.check_same_release(plan.name, "shutdown()")
     if force:
         desired_state.kill(plan)
     else:

@@ -12,14 +12,14 @@ from dataclasses import dataclass
 
 from concoord_ray.api.ensembles.closed_ports import closed_port_warnings, find_unreached
 from concoord_ray.api.ensembles.status_warnings import (
-    member_notes,
+    member_notices,
     member_warnings,
-    notes_on_versions,
-    restart_notes,
-    run_notes,
-    starvation_notes,
+    restart_notices,
+    run_notices,
+    starvation_notices,
+    version_notices,
 )
-from concoord_ray.api.outgoing_calls import dispatcher_warnings, outgoing_notes
+from concoord_ray.api.outgoing_calls import dispatcher_warnings, outgoing_notices
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import CallTimeout, NoSuchObject, QuorumLost, SessionExpired
 from concoord_ray.errors.advice import with_ensemble
@@ -37,7 +37,7 @@ from concoord_ray.protocol.net.handshake import Address
 from concoord_ray.roles.messaging.member_directory import MemberReport, gateway_index
 from concoord_ray.roles.telemetry.limit_warnings import limit_warnings
 
-_LOOK_AGAIN_S = 0.1
+_POLL_INTERVAL_S = 0.1
 #: How long ``status`` waits for the members' reports while some members are starved of CPU.
 _STARVED_TIMEOUT_S = 10.0
 #: How much longer ``status`` waits for a silent replica if no other replica reports being the leader.
@@ -183,7 +183,7 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     layout = gcs.find_layout(plan)
     nodes = ray_nodes.find_nodes()
     run = gcs.find_run(plan)
-    starved = [] if run is None else starvation_notes(run, nodes)
+    starved = [] if run is None else starvation_notices(run, nodes)
     timeout_s = _STARVED_TIMEOUT_S if starved else member_requests.DESCRIBE_TIMEOUT_S
     reports, faults = member_requests.describe(plan, [*layout.members(plan.config), *gateways], timeout_s)
     replicas = [(role, index) for role, index in layout.members(plan.config) if role is Role.REPLICA]
@@ -196,17 +196,17 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     warnings = (*closed_ports, *status.warnings, *of_dispatchers)
     status = dataclasses.replace(status, warnings=warnings, near_limits=status.near_limits + of_dispatchers)
     if status.leader is not None and status.has_quorum:
-        notes = outgoing_notes(plan, has_unserved_jobs=any(report.unserved_jobs for report in reports.values()))
-        status = dataclasses.replace(status, notes=(*status.notes, *notes))
+        notices = outgoing_notices(plan, has_unserved_jobs=any(report.unserved_jobs for report in reports.values()))
+        status = dataclasses.replace(status, notes=(*status.notes, *notices))
     run = gcs.find_run(plan)  # Read it again: this cluster may have taken over meanwhile.
     if run is not None and run.is_guest:
         status = _status_of_guest(run, status)
-    last_notes = (*run_notes(run), *restart_notes(plan.name), *starved, *notes_on_versions())
-    notes = [with_ensemble(note, plan.name) for note in (*status.notes, *last_notes)]
-    return dataclasses.replace(status, notes=tuple(notes))
+    last_notices = (*run_notices(run), *restart_notices(plan.name), *starved, *version_notices())
+    notices = [with_ensemble(note, plan.name) for note in (*status.notes, *last_notices)]
+    return dataclasses.replace(status, notes=tuple(notices))
 
 
-def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:
+def _status_of_guest(run: Run, local: EnsembleStatus) -> EnsembleStatus:
     """Return a guest's status, which describes the owner's members. ``local`` describes the guest's own members.
 
     The guest's own members are idle standbys, so they appear only in a warning if some are down.
@@ -215,16 +215,16 @@ def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:
     messenger = connection_to(plan.name, plan.ensemble, plan.clients_id).client.tracker.messenger
     until_s = time.monotonic() + _DIRECTORY_TIMEOUT_S
     while not messenger.listed.members and time.monotonic() < until_s:
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_POLL_INTERVAL_S)
     status = _status_of(plan, placement.observed_in(messenger.listed), faults={}, gateways=[])
-    waiting = (*own.acceptors, *own.replicas, *own.registries) if run.has_members else ()
+    waiting = (*local.acceptors, *local.replicas, *local.registries) if run.has_members else ()
     absent = ", ".join(f"{member.role} {member.index}" for member in waiting if not member.alive)
     warning = [f"this cluster is not ready to take over without its own {absent}."] if absent else []
-    part = "takes over after it" if run.has_members else "is only a client"
-    note = f"the members run in another cluster, which owns {archive_requests.chain_of(plan)}. This one {part}."
+    role_text = "takes over after it" if run.has_members else "is only a client"
+    notice = f"the members run in another cluster, which owns {archive_requests.chain_of(plan)}. This one {role_text}."
     warnings = (*status.warnings, *warning)
-    notes = (run.obstacle or note, *status.notes)
-    return dataclasses.replace(status, gateways=own.gateways, warnings=warnings, notes=notes, is_guest=True)
+    notices = (run.obstacle or notice, *status.notes)
+    return dataclasses.replace(status, gateways=local.gateways, warnings=warnings, notes=notices, is_guest=True)
 
 
 def _status_of(
@@ -258,8 +258,8 @@ def _status_of(
         tolerates_domain_failures=max(0, tolerance.domains) if observed.config.failure_domain else None,
         warnings=(*member_warnings(observed), *near_limits, *drifting),
         stays_on_head=observed.stays_on_head,
-        nodes_kept_alive=tuple(observed.nodes_kept_alive),
-        notes=member_notes(observed, furthest, load, archive),
+        nodes_kept_alive=tuple(observed.pinned_nodes),
+        notes=member_notices(observed, furthest, load, archive),
         load=load,
         near_limits=near_limits,
         drifting=drifting,
@@ -356,7 +356,7 @@ def _is_index_in_view(role: Role, index: int, view: View | None) -> bool:
     return _incarnation_in_view(role, index, view) is not None
 
 
-def await_answer(client: Client, timeout_s: float) -> None:
+def await_leader_reply(client: Client, timeout_s: float) -> None:
     """Wait until a leader with a majority answers a read. Raises QuorumLost."""
     try:
         client.call(Lookup(""), readonly=True, timeout_s=timeout_s)

@@ -10,7 +10,7 @@ import time
 
 import msgspec
 
-from concoord_ray.api.ensembles.health import EnsembleStatus, await_answer, gather_status
+from concoord_ray.api.ensembles.health import EnsembleStatus, await_leader_reply, gather_status
 from concoord_ray.config import MAX_MEMBERS
 from concoord_ray.errors import (
     CallTimeout,
@@ -25,7 +25,7 @@ from concoord_ray.on_ray.cluster.records.layout import Layout, PendingResize
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.paxos.membership import Size
 
-_LOOK_AGAIN_S = 0.1
+_POLL_INTERVAL_S = 0.1
 
 
 def resize(
@@ -41,16 +41,16 @@ def resize(
     at_least = Size(acceptors or 1, replicas or 1)
     if max(at_least) > max(size):  # An acceptor and a replica share a node, so the larger count sets the node count.
         await_nodes(plan.name, plan.config, at_least, until_s)
-    await_answer(connection.client, plan.config.quorum_timeout_s)  # Fail before anything has changed.
+    await_leader_reply(connection.client, plan.config.quorum_timeout_s)  # Fail before anything has changed.
     _record_request(plan, replicas, acceptors, node)
     environment.reconciler_of(plan, until_s).wake.remote()
-    while _layout_to_resize(plan).is_resizing or has_former_members(plan):
+    while _layout_to_resize(plan).is_resizing or has_leftover_members(plan):
         if time.monotonic() > until_s:
             raise CallTimeout(
                 f"The ensemble {plan.name!r} has not reached the new size yet; the resize continues. "
                 f"concoord.status() says who is missing."
             )
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_POLL_INTERVAL_S)
     return gather_status(plan)
 
 
@@ -79,7 +79,7 @@ def _layout_to_resize(plan: Plan) -> Layout:
     return layout
 
 
-def has_former_members(plan: Plan) -> bool:
+def has_leftover_members(plan: Plan) -> bool:
     """Return whether any actors that were removed from the layout are still running."""
     return not set(named_actors.running_members(plan)) <= set(gcs.members_of(plan))
 

@@ -19,8 +19,8 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from concoord_ray.api.ensembles.closed_ports import find_closed_ports
-from concoord_ray.api.ensembles.health import await_answer
-from concoord_ray.api.ensembles.status_warnings import notes_on_versions, refuse_untested_python
+from concoord_ray.api.ensembles.health import await_leader_reply
+from concoord_ray.api.ensembles.status_warnings import refuse_untested_python, version_notices
 from concoord_ray.api.ensembles.update_from_disks import UpdateFromDisks
 from concoord_ray.api.outgoing_calls import adopt_calls
 from concoord_ray.config import Config
@@ -29,10 +29,10 @@ from concoord_ray.errors.advice import advise
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from concoord_ray.on_ray.cluster import environment, member_requests, named_actors
 from concoord_ray.on_ray.cluster.dispatchers import has_starter
-from concoord_ray.on_ray.cluster.ended_jobs import report_former_clusters
+from concoord_ray.on_ray.cluster.ended_jobs import report_previous_clusters
 from concoord_ray.on_ray.cluster.initial_snapshot import retry_missing_code
 from concoord_ray.on_ray.cluster.members import build, check_disks, destroy
-from concoord_ray.on_ray.cluster.records import gcs, gcs_notes, run_plan
+from concoord_ray.on_ray.cluster.records import gcs, gcs_entries, run_plan
 from concoord_ray.on_ray.cluster.records.gcs import NameRecord, Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.cluster.records.settings import check_agreement, for_restart, read_switch, with_environment
@@ -46,7 +46,7 @@ from concoord_ray.storage.archive.ownership import DesiredState
 
 logger = logging.getLogger(__name__)
 
-_LOOK_AGAIN_S = 0.1
+_POLL_INTERVAL_S = 0.1
 #: After waiting this long for a leader, ``init`` logs why there is no leader.
 _LEADERLESS_S = 10.0
 #: An implicit start waits this long for a stopping run to end. It equals the default timeout of ``init``.
@@ -63,12 +63,12 @@ def check_hides_no_state(name: str, given: Mapping[str, Any], saved_in: dict[str
         return
     if _await_end(name, time.monotonic() + _END_TIMEOUT_S).run is not None:  # It was recovered or started meanwhile.
         return
-    if (archive := gcs_notes.find_departure(name)) is not None:
+    if (archive := gcs_entries.find_departure(name)) is not None:
         raise ConfigurationError(
             f"The ensemble {name!r} has moved to a cluster that this one cannot call. When that cluster has ended, "
             f"{advise('init', name, archive=archive)} brings it back. Without the archive, init starts an empty one."
         )
-    saved_in = gcs_notes.find_saved_in(name) or saved_in
+    saved_in = gcs_entries.find_saved_in(name) or saved_in
     if saved_in and "storage" not in given:
         raise ConfigurationError(
             f"The ensemble {name!r} is not running, and its last run has saved its state. To go on with that state, "
@@ -97,10 +97,10 @@ def start_and_await_leader(
     plan = _await_serving_run(name, config, given, desired, until_s, needs_state=needs_state)
     # Report that earlier clusters' jobs have ended. The process that began the start may have died or timed out first.
     if plan.config.storage and not plan.config.archive and not has_starter(name):
-        report_former_clusters(plan)
+        report_previous_clusters(plan)
     if desired is DesiredState.OWN and (run := gcs.find_run(plan)) is not None and run.way_back:
         _warn_once(run.way_back)
-    warnings = notes_on_versions()
+    warnings = version_notices()
     if is_start:
         warnings += find_closed_ports(plan)
     for warning in warnings:
@@ -130,8 +130,8 @@ def _await_serving_run(
             _await_leader(plan, until_s)
         except (NoSuchObject, QuorumLost, SessionExpired):
             # If the archive's owner was lost meanwhile, this cluster has started a new ensemble. Wait for it instead.
-            has_moved_on = gcs.find_current(plan) is not None and gcs.find_for_clients(plan) is None
-            if not has_moved_on:
+            was_replaced = gcs.find_current(plan) is not None and gcs.find_for_clients(plan) is None
+            if not was_replaced:
                 raise
         else:
             return plan
@@ -211,7 +211,7 @@ def _claim_name(
     _check_has_archive(run, desired)
     if not gcs.propose(run, record):
         return None
-    gcs_notes.set_departure(name, None)
+    gcs_entries.set_departure(name, None)
     return _Claim(run, is_ours=True, update=update)
 
 
@@ -233,7 +233,7 @@ def _start_members(claim: _Claim, until_s: float) -> None:
         else:
             claim.update.build(until_s)
     except BaseException:
-        if claim.is_ours and gcs.give_up(plan):  # False if another process has completed the start.
+        if claim.is_ours and gcs.abandon_start(plan):  # False if another process has completed the start.
             destroy(plan)
         raise
 
@@ -247,7 +247,7 @@ def _await_end(name: str, until_s: float) -> NameRecord:
             return record
         if time.monotonic() > until_s:
             raise _still_stopping_error(name, record.plan)
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def _still_stopping_error(name: str, plan: Plan | None) -> ConfigurationError:
@@ -292,12 +292,12 @@ def _attach_to_other_release(run: Run, desired: DesiredState | None, until_s: fl
     would_take_archive = desired is DesiredState.OWN and run.is_guest
     would_start_members = desired is DesiredState.STAND_BY and not run.has_members
     if would_take_archive or would_start_members:
-        gcs.check_own_release(run.plan.name, "Taking over")
+        gcs.check_same_release(run.plan.name, "Taking over")
     if run.phase is gcs.Phase.RUNNING or run.is_guest:
         return run.plan
     if time.monotonic() > until_s:  # The check raises OtherVersion.
-        gcs.check_own_release(run.plan.name, "Another process has begun a start, and finishing it")
-    time.sleep(_LOOK_AGAIN_S)
+        gcs.check_same_release(run.plan.name, "Another process has begun a start, and finishing it")
+    time.sleep(_POLL_INTERVAL_S)
     return None
 
 
@@ -308,10 +308,10 @@ def _await_leader(plan: Plan, until_s: float) -> None:
     faults: dict[named_actors.Key, str] = {}
     while True:
         left_s = until_s - time.monotonic()
-        patience_s = min(_LEADERLESS_S, max(1.0, left_s))
+        timeout_s = min(_LEADERLESS_S, max(1.0, left_s))
         try:
-            client.wait_until_open(patience_s)
-            await_answer(client, patience_s)
+            client.wait_until_open(timeout_s)
+            await_leader_reply(client, timeout_s)
         except QuorumLost as error:
             members = [] if gcs.is_guest(plan) else gcs.members_of(plan)
             faults |= member_requests.describe(
@@ -325,7 +325,7 @@ def _await_leader(plan: Plan, until_s: float) -> None:
             if str(error) != logged:
                 logged = str(error)
                 logger.warning("still waiting, for %.0f s at most: %s", until_s - time.monotonic(), logged)
-            time.sleep(_LOOK_AGAIN_S)
+            time.sleep(_POLL_INTERVAL_S)
         else:
             return
 

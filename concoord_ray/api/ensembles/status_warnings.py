@@ -16,7 +16,7 @@ from concoord_ray.errors.advice import advise
 from concoord_ray.on_ray.cluster import named_actors
 from concoord_ray.on_ray.cluster.placement import placement_warnings
 from concoord_ray.on_ray.cluster.placement.placement import Observed
-from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
+from concoord_ray.on_ray.cluster.records import gcs, gcs_entries
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.layout import Layout
 from concoord_ray.on_ray.cluster.records.run_plan import restarter_name
@@ -29,7 +29,7 @@ from concoord_ray.roles.telemetry.slow_log import advice_on
 from concoord_ray.storage.archive.ownership import Reason
 
 #: A slow method is listed in ``EnsembleStatus.notes`` if it takes at least this share of the executor's time.
-_NOTED_SHARE = 0.1
+_MIN_REPORTED_SHARE = 0.1
 NEWEST_TESTED_PYTHON = (3, 14)
 _ALLOW_UNTESTED = "allow_untested_python"
 
@@ -45,40 +45,40 @@ def member_warnings(observed: Observed) -> list[str]:
     ]
 
 
-def member_notes(
+def member_notices(
     observed: Observed, furthest: MemberReport | None, load: ExecutorLoad, archive: ArchiveReport | None
 ) -> tuple[str, ...]:
     """Return the notices derived from the members' reports. ``furthest`` is the leader's report, if there is one."""
     reports = observed.reports.values()
     return (
-        *placement_warnings.notes_of(observed),
-        *_slow_method_notes(load),
+        *placement_warnings.notices_of(observed),
+        *_slow_method_notices(load),
         *([furthest.polling] if furthest is not None and furthest.polling else []),
         *(() if furthest is None else furthest.state_notes),
-        *_archive_notes(archive),
-        *clock_notes(reports),
+        *_archive_notices(archive),
+        *clock_notices(reports),
         *dict.fromkeys(text for report in reports for text in report.pickling_warnings),
-        *_slow_link_notes(reports),
+        *_slow_link_notices(reports),
     )
 
 
-def run_notes(run: Run | None) -> list[str]:
+def run_notices(run: Run | None) -> list[str]:
     """Return the notices in a run's GCS record: what blocks its hand-over, and where its rollback snapshot is."""
     if run is None:
         return []
-    notes = []
+    notices = []
     # A guest's status already names its blocker, and a wait for the archive's writer has a separate notice.
     if run.obstacle and not run.is_guest and run.waits_for != Reason.WRITER:
-        notes.append(run.obstacle)
+        notices.append(run.obstacle)
     if run.way_back:
-        notes.append(run.way_back)
-    return notes
+        notices.append(run.way_back)
+    return notices
 
 
-def restart_notes(name: str) -> list[str]:
+def restart_notices(name: str) -> list[str]:
     """Return a notice if the process that requested a restart has died, leaving a second set of members."""
     # Read the record again, since a restart may have finished normally between the first two checks.
-    if not gcs.find_beside(name) or named_actors.find_actor(restarter_name(name)) or not gcs.find_beside(name):
+    if not gcs.find_secondary(name) or named_actors.find_actor(restarter_name(name)) or not gcs.find_secondary(name):
         return []
     text = (
         f"A restart has lost its process, so there is a second set of members. If they had all started, it goes on. "
@@ -111,15 +111,15 @@ def _release_warnings(reports: Iterable[MemberReport]) -> list[str]:
     return [f"{text} Call concoord.restart(ENSEMBLE)."] if len(releases) > 1 else []
 
 
-def _slow_method_notes(load: ExecutorLoad) -> list[str]:
+def _slow_method_notices(load: ExecutorLoad) -> list[str]:
     """Return a notice, with advice, for each slow method that takes a notable share of the executor's time."""
-    slow = [timing for timing in load.methods if timing.longest_s and timing.share >= _NOTED_SHARE]
+    slow = [timing for timing in load.methods if timing.longest_s and timing.share >= _MIN_REPORTED_SHARE]
     return [
         f"{timing.method} is slow, up to {timing.longest_s:.2f} s a call. {advice_on(timing.method)}" for timing in slow
     ]
 
 
-def _archive_notes(report: ArchiveReport | None) -> list[str]:
+def _archive_notices(report: ArchiveReport | None) -> list[str]:
     """Return the notices about an archive that is lagging or failing, or about a run that is handing over.
 
     They are not warnings, because a warning fails readiness probes, and trouble with the bucket must not stop calls.
@@ -127,14 +127,14 @@ def _archive_notes(report: ArchiveReport | None) -> list[str]:
     if report is None:
         return []
     if report.is_ending:
-        ending = report.fenced or "This run serves no more calls: it hands over to the archive."
-        return [f"{ending} {report.error}".strip()]
+        reason = report.fenced or "This run serves no more calls: it hands over to the archive."
+        return [f"{reason} {report.error}".strip()]
     if report.error or report.is_late:
         return [f"The archive is {report.lag_s:.0f} s behind. {report.error}".strip()]
     return []
 
 
-def clock_notes(reports: Iterable[MemberReport]) -> list[str]:
+def clock_notices(reports: Iterable[MemberReport]) -> list[str]:
     """Return a notice for each replica that recently saw the wall clock jump while it was the leader."""
     return [
         f"The leader's clock has jumped {'; then '.join(report.clock_jumps)}. concoord.now() has followed it, and "
@@ -144,7 +144,7 @@ def clock_notes(reports: Iterable[MemberReport]) -> list[str]:
     ]
 
 
-def _slow_link_notes(reports: Iterable[MemberReport]) -> list[str]:
+def _slow_link_notices(reports: Iterable[MemberReport]) -> list[str]:
     """Return a notice for each current or previous leader whose network link is slow."""
     return [
         f"Replica {report.member.index} on node {report.node_id:.8} ({report.address.host}) has a slow link: "
@@ -155,7 +155,7 @@ def _slow_link_notes(reports: Iterable[MemberReport]) -> list[str]:
     ]
 
 
-def starvation_notes(run: Run, nodes: Collection[str]) -> list[str]:
+def starvation_notices(run: Run, nodes: Collection[str]) -> list[str]:
     """Return a notice for each live node on which members are starved of CPU, with the remedy."""
     layout = run.layout or Layout.first(run.plan.config)
     names: dict[gcs.Starved, list[str]] = {}
@@ -164,7 +164,7 @@ def starvation_notes(run: Run, nodes: Collection[str]) -> list[str]:
         is_there = (role, index) in layout.members(run.plan.config) and layout.nodes[index] == starved.node_id
         if starved.node_id in nodes and (is_there or role is Role.GATEWAY):
             names.setdefault(starved, []).append(f"{role} {index}" if is_there else "the gateway")
-    notes = []
+    notices = []
     for starved, members in names.items():
         remedy = "Run less on that node, or choose other nodes with label_selector."
         if starved.niceness > 0:
@@ -172,16 +172,16 @@ def starvation_notes(run: Run, nodes: Collection[str]) -> list[str]:
                 f"They run at niceness {starved.niceness}, and may not change that. Set RAY_worker_niceness=0 where "
                 f"Ray starts, or in the env_vars of concoord.restart(ENSEMBLE, runtime_env=...)."
             )
-        notes.append(f"Other processes on node {starved.node_id:.8} starve {', '.join(members)} of CPU. {remedy}")
-    return notes
+        notices.append(f"Other processes on node {starved.node_id:.8} starve {', '.join(members)} of CPU. {remedy}")
+    return notices
 
 
-def notes_on_versions() -> list[str]:
+def version_notices() -> list[str]:
     """Return notices about untested versions of Python or Ray, and about features that fail with this Ray.
 
     They are not warnings, because a warning fails readiness probes, and these conditions never clear by themselves.
     """
-    return [*untested_python(), *untested_release(), *gcs_notes.find_losses()]
+    return [*untested_python(), *untested_release(), *gcs_entries.find_ray_failures()]
 
 
 def untested_python() -> list[str]:

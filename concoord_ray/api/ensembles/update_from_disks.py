@@ -14,12 +14,12 @@ from msgspec.structs import replace
 
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from concoord_ray.on_ray.cluster import members
-from concoord_ray.on_ray.cluster.initial_snapshot import check_kept_calls, open_snapshot, retry_missing_code
+from concoord_ray.on_ray.cluster.initial_snapshot import check_retained_calls, open_snapshot, retry_missing_code
 from concoord_ray.on_ray.cluster.node_disks.state_on_disks import find_last_snapshot
 from concoord_ray.on_ray.cluster.records import run_plan
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
-from concoord_ray.on_ray.handover.claiming import record_way_back
+from concoord_ray.on_ray.handover.claiming import record_rollback_backup
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.fencing_tokens import next_generation
 
@@ -30,7 +30,7 @@ class UpdateFromDisks:
     def __init__(self, old: Plan, until_s: float) -> None:
         """Read the last snapshot and plan ``run``, without side effects. Raises OtherVersion if the log is needed."""
         self._last_snapshot = find_last_snapshot(old)
-        check_kept_calls(self._last_snapshot.saved, self._last_snapshot.origin)
+        check_retained_calls(self._last_snapshot.saved, self._last_snapshot.origin)
         state = open_snapshot(self._last_snapshot.saved).state
         size = state.size or Size(old.config.acceptors, old.config.replicas)
         config = replace(old.config, acceptors=size.acceptors, replicas=size.replicas)
@@ -53,6 +53,6 @@ class UpdateFromDisks:
         """Start the members of ``run``, which must already be recorded under the ensemble's name."""
         plan = self.run.plan
         state = members.build(plan, until_s, self._last_snapshot.saved)
-        record_way_back(plan, self._last_snapshot.origin)
+        record_rollback_backup(plan, self._last_snapshot.origin)
         if state is not None and state.has_quarantines:
             retry_missing_code(connection_to(plan.name, plan.ensemble, plan.clients_id).client)

@@ -19,21 +19,27 @@ from concoord_ray.api.objects.class_warnings import warn_of_settings
 from concoord_ray.errors import NotDeterministic
 from concoord_ray.on_ray.caller.actor_compatibility import option_of_method, with_num_returns
 from concoord_ray.protocol.commands import About, Help, MethodFlag, encode_message
-from concoord_ray.runtime.class_members import OnClass, functions_in, is_shipped, nested_code
-from concoord_ray.runtime.coroutines.checks import async_functions, check_asyncio, edits, with_its_file, without_source
+from concoord_ray.runtime.class_members import OnClass, functions_in, is_builtin, nested_code
+from concoord_ray.runtime.coroutines.checks import (
+    async_functions,
+    check_asyncio,
+    source_mismatches,
+    with_its_file,
+    without_source,
+)
 from concoord_ray.runtime.coroutines.source import has_async_code, has_source, needs_source
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.pickling.class_versions.class_names import found_at
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
     PYTHON,
-    read_again,
+    recompute_version,
     required_packages,
     sent_functions,
     version_of,
 )
 from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
-from concoord_ray.runtime.pickling.tracebacks import forget_sources, with_source
+from concoord_ray.runtime.pickling.tracebacks import clear_source_cache, with_source
 from concoord_ray.runtime.pickling.values.values import encode_class
 from concoord_ray.runtime.signatures import method_help, with_declarations
 from concoord_ray.runtime.typed import Typed
@@ -63,7 +69,7 @@ class _RefusedMethods(OnClass):
         self.reasons = reasons
 
 
-def keep_from_handles(cls: type, reasons: dict[str, str]) -> None:
+def set_refused_methods(cls: type, reasons: dict[str, str]) -> None:
     """Record which methods of a class cannot be called through a handle, each with the reason."""
     if reasons != _refused_methods(cls):
         setattr(cls, _RefusedMethods.NAME, _RefusedMethods(cls, reasons))
@@ -77,7 +83,7 @@ def _refused_methods(cls: type) -> dict[str, str]:
 def encode_for_ensemble(cls: type) -> DescribedClass:
     """Encode a class as it is now, so that a new object sees the latest values of the class's attributes."""
     last = _last_encoded.get(cls)
-    if last is not None and is_shipped(cls):  # It is sent by name, so its pickle never changes.
+    if last is not None and is_builtin(cls):  # It is sent by name, so its pickle never changes.
         return last
     pin(authors_module(cls))
     pickled = encode_class(cls)
@@ -107,12 +113,12 @@ def _describe(cls: type, pickled: bytes) -> DescribedClass:
         methods = {name: flags | int(MethodFlag.ON_LOOP) for name, flags in methods.items()}
     if goes_by_value(cls):
         attach_sources(cls)  # The decorator missed helpers defined after the class, and code from ``%autoreload``.
-        read_again(cls)
+        recompute_version(cls)
         pickled = encode_class(cls)
         class_id = version_of(cls).id
     else:  # The pickle has only the class's name.
         class_id = hashlib.blake2b(pickled + encode_message(methods), digest_size=16).digest()
-    if is_shipped(cls):  # A handle looks up the docstrings of built-in classes locally.
+    if is_builtin(cls):  # A handle looks up the docstrings of built-in classes locally.
         about = About(class_id, help={} if issubclass(cls, Typed) else method_help(cls, methods))
     else:
         location = _location_of(cls)
@@ -125,10 +131,10 @@ def _describe(cls: type, pickled: bytes) -> DescribedClass:
             source=_source_digest(cls),
             python=PYTHON[1],
         )
-    return DescribedClass(pickled, methods, with_declarations(about, cls, methods), uses_asyncio, _names_remote(cls))
+    return DescribedClass(pickled, methods, with_declarations(about, cls, methods), uses_asyncio, _mentions_remote(cls))
 
 
-def _names_remote(cls: type) -> bool:
+def _mentions_remote(cls: type) -> bool:
     functions = sent_functions(cls) if goes_by_value(cls) else []
     return any("remote" in code.co_names for function in functions for code in nested_code(function.__code__))
 
@@ -151,8 +157,8 @@ def attach_sources(cls: type) -> None:
         for function in functions
         if needs_source(function.__code__) and not has_source(function.__code__)
     }
-    if reasons := [reason for code in codes.values() for reason in edits(code)]:
-        forget_sources()
+    if reasons := [reason for code in codes.values() for reason in source_mismatches(code)]:
+        clear_source_cache()
         raise NotDeterministic("\n".join(reasons))
     for function, code in codes.items():
         function.__code__ = with_source(code)
@@ -160,7 +166,7 @@ def attach_sources(cls: type) -> None:
 
 def needs_asyncio(cls: type) -> bool:
     """Return whether a user's class uses asyncio. It may have no async method, and yet start a task."""
-    if is_shipped(cls):
+    if is_builtin(cls):
         return False
     packages = required_packages(cls)
     return "asyncio" in packages or "_asyncio" in packages
@@ -168,13 +174,13 @@ def needs_asyncio(cls: type) -> bool:
 
 def _source_digest(cls: type) -> bytes:
     """Return a hash of the source code of a class and the classes it uses, or ``b""`` if its source is unavailable."""
-    uses = version_of(cls).uses if goes_by_value(cls) else ()
+    dependencies = version_of(cls).uses if goes_by_value(cls) else ()
     definitions = map(sys.modules.get, library_modules(cls)) if authors_module(cls) == LIBRARY else [cls]
-    own_source = "".join(map(_source_text, definitions))
-    if not own_source:
+    class_source = "".join(map(_source_text, definitions))
+    if not class_source:
         return b""
-    used_sources = [_source_text(found_at(*place.split(":"))) for place, _ in uses if place]
-    return _digest_of([own_source, *used_sources])
+    used_sources = [_source_text(found_at(*place.split(":"))) for place, _ in dependencies if place]
+    return _digest_of([class_source, *used_sources])
 
 
 def imports_unchanged(about: About, cls: type) -> bool:

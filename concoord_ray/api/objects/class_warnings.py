@@ -16,11 +16,11 @@ from concoord_ray.api.class_checks.library_classes import LIBRARY, PACKAGE_HASH
 from concoord_ray.api.ensembles.ensemble import has_ray
 from concoord_ray.api.names import or_default
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
-from concoord_ray.on_ray.cluster.environment import differing_libraries
+from concoord_ray.on_ray.cluster.environment import mismatched_libraries
 from concoord_ray.protocol.commands import OTHER_LIMIT, About, Create, MethodFlag, ObjectInfo, any_has
 from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.runtime.class_members import is_shipped
+from concoord_ray.runtime.class_members import is_builtin
 from concoord_ray.runtime.pickling.class_versions.class_names import found_at
 from concoord_ray.runtime.pickling.class_versions.code_versions import required_packages
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
@@ -51,23 +51,23 @@ _SETTINGS: dict[str, Callable[[Any], bool]] = {
     "torch.get_default_dtype": lambda dtype: str(dtype) == "torch.float32",
 }
 #: ``ArgumentsIgnored`` shows at most this many of the fields in which an argument differs.
-_MOST_FIELDS = 5
+_MAX_SHOWN_FIELDS = 5
 #: The classes for which ``warn_of_edit`` has warned.
 _warned: WeakSet[type] = WeakSet()
 #: For each class, the ``run_id`` of the last ensemble that was checked for the libraries that the class uses.
 _compared: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
 
-def warn_of_edit(cls: type, own: About, info: ObjectInfo, ensemble: str) -> None:
+def warn_of_edit(cls: type, local: About, info: ObjectInfo, ensemble: str) -> None:
     """Warn, once per class, if the existing object ``info`` runs a different class version than ``local`` does."""
-    if info.about.class_id == own.class_id or cls in _warned or is_shipped(cls):
+    if info.about.class_id == local.class_id or cls in _warned or is_builtin(cls):
         return
-    if info.about.module == own.module == LIBRARY and info.class_name == cls.__name__:  # It contains no user code.
+    if info.about.module == local.module == LIBRARY and info.class_name == cls.__name__:  # It contains no user code.
         return
     _warned.add(cls)
     theirs, ours = (
         f"version {about.class_id.hex()[:6]}" + (f", {about.place}" if about.place else "")
-        for about in (info.about, own)
+        for about in (info.about, local)
     )
     origin = f"{cls.__module__}.{cls.__qualname__}"
     # Without this keyword, the advice would upgrade a same-named object in the default ensemble.
@@ -80,13 +80,13 @@ def warn_of_edit(cls: type, own: About, info: ObjectInfo, ensemble: str) -> None
     warn_caller(text, EditedClassWarning)
 
 
-def warn_of_unsent_edit(cls: type, own: About, info: ObjectInfo, ensemble: str) -> None:
+def warn_of_unsent_edit(cls: type, local: About, info: ObjectInfo, ensemble: str) -> None:
     """Warn if a library class's source has changed locally: the replicas import it, so an upgrade cannot send it."""
-    sources = own.source, info.about.source
-    packages = [about.place.partition(PACKAGE_HASH)[2] for about in (own, info.about)]  # Empty for 1.0.0rc3.
+    sources = local.source, info.about.source
+    packages = [about.place.partition(PACKAGE_HASH)[2] for about in (local, info.about)]  # Empty for 1.0.0rc3.
     has_other_source = any(ours and theirs and ours != theirs for ours, theirs in (sources, packages))
     # A package that contains a decorated class is sent by value after all.
-    if has_other_source and info.about.module == own.module == LIBRARY and not goes_by_value(cls.__base__):
+    if has_other_source and info.about.module == local.module == LIBRARY and not goes_by_value(cls.__base__):
         text = (
             f"The installed package of {cls.__module__}.{cls.__qualname__} has changed, but an upgrade does not send "
             f"it: the class was not decorated in its own package, so the replicas import it as a library. Install the "
@@ -105,7 +105,7 @@ def warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:
     differing = [name for name, text in arguments.items() if texts_differ(existing.get(name, text), text)]
     if differing:
         shown = [
-            part for name in differing for part in differing_fields(name, existing, texts)[:_MOST_FIELDS] or [name]
+            part for name in differing for part in differing_fields(name, existing, texts)[:_MAX_SHOWN_FIELDS] or [name]
         ]
         made = ", ".join(f"{name}={existing.get(name, '<missing>')}" for name in shown)
         ignored = ", ".join(f"{name}={texts.get(name, '<missing>')}" for name in shown)
@@ -119,10 +119,10 @@ def warn_of_other_limit(creation: Create, info: ObjectInfo) -> None:
     """Warn if an existing object has another ``max_concurrency``. That matters only if one of its methods awaits."""
     limit = info.given.get(OTHER_LIMIT)
     if limit is not None and any_has(info.methods, MethodFlag.SUSPENDS):
-        present = "no limit" if limit == "0" else f"max_concurrency={limit}"
+        current = "no limit" if limit == "0" else f"max_concurrency={limit}"
         wanted = f"max_concurrency={creation.max_concurrency}"
         text = (
-            f"The {info.class_name} called {info.name!r} exists and has {present}; {wanted} is ignored. To change the "
+            f"The {info.class_name} called {info.name!r} exists and has {current}; {wanted} is ignored. To change the "
             f"limit, call concoord.upgrade(handle, {creation.class_name}.options({wanted}))."
         )
         warn_caller(text, ArgumentsIgnored)
@@ -152,7 +152,7 @@ def warn_of_libraries(connection: EnsembleConnection, cls: type) -> None:
     if has_compared_libraries(connection, cls):
         return
     plan = connection.plan
-    differences = differing_libraries(plan, cls) if has_ray() else []
+    differences = mismatched_libraries(plan, cls) if has_ray() else []
     if differences:
         text = (
             f"{cls.__name__} runs in the environment of the ensemble {plan.name!r}, not in this job's: "

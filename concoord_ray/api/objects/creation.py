@@ -27,29 +27,29 @@ from concoord_ray.api.objects.class_warnings import (
     warn_of_other_limit,
 )
 from concoord_ray.api.objects.spread_families import check_ensemble_list, create_spread_family
-from concoord_ray.api.outgoing_calls import enlist, own_environment
-from concoord_ray.client.call_sites import own_site
+from concoord_ray.api.outgoing_calls import local_environment, register_for_dispatch
+from concoord_ray.client.call_sites import current_site
 from concoord_ray.client.caller_names import current_owner
-from concoord_ray.client.pending_call import GIVES_BACK
+from concoord_ray.client.pending_call import RELEASES
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.executor.outgoing.call_arguments import sent_arguments
 from concoord_ray.on_ray.caller.actor_compatibility import check_class_options, concurrency_limit, with_call_order
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connection_to
 from concoord_ray.on_ray.caller.handle import Handle, resolve_refs, resolve_refs_async
 from concoord_ray.on_ray.caller.reference_counting import CountedReference, watch_end
-from concoord_ray.on_ray.ray_private.worker import own_job, own_process
+from concoord_ray.on_ray.ray_private.worker import current_job, current_process
 from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.commands import OWN, Create, HandleRef, Keep, Keeping, MethodFlag, ObjectInfo, any_has
 from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.protocol.version_compatibility import addition_in
 from concoord_ray.runtime.accepted_calls import cannot_create, check_constructor_arguments
-from concoord_ray.runtime.class_members import OnClass, is_shipped
+from concoord_ray.runtime.class_members import OnClass, is_builtin
 from concoord_ray.runtime.context import executing, sandboxed_call
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.pickling.digests.constructor_arguments import argument_texts, with_default_texts
 from concoord_ray.runtime.pickling.ray_types.ray_refs import deposit_refs
 from concoord_ray.runtime.pickling.references import check_ensemble, family_keys, mentions_tasks
-from concoord_ray.runtime.pickling.state.trial_pickling import unloadable_variable
+from concoord_ray.runtime.pickling.state.probe_pickling import unloadable_variable
 from concoord_ray.runtime.typed import Family, Options
 
 if TYPE_CHECKING:
@@ -187,14 +187,14 @@ class ReplicatedClass(Generic[P, H_co]):
         connection = connection_to(ensembles_in(self.chosen.get("ensemble"))[0])
         positional, keywords = await resolve_refs_async(args, kwargs)
         texts = self._argument_texts(positional, keywords)
-        creation = self._creation(positional, keywords, texts)
+        creation = self._build_command(positional, keywords, texts)
         if not has_compared_libraries(connection, self._cls):  # The comparison blocks, so it stays off the event loop.
             await asyncio.to_thread(warn_of_libraries, connection, self._cls)
-        connection.client.tracker.tasks.note_caller(creation.owner)
+        connection.client.tracker.tasks.watch_caller(creation.owner)
         with advising_take_over(connection):
             info: ObjectInfo = await connection.client.call_async(_prepare_for(connection, creation))
         if self._may_call_ray(creation.args):
-            await asyncio.to_thread(enlist, connection, info.object_id, may_exist=creation.get_if_exists)
+            await asyncio.to_thread(register_for_dispatch, connection, info.object_id, may_exist=creation.get_if_exists)
         return cast("H_co", self._make_handle(connection, creation, info, texts))
 
     def _refuse_in_method(self) -> None:
@@ -212,7 +212,7 @@ class ReplicatedClass(Generic[P, H_co]):
         connection = attach_or_init(ensembles[0]) if len(ensembles) == 1 else None
         args, kwargs = resolve_refs(args, kwargs)
         texts = self._argument_texts(args, kwargs)
-        creation = self._creation(args, kwargs, texts, is_family=is_family)
+        creation = self._build_command(args, kwargs, texts, is_family=is_family)
         if is_family:
             check_ensemble_list(creation.name or "", ensembles)
         if connection is None:
@@ -228,7 +228,7 @@ class ReplicatedClass(Generic[P, H_co]):
     def _create_in(self, connection: EnsembleConnection, creation: Create, texts: dict[str, str]) -> Handle[Any]:
         """Send the ``Create`` command to one ensemble, start a dispatcher if needed, and return the handle."""
         warn_of_libraries(connection, self._cls)
-        connection.client.tracker.tasks.note_caller(creation.owner)
+        connection.client.tracker.tasks.watch_caller(creation.owner)
         try:
             with advising_take_over(connection):
                 info: ObjectInfo = connection.client.call(_prepare_for(connection, creation))
@@ -238,12 +238,12 @@ class ReplicatedClass(Generic[P, H_co]):
                 raise
             raise explained from error
         if self._may_call_ray(creation.args):
-            enlist(connection, info.object_id, may_exist=creation.get_if_exists)
+            register_for_dispatch(connection, info.object_id, may_exist=creation.get_if_exists)
         return self._make_handle(connection, creation, info, texts)
 
     def _may_call_ray(self, arguments: bytes) -> bool:
         """Return whether a new object with these encoded arguments may call Ray. Built-ins only store tasks."""
-        return may_call_ray(self._cls) or (mentions_tasks(arguments) and not is_shipped(self._cls))
+        return may_call_ray(self._cls) or (mentions_tasks(arguments) and not is_builtin(self._cls))
 
     def _make_handle(
         self, connection: EnsembleConnection, creation: Create, info: ObjectInfo, texts: dict[str, str]
@@ -258,7 +258,7 @@ class ReplicatedClass(Generic[P, H_co]):
         counted_ref = None
         if info.name is None:  # An unnamed object is deleted once it is unreferenced.
             if self.chosen.get("lifetime") == "detached":
-                connection.client.call(Keep(OWN, Keeping.FOR_GOOD, (HandleRef(info.object_id),)), flags=GIVES_BACK)
+                connection.client.call(Keep(OWN, Keeping.FOR_GOOD, (HandleRef(info.object_id),)), flags=RELEASES)
             else:
                 counted_ref = CountedReference.of_creator(info.object_id, connection.client)
         return Handle(connection.plan.name, connection.plan.ensemble, info, counted_ref)
@@ -272,7 +272,7 @@ class ReplicatedClass(Generic[P, H_co]):
             return texts
         return {**texts, IDLE_TTL: repr(self._idle_ttl_s).removesuffix(".0")}
 
-    def _creation(
+    def _build_command(
         self,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
@@ -292,7 +292,7 @@ class ReplicatedClass(Generic[P, H_co]):
         for name in ensembles:
             check_ensemble(used, name)
             deposit_refs(used, name)
-        site = own_site()
+        site = current_site()
         creation = Create(
             name=self._name,
             get_if_exists=bool(self.chosen.get("get_if_exists")),
@@ -312,9 +312,9 @@ class ReplicatedClass(Generic[P, H_co]):
             max_concurrency=self._max_concurrency,
             ensembles=ensembles if len(ensembles) > 1 else (),
             creator=Creator(
-                own_job(), site.file, site.line, own_environment() if self._may_call_ray(encoded) else None
+                current_job(), site.file, site.line, local_environment() if self._may_call_ray(encoded) else None
             ),
-            ends_with=own_process() if self._name and self.chosen.get("lifetime") == "non_detached" else None,
+            ends_with=current_process() if self._name and self.chosen.get("lifetime") == "non_detached" else None,
         )
         check_constructor_arguments(creation, args)
         return msgspec.structs.replace(creation, addition=addition_in(creation, "__init__", kwargs))

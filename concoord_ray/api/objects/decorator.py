@@ -33,7 +33,7 @@ from concoord_ray.api.class_checks.library_classes import (
     is_users_base,
     module_name_in,
 )
-from concoord_ray.api.objects.class_encoding import attach_sources, keep_from_handles, needs_asyncio
+from concoord_ray.api.objects.class_encoding import attach_sources, needs_asyncio, set_refused_methods
 from concoord_ray.api.objects.creation import LocalClass, ReplicatedClass
 from concoord_ray.errors import (
     ConfigurationError,
@@ -271,7 +271,7 @@ def check_class(cls: type, determinism: Determinism, max_concurrency: int = 0) -
     check_methods(cls, methods, partial(is_users_base, cls))
     _check_async(cls, determinism, skipped=_functions_of(cls, refused))
     check_determinism(cls, methods, determinism)
-    keep_from_handles(cls, refused)
+    set_refused_methods(cls, refused)
 
 
 def _why_refused(cls: type, name: str, flags: int, determinism: Determinism) -> str:
@@ -283,7 +283,7 @@ def _why_refused(cls: type, name: str, flags: int, determinism: Determinism) -> 
         return str(error)
     if determinism != "refuse":
         return ""
-    reasons = [str(finding) for finding in findings(cls, {name: flags}) if finding.rule.is_sure]
+    reasons = [str(finding) for finding in findings(cls, {name: flags}) if finding.rule.is_certain]
     if flags & MethodFlag.SUSPENDS:
         reasons += refusals(filter(goes_by_value, _functions_of(cls, (name,))), uses_asyncio=needs_asyncio(cls))
     return "\n".join(reasons)

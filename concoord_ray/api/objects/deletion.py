@@ -8,8 +8,8 @@ from functools import partial
 from typing import Any
 
 from concoord_ray.api.names import or_default
-from concoord_ray.api.objects.lookup import handle_of, present_id
-from concoord_ray.client.call_sites import own_site
+from concoord_ray.api.objects.lookup import current_object_id, handle_of
+from concoord_ray.client.call_sites import current_site
 from concoord_ray.client.sharded_families import in_each
 from concoord_ray.errors import ConfigurationError, NoSuchObject, ObjectHeld
 from concoord_ray.on_ray.caller.ensemble_connection import ask
@@ -64,10 +64,10 @@ def delete(
     except ObjectHeld as error:
         if handle.concoord_info().key_text:  # Force would not help.
             raise
-        raise ObjectHeld(f"{str(error).removesuffix('.')}, as in {_forced_call(handle)}.") from None
+        raise ObjectHeld(f"{str(error).removesuffix('.')}, as in {_force_delete_advice(handle)}.") from None
 
 
-def _forced_call(handle: Handle[Any]) -> str:
+def _force_delete_advice(handle: Handle[Any]) -> str:
     """Return advice on how to force the deletion. The replicas cannot write it: they lack the ensemble's name."""
     info = handle.concoord_info()
     ensemble = handle.concoord_ensemble_name()
@@ -83,10 +83,10 @@ def _delete(handle: Handle[Any], *, force: bool, may_be_gone: bool) -> None:
     if info.is_family and handle.concoord_ensemble_name() in info.ensembles:
         _delete_shards(handle.concoord_look_up(), handle.concoord_ensemble_name(), force=force)
         return
-    if (object_id := present_id(handle)) is None:
+    if (object_id := current_object_id(handle)) is None:
         return
     try:
-        deletion = Delete(object_id, force, site=own_site())
+        deletion = Delete(object_id, force, site=current_site())
         # A deletion overtakes queued calls, so do not order it behind earlier calls that await their arguments either.
         about = None if queues_in_order(info.methods) else info
         handle.concoord_connection().client.call(deletion, about=about)
@@ -95,7 +95,7 @@ def _delete(handle: Handle[Any], *, force: bool, may_be_gone: bool) -> None:
             raise
 
 
-def _delete_shards(family: ObjectInfo, own_ensemble: str, *, force: bool) -> None:
+def _delete_shards(family: ObjectInfo, handle_ensemble: str, *, force: bool) -> None:
     """Delete a sharded family in three phases (check, close, free the name), so that a retry is always safe."""
 
     def delete_shard(ensemble: str, *, is_trial: bool = False, keeps_name: bool = False) -> None:
@@ -105,7 +105,7 @@ def _delete_shards(family: ObjectInfo, own_ensemble: str, *, force: bool) -> Non
             is_same_family = shard.ensembles == family.ensembles
             # In the last phase, skip a shard that is not closed: it has been created since.
             if is_same_family and (is_trial or keeps_name or shard.is_closed):
-                deletion = Delete(shard.object_id, force, is_trial=is_trial, keeps_name=keeps_name, site=own_site())
+                deletion = Delete(shard.object_id, force, is_trial=is_trial, keeps_name=keeps_name, site=current_site())
                 connection.client.call(deletion)
 
     action = f"delete() of {family.name!r}"
@@ -114,4 +114,4 @@ def _delete_shards(family: ObjectInfo, own_ensemble: str, *, force: bool) -> Non
     # Close every shard, which deletes the objects of its keys. The name stays taken.
     in_each(action, family.ensembles, partial(delete_shard, keeps_name=True))
     # Free the name. The handle's own ensemble goes last, so that a retry still finds the family there.
-    in_each(action, family.ensembles, delete_shard, last=own_ensemble)
+    in_each(action, family.ensembles, delete_shard, last=handle_ensemble)

@@ -50,7 +50,7 @@ def remember(handle: Handle[Any], module: ModuleType, create: Callable[[], Any],
 
 
 @contextlib.contextmanager
-def created_again(*, in_every_ensemble: bool) -> Iterator[None]:
+def recreated(*, in_every_ensemble: bool) -> Iterator[None]:
     """Recreate the object of each handle given to ``remember``, and point the handle at it during the block.
 
     Unless ``in_every_ensemble`` is set, handles that were created with an explicit ``ensemble=`` are left alone.

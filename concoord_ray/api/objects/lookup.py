@@ -111,7 +111,7 @@ def handle_of(target: Any, ensemble: str | None, namespace: str | None = None) -
     return target if isinstance(target, Handle) else _look_up(full_name(target, namespace), ensembles_in(ensemble))
 
 
-def present_id(handle: Handle[Any]) -> int | None:
+def current_object_id(handle: Handle[Any]) -> int | None:
     """Return the id of a handle's object. For a family's key, look it up, and return None if it has no object."""
     info = handle.concoord_info()
     client = handle.concoord_connection().client
@@ -119,8 +119,8 @@ def present_id(handle: Handle[Any]) -> int | None:
         return info.object_id
     handle.concoord_look_up()  # Raises NoSuchObject if the family was deleted.
     with contextlib.suppress(NoSuchObject):
-        present: ObjectInfo = client.call(Lookup(info.name or ""), readonly=True, about=info)
-        return present.object_id if present.family == info.family else None
+        current: ObjectInfo = client.call(Lookup(info.name or ""), readonly=True, about=info)
+        return current.object_id if current.family == info.family else None
     return None
 
 

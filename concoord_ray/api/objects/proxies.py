@@ -8,7 +8,7 @@ from typing import Any, Protocol, TypeVar, get_origin, overload
 
 from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.protocol.commands import PROXY_DESCRIBE, MethodFlag
-from concoord_ray.runtime.accepted_calls import shipped_class_of
+from concoord_ray.runtime.accepted_calls import builtin_class_of
 
 T = TypeVar("T")
 
@@ -68,7 +68,7 @@ def proxy(handle: object, cls: Any) -> Any:
     info = handle.concoord_info()
     if info.is_family:
         raise TypeError(f"{handle!r} is not one object. Write concoord.proxy(family[key], {cls.__name__}).")
-    if shipped_class_of(info):
+    if builtin_class_of(info):
         raise TypeError(f"{handle!r} is a shipped object, which has no proxy. Use the handle itself.")
     kinds = handle.concoord_proxy_method(PROXY_DESCRIBE, MethodFlag.READONLY)(cls)
     if kinds is None:

@@ -25,14 +25,14 @@ from concoord_ray.on_ray.caller.ensemble_connection import (
     find_connection,
 )
 from concoord_ray.on_ray.caller.handle import Handle
-from concoord_ray.on_ray.cluster.records import gcs_notes
+from concoord_ray.on_ray.cluster.records import gcs_entries
 from concoord_ray.on_ray.ray_private.worker import is_forked
 from concoord_ray.protocol.commands import Create, LinkShards, Lookup, ObjectInfo
 from concoord_ray.protocol.family_keys import other_ensembles_error
 from concoord_ray.protocol.lineage import are_related
 
 #: How long ``keyed`` waits for a recovered ensemble to say whether it still has its shard.
-_LOOK_FOR_SHARD_S = 2.0
+_SHARD_LOOKUP_TIMEOUT_S = 2.0
 
 
 def create_spread_family(creation: Create, create_in: Callable[[EnsembleConnection], Handle[Any]]) -> Handle[Any]:
@@ -43,11 +43,11 @@ def create_spread_family(creation: Create, create_in: Callable[[EnsembleConnecti
     attempt leaves no shards behind in the other ensembles.
     """
     name = creation.name or ""
-    if (knowing := _find_complete(name, creation.ensembles)) is not None:
-        family = create_in(connection_to(knowing))
+    if (complete_in := _find_complete(name, creation.ensembles)) is not None:
+        family = create_in(connection_to(complete_in))
     else:
         connections = [attach_or_init(ensemble) for ensemble in sorted(creation.ensembles)]
-        connections.sort(key=partial(_lacks_name, name))
+        connections.sort(key=partial(_is_name_missing, name))
         shards = [create_in(connection) for connection in connections]
         family = shards[0]
         family.concoord_update(link_shards(family.concoord_info()))
@@ -56,7 +56,7 @@ def create_spread_family(creation: Create, create_in: Callable[[EnsembleConnecti
     return family
 
 
-def _lacks_name(name: str, connection: EnsembleConnection) -> bool:
+def _is_name_missing(name: str, connection: EnsembleConnection) -> bool:
     try:
         connection.client.call(Lookup(name), readonly=True)
     except NoSuchObject:
@@ -84,7 +84,7 @@ def _has_lost_shard(ensemble: str, shard: tuple[str, int]) -> bool:
     if plan is None or plan.ensemble == ensemble_id:
         return False
     try:
-        ask(ensemble, Lookup("", family_id), timeout_s=_LOOK_FOR_SHARD_S)
+        ask(ensemble, Lookup("", family_id), timeout_s=_SHARD_LOOKUP_TIMEOUT_S)
     except ConcoordError as error:  # An unresponsive ensemble must make only its own keys unavailable.
         return isinstance(error, NoSuchObject)
     return not are_related(plan.ensemble, ensemble_id)  # In an unrelated ensemble, the id is another object's.
@@ -111,14 +111,14 @@ def check_ensemble_list(name: str, ensembles: tuple[str, ...]) -> None:
         return
     if not ray.is_initialized() and find_connection(ensembles[0]) is None:
         ray.init()  # This may connect to a cluster that already has the family.
-    for spread in gcs_notes.find_spreads(name):
+    for spread in gcs_entries.find_spreads(name):
         is_conflicting = not set(ensembles).isdisjoint(spread.ensembles) and set(ensembles) != set(spread.ensembles)
         if is_conflicting:
             _check_is_deleted(name, spread, ensembles)
-            gcs_notes.mark_spread(name, spread, is_spread=False)
+            gcs_entries.mark_spread(name, spread, is_spread=False)
 
 
-def _check_is_deleted(name: str, spread: gcs_notes.Spread, wanted: tuple[str, ...]) -> None:
+def _check_is_deleted(name: str, spread: gcs_entries.Spread, wanted: tuple[str, ...]) -> None:
     """Raise ConfigurationError unless the family was deleted from the old list ``spread``, and may use ``wanted``.
 
     The running ensembles are queried. A stopped ensemble with saved state cannot confirm the deletion, so it is an
@@ -146,4 +146,4 @@ def _record_ensemble_list(name: str, ensembles: tuple[str, ...]) -> None:
     """Record the family's list of ensembles in the GCS, for ``check_ensemble_list``."""
     plans = filter(None, map(current_plan, ensembles))
     durable = [plan.name for plan in plans if plan.config.storage or plan.config.archive]
-    gcs_notes.mark_spread(name, gcs_notes.Spread(list(ensembles), durable), is_spread=True)
+    gcs_entries.mark_spread(name, gcs_entries.Spread(list(ensembles), durable), is_spread=True)

@@ -26,7 +26,7 @@ from concoord_ray.api.objects.creation import ClassWithOptions, find_options
 from concoord_ray.api.objects.decorator import check_class
 from concoord_ray.api.objects.lookup import handle_of
 from concoord_ray.api.outgoing_calls import moving_calls
-from concoord_ray.client.call_sites import own_site
+from concoord_ray.client.call_sites import current_site
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import (
     ConcoordError,
@@ -173,12 +173,12 @@ def upgrade(
     classes = tuple(classes)
     _check_arguments(decorated.cls, classes, migrate)
     handle = _find_handle(name_or_handle, decorated, ensemble)
-    decorated = _with_kept_order(_with_sent_class(decorated, handle), handle)
+    decorated = _with_preserved_order(_with_sent_class(decorated, handle), handle)
     command, may_call_ray = _make_command(decorated, migrate, classes)
     warn_of_unsent_edit(decorated.cls, command.about, handle.concoord_info(), handle.concoord_connection().plan.name)
     command = replace(command, force=force, skips_checks=not check, is_trial=dry_run)
     if dry_run:
-        return _try_shards(handle, command)
+        return _dry_run_shards(handle, command)
     with moving_calls(list(_shards_of(handle)), may_call_ray=may_call_ray, force=force) as claim:
         command = replace(command, claim=claim)
         if isinstance(handle, SpreadHandle):
@@ -213,7 +213,7 @@ def _with_sent_class(decorated: ClassWithOptions, handle: Handle[Any]) -> ClassW
     return decorated._replace(cls=cls)
 
 
-def _with_kept_order(decorated: ClassWithOptions, handle: Handle[Any]) -> ClassWithOptions:
+def _with_preserved_order(decorated: ClassWithOptions, handle: Handle[Any]) -> ClassWithOptions:
     """Preserve the object's in-order execution if it keeps its ``max_concurrency``, unless the class overrides it."""
     if concurrency_limit(*decorated) is None:
         methods = handle.concoord_info().methods
@@ -249,7 +249,7 @@ def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Seque
         migrate=b"" if migrate is None else encode(migrate),
         classes=stored_classes,
         class_names=tuple(f"{stored.__module__}:{stored.__qualname__}" for stored in classes),
-        site=own_site(),
+        site=current_site(),
         uses_asyncio=new_class.uses_asyncio,
         constructed=constructed_attributes(cls),
         migration_id=b"" if migrate is None else _version_of_migration(migrate),
@@ -308,10 +308,10 @@ def _warnings(info: ObjectInfo, cancelled: dict[str, int], report: UpgradeReport
             f"To run it now, upgrade once with force=True (--force)."
         )
     if cancelled:
-        places = "; ".join(f"{count} in {place}" for place, count in cancelled.items())
-        method = places.partition(" at ")[0].rpartition(" ")[2].rpartition(".")[2]
+        locations = "; ".join(f"{count} in {place}" for place, count in cancelled.items())
+        method = locations.partition(" at ")[0].rpartition(" ")[2].rpartition(".")[2]
         yield (
-            f"The upgrade of {named(info)} has cancelled calls and tasks that could not go on: {places}. Unless "
+            f"The upgrade of {named(info)} has cancelled calls and tasks that could not go on: {locations}. Unless "
             f"migrate has started such a task again, do that in a method, or upgrade once more with force=True "
             f"(--force) and only this as migrate, with the task's arguments:\n"
             f"def migrate(self):\n"
@@ -324,9 +324,9 @@ def _warnings(info: ObjectInfo, cancelled: dict[str, int], report: UpgradeReport
         yield text
 
 
-def _try_shards(handle: Handle[Any], trial: Upgrade) -> UpgradeReport:
+def _dry_run_shards(handle: Handle[Any], dry_run: Upgrade) -> UpgradeReport:
     """Dry-run an upgrade on an object, or on each shard of a family, and return the combined report."""
-    reports = [_send_upgrade(shard, trial).report for shard in _shards_of(handle)]
+    reports = [_send_upgrade(shard, dry_run).report for shard in _shards_of(handle)]
     return UpgradeReport(
         old_version=min(report.old_version for report in reports),
         new_version=max(report.new_version for report in reports),
@@ -358,18 +358,18 @@ def _upgrade_shards(family: SpreadHandle, command: Upgrade) -> None:
     family.concoord_update(family.concoord_look_up())
 
 
-def _raise_any_refusal(family: SpreadHandle, trial: Upgrade) -> None:
+def _raise_any_refusal(family: SpreadHandle, dry_run: Upgrade) -> None:
     """Dry-run an upgrade on every shard, so that nothing has changed if any shard refuses it."""
     for shard in _shards_of(family):
         try:
-            _send_upgrade(shard, trial)
+            _send_upgrade(shard, dry_run)
         except UpgradeRefused:
             raise
         except ConcoordError:  # The real upgrade reports this error, and continues with the reachable shards.
             continue
 
 
-class _UpgradeAnswer(NamedTuple):
+class _UpgradeReply(NamedTuple):
     """The decoded reply to an upgrade."""
 
     info: ObjectInfo
@@ -378,12 +378,12 @@ class _UpgradeAnswer(NamedTuple):
     report: UpgradeReport
 
 
-def _send_upgrade(handle: Handle[Any], command: Upgrade) -> _UpgradeAnswer:
+def _send_upgrade(handle: Handle[Any], command: Upgrade) -> _UpgradeReply:
     """Send an upgrade for one object or shard."""
     with advising_take_over(handle.concoord_connection()):
         answer = _send_with_spares(handle, replace(command, object_id=handle.concoord_info().object_id))
     info, cancelled, report = answer
-    return _UpgradeAnswer(info, cancelled, decode_upgrade_report(report))
+    return _UpgradeReply(info, cancelled, decode_upgrade_report(report))
 
 
 def _send_with_spares(handle: Handle[Any], command: Upgrade) -> Any:
@@ -397,14 +397,14 @@ def _send_with_spares(handle: Handle[Any], command: Upgrade) -> Any:
     stored = client.call(
         Lookup("", command.object_id, stored_classes=True), readonly=True, about=handle.concoord_info()
     )
-    spares = _encode_own_versions(place for place in stored if package_of(place) == package)
+    spares = _encode_local_versions(place for place in stored if package_of(place) == package)
     while True:
         try:
             return client.call(replace(command, spares=spares))
         except UpgradeRefused as refusal:
             raise refusal from None  # The replica's traceback would only repeat the text.
         except OtherPython as error:
-            missing = _encode_own_versions([error.full_name])
+            missing = _encode_local_versions([error.full_name])
             if missing.keys() <= spares.keys():  # This process has nothing new to send.
                 raise
             spares.update(missing)
@@ -414,11 +414,11 @@ def _encode_by_id(classes: Iterable[type]) -> dict[bytes, bytes]:
     return {described.about.class_id: described.encoded for described in map(encode_for_ensemble, classes)}
 
 
-def _encode_own_versions(places: Iterable[str]) -> dict[bytes, bytes]:
+def _encode_local_versions(full_names: Iterable[str]) -> dict[bytes, bytes]:
     """Encode the local versions of the classes named "module:Class". Skip classes that are not imported here."""
     classes = []
-    for place in places:
-        module, _, qualified_name = place.partition(":")
+    for full_name in full_names:
+        module, _, qualified_name = full_name.partition(":")
         cls = found_at(module, qualified_name)
         if isinstance(cls, type):
             classes.append(cls)

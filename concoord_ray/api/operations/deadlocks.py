@@ -27,15 +27,15 @@ _Node = Union[_Owner, int]
 def find_deadlocks(contended: Sequence[Contended]) -> tuple[Deadlock, ...]:
     """Return the deadlocks among the holders and waiters of these primitives, certain deadlocks first."""
     certain = list(_cycles(_stuck_graph(contended, is_strict=True)))
-    deadlocks = [Deadlock(tuple(_uses(contended, cycle, is_strict=True))) for cycle in certain]
+    deadlocks = [Deadlock(tuple(_cycle_objects(contended, cycle, is_strict=True))) for cycle in certain]
     reported_callers = {node for cycle in certain for node in cycle if not isinstance(node, int)}
     for cycle in _cycles(_stuck_graph(contended, is_strict=False)):
-        uses = tuple(_uses(contended, cycle, is_strict=False))
-        waits = [waiting for use in uses for waiting in use.waiting]
+        objects = tuple(_cycle_objects(contended, cycle, is_strict=False))
+        waits = [waiting for use in objects for waiting in use.waiting]
         # A caller that starts several acquires of one lock with ``.remote()`` merely queues behind itself.
         is_queueing = len(set(map(_owner, waits))) == 1 and not any(waiting.is_blocked for waiting in waits)
         if reported_callers.isdisjoint(cycle) and not is_queueing:
-            deadlocks.append(Deadlock(uses, _doubt(contended, cycle, waits)))
+            deadlocks.append(Deadlock(objects, _cycle_caveat(contended, cycle, waits)))
     return tuple(deadlocks)
 
 
@@ -43,14 +43,14 @@ def _owner(who: Holder | Waiting) -> _Owner:
     return who.session, who.owner
 
 
-def _doubt_of_wait(waiting: Waiting) -> str:
+def _wait_caveat(waiting: Waiting) -> str:
     """Return why a waiting caller may still make progress and release something, or "" if it cannot."""
     if waiting.has_timeout:
         return "one of the calls has a timeout"
     return "" if waiting.is_blocked else "one of the callers has only started its call, as by .remote(), and may go on"
 
 
-def _doubt_of_hold(primitive: Contended, holder: Holder) -> str:
+def _hold_caveat(primitive: Contended, holder: Holder) -> str:
     """Return why a grant may end although its holder is stuck, or "" if it cannot."""
     if primitive.has_ttl:
         return "one of the grants has a ttl"
@@ -59,12 +59,12 @@ def _doubt_of_hold(primitive: Contended, holder: Holder) -> str:
     return ""
 
 
-def _doubt(contended: Sequence[Contended], cycle: set[_Node], waits: Iterable[Waiting]) -> str:
+def _cycle_caveat(contended: Sequence[Contended], cycle: set[_Node], waits: Iterable[Waiting]) -> str:
     """Return the first reason why a cycle may end by itself."""
-    doubts = [_doubt_of_wait(waiting) for waiting in waits]
+    caveats = [_wait_caveat(waiting) for waiting in waits]
     for primitive in _primitives_in(contended, cycle):
-        doubts += [_doubt_of_hold(primitive, holder) for holder in primitive.holders]
-    return next(filter(None, doubts), "a holder outside of the cycle may go on")
+        caveats += [_hold_caveat(primitive, holder) for holder in primitive.holders]
+    return next(filter(None, caveats), "a holder outside of the cycle may go on")
 
 
 def _primitives_in(contended: Sequence[Contended], cycle: set[_Node]) -> list[Contended]:
@@ -75,7 +75,7 @@ def _counted_waits(primitive: Contended, *, is_strict: bool) -> list[tuple[Waiti
     """Return a primitive's waits, each with the amount it needs. If strict, omit those that may end anyway."""
     if not is_strict:
         return list(primitive.needs)
-    return [(waiting, amount) for waiting, amount in primitive.needs if not _doubt_of_wait(waiting)]
+    return [(waiting, amount) for waiting, amount in primitive.needs if not _wait_caveat(waiting)]
 
 
 class _Hold(NamedTuple):
@@ -91,40 +91,40 @@ def _stuck_graph(contended: Sequence[Contended], *, is_strict: bool) -> dict[_No
     Holds of callers that are not waiting count as released, as do holds that may end by themselves if ``is_strict``.
     """
     # For each primitive, the amount that each waiting caller still needs.
-    lacking = [
+    needed = [
         {_owner(waiting): amount for waiting, amount in _counted_waits(primitive, is_strict=is_strict)}
         for primitive in contended
     ]
-    waiting_callers = {owner for waits in lacking for owner in waits}
-    kept: dict[_Owner, list[_Hold]] = defaultdict(list)
+    waiting_callers = {owner for waits in needed for owner in waits}
+    held: dict[_Owner, list[_Hold]] = defaultdict(list)
     released: list[_Hold] = []
     for index, primitive in enumerate(contended):
         for holder in primitive.holders:
-            may_end_by_itself = is_strict and _doubt_of_hold(primitive, holder)
+            may_end_by_itself = is_strict and _hold_caveat(primitive, holder)
             if _owner(holder) in waiting_callers and not may_end_by_itself:
-                kept[_owner(holder)].append(_Hold(index, holder.depth))
+                held[_owner(holder)].append(_Hold(index, holder.depth))
             else:
                 released.append(_Hold(index, holder.depth))
-    _reduce(lacking, kept, released)
+    _reduce(needed, held, released)
     edges: dict[_Node, list[_Node]] = defaultdict(list)
-    for index, waits in enumerate(lacking):
+    for index, waits in enumerate(needed):
         for owner in waits:
             edges[owner].append(index)
-    for owner, holds in kept.items():
+    for owner, holds in held.items():
         for hold in holds:
             edges[hold.primitive].append(owner)
     return edges
 
 
-def _reduce(lacking: list[dict[_Owner, int]], kept: dict[_Owner, list[_Hold]], released: list[_Hold]) -> None:
+def _reduce(needed: list[dict[_Owner, int]], held: dict[_Owner, list[_Hold]], released: list[_Hold]) -> None:
     """Reduce the graph: grant the waits that ``released`` satisfies, and release the holds of unblocked callers.
 
     Afterwards ``needed`` contains only the waits, and ``held`` only the holds, of stuck callers.
     """
-    n_waits = Counter(owner for waits in lacking for owner in waits)
+    n_waits = Counter(owner for waits in needed for owner in waits)
     while released:
         hold = released.pop()
-        waits = lacking[hold.primitive]
+        waits = needed[hold.primitive]
         # Credit the full amount to every waiter: the first waiter to get it would release it for the next.
         for owner in list(waits):
             waits[owner] -= hold.amount
@@ -132,7 +132,7 @@ def _reduce(lacking: list[dict[_Owner, int]], kept: dict[_Owner, list[_Hold]], r
                 del waits[owner]
                 n_waits[owner] -= 1
                 if n_waits[owner] == 0:
-                    released += kept.pop(owner, [])
+                    released += held.pop(owner, [])
 
 
 def _cycles(edges: Mapping[_Node, list[_Node]]) -> Iterator[set[_Node]]:
@@ -167,7 +167,7 @@ def _depth_first(edges: Mapping[_Node, list[_Node]], start: _Node, seen: set[_No
             path.append((following, iter(edges.get(following, ()))))
 
 
-def _uses(contended: Sequence[Contended], cycle: set[_Node], *, is_strict: bool) -> Iterator[ObjectUse]:
+def _cycle_objects(contended: Sequence[Contended], cycle: set[_Node], *, is_strict: bool) -> Iterator[ObjectUse]:
     """Yield the primitives of one cycle, each with its holders and waiters in that cycle."""
     for primitive in _primitives_in(contended, cycle):
         holders = tuple(holder for holder in primitive.holders if _owner(holder) in cycle)

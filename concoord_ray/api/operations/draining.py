@@ -13,24 +13,24 @@ import time
 
 import ray
 
-from concoord_ray.api.ensembles.resizing import has_former_members
+from concoord_ray.api.ensembles.resizing import has_leftover_members
 from concoord_ray.errors import CallTimeout, ConfigurationError
 from concoord_ray.on_ray.cluster import member_requests
-from concoord_ray.on_ray.cluster.members import is_cluster_ending
+from concoord_ray.on_ray.cluster.members import is_cluster_shutting_down
 from concoord_ray.on_ray.cluster.placement import placement_warnings, ray_nodes
 from concoord_ray.on_ray.cluster.placement.placement import Observed
-from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
+from concoord_ray.on_ray.cluster.records import gcs, gcs_entries
 from concoord_ray.on_ray.cluster.records.gcs import Phase, Run
 from concoord_ray.storage.archive.ownership import Reason, holds_up_drain
 
 logger = logging.getLogger(__name__)
 
-_LOOK_AGAIN_S = 0.2
+_POLL_INTERVAL_S = 0.2
 #: The shortest prefix of a node's id that is accepted as a name for the node.
-_LEAST_ID = 4
+_MIN_ID_PREFIX = 4
 #: How long a drain that has spent its timeout waiting for holders then waits for the archive's release.
 _RELEASE_AFTER_HOLDERS_S = 45.0
-_TELL_OF_HOLDERS_S = 10.0
+_HOLDERS_LOG_INTERVAL_S = 10.0
 
 
 def find_node(text: str | None) -> str:
@@ -53,7 +53,7 @@ def find_node(text: str | None) -> str:
             matches = nodes_called(str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
     else:
         matches = nodes_called(text)
-        if not matches and len(text) >= _LEAST_ID:
+        if not matches and len(text) >= _MIN_ID_PREFIX:
             matches = [node_id for node_id in nodes if node_id.startswith(text)]
     if len(matches) != 1:
         listed = ", ".join(f"{node_id[:8]} ({nodes[node_id]['NodeManagerAddress']})" for node_id in matches or nodes)
@@ -73,9 +73,9 @@ def drain(node_id: str, timeout_s: float) -> None:
     until_s = time.monotonic() + timeout_s
     for name in gcs.plan_names():  # Raise before marking the node if another package version runs an ensemble.
         gcs.find_record(name)
-    for gone in gcs_notes.drained_nodes() - ray_nodes.alive_nodes().keys():
-        gcs_notes.mark_drained(gone, is_drained=False)
-    gcs_notes.mark_drained(node_id, is_drained=True, patience_s=timeout_s)
+    for gone in gcs_entries.drained_nodes() - ray_nodes.alive_nodes().keys():
+        gcs_entries.mark_drained(gone, is_drained=False)
+    gcs_entries.mark_drained(node_id, is_drained=True, timeout_s=timeout_s)
     for name in gcs.plan_names():
         _await_unneeded(name, node_id, until_s)
 
@@ -83,7 +83,7 @@ def drain(node_id: str, timeout_s: float) -> None:
 def _await_unneeded(name: str, node_id: str, until_s: float) -> None:
     """Poll until one ensemble no longer needs a node. Periodically log the holders that delay its hand-over."""
     holders = ""
-    tell_at_s = 0.0
+    next_log_s = 0.0
     while (run := gcs.find_record(name).run) is not None:
         reason = _why_needed(run, node_id)
         if not reason:
@@ -91,15 +91,15 @@ def _await_unneeded(name: str, node_id: str, until_s: float) -> None:
         now_s = time.monotonic()
         if run.waits_for == Reason.HOLDERS:
             holders = run.obstacle
-            if now_s >= tell_at_s:
+            if now_s >= next_log_s:
                 logger.warning("no other cluster is ready to take %r over, so the drain waits. %s", name, holders)
-                tell_at_s = now_s + _TELL_OF_HOLDERS_S
+                next_log_s = now_s + _HOLDERS_LOG_INTERVAL_S
         if now_s > until_s + (_RELEASE_AFTER_HOLDERS_S if holders else 0.0):
             raise CallTimeout(
                 f"The ensemble {name!r} still needs node {node_id[:8]}: {reason}. The drain continues; to cancel it: "
                 f"concoord drain --undo {node_id[:8]}"
             )
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_POLL_INTERVAL_S)
     if holders and time.monotonic() > until_s:
         logger.warning("%r has released its archive; these holds end with their leases. %s", name, holders)
 
@@ -109,7 +109,7 @@ def _why_needed(run: Run, node_id: str) -> str:
     plan = run.plan
     if run.phase is Phase.ENDING:
         return ""
-    if run.ownership is not None and holds_up_drain(run.ownership, is_drained=is_cluster_ending(plan.config)):
+    if run.ownership is not None and holds_up_drain(run.ownership, is_drained=is_cluster_shutting_down(plan.config)):
         if run.is_guest:
             return "its members could still take the archive over"
         return f"it has not handed its archive over yet{f' ({run.obstacle})' if run.obstacle else ''}"
@@ -118,4 +118,4 @@ def _why_needed(run: Run, node_id: str) -> str:
     layout = gcs.find_layout(plan)
     reports = member_requests.describe(plan, layout.members(plan.config)).reports
     reason = placement_warnings.why_needed(Observed(plan.config, layout, ray_nodes.find_nodes(), reports), node_id)
-    return reason or ("former members are being stopped" if has_former_members(plan) else "")
+    return reason or ("former members are being stopped" if has_leftover_members(plan) else "")

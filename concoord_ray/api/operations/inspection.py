@@ -7,7 +7,7 @@ import dataclasses
 from concoord_ray.api.names import checked_object_name, or_default
 from concoord_ray.api.objects.lookup import checked_positive, reader_of
 from concoord_ray.api.operations.deadlocks import find_deadlocks
-from concoord_ray.client.pagination import all_uses
+from concoord_ray.client.pagination import read_lock_table
 from concoord_ray.on_ray.caller.ensemble_connection import ask
 from concoord_ray.protocol.commands import DescribeObject, ListUses, ListWaits, ObjectInfo
 from concoord_ray.protocol.reports import (
@@ -42,12 +42,12 @@ def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
             print([use.name for use in concoord.ps().used])  # ['books']
         ```
     """
-    uses = all_uses(reader_of(ensemble), ListUses(checked_positive(limit)), decode_uses)
-    if not uses.n_waiting:
-        return uses
+    lock_table = read_lock_table(reader_of(ensemble), ListUses(checked_positive(limit)), decode_uses)
+    if not lock_table.n_waiting:
+        return lock_table
     graph = _read_wait_graph(ensemble)
     return dataclasses.replace(
-        uses, deadlocks=find_deadlocks(graph.contended), may_miss_deadlocks=not graph.is_complete
+        lock_table, deadlocks=find_deadlocks(graph.contended), may_miss_deadlocks=not graph.is_complete
     )
 
 

@@ -1,7 +1,7 @@
 """Implement ``restart``: replace all members of an ensemble, in blue-green style, while its clients wait.
 
 A *run* is one set of members from start to stop, described by a ``Plan``. The GCS records the *current* run, and during
-a restart also a *secondary* run (``gcs.find_beside``). The new run keeps the ensemble's id, so sessions continue:
+a restart also a *secondary* run (``gcs.find_secondary``). The new run keeps the ensemble's id, so sessions continue:
 
 1. The new run is recorded as the secondary run. Its members start, and wait for a first view (membership).
 2. They load a recent snapshot as a dry run. The old members are still serving, so most failures affect no client.
@@ -32,7 +32,7 @@ import ray
 from msgspec.structs import asdict, replace
 
 from concoord_ray.api.ensembles.ensemble import Ensemble
-from concoord_ray.api.ensembles.health import await_answer
+from concoord_ray.api.ensembles.health import await_leader_reply
 from concoord_ray.api.ensembles.replica_snapshots import snapshot_of_any
 from concoord_ray.api.names import ensemble_or_name
 from concoord_ray.client.client_thread import Client
@@ -41,7 +41,7 @@ from concoord_ray.errors.advice import advise_new_setting
 from concoord_ray.on_ray.caller.ensemble_connection import check_has_members, connection_to
 from concoord_ray.on_ray.cluster import archive_requests, discovery, environment, member_requests, members, named_actors
 from concoord_ray.on_ray.cluster.initial_snapshot import (
-    check_kept_calls,
+    check_retained_calls,
     find_quarantined,
     replay_log,
     retry_missing_code,
@@ -71,12 +71,12 @@ from concoord_ray.storage.disk.snapshot_format import write_file
 
 logger = logging.getLogger(__name__)
 
-_LOOK_AGAIN_S = 0.05
-_ASK_AGAIN_S = 0.5
+_POLL_INTERVAL_S = 0.05
+_LOCK_RETRY_S = 0.5
 #: How long a member may take to answer.
-_ANSWER_S = 10.0
+_REPLY_TIMEOUT_S = 10.0
 #: How long step 4 may take beyond the timeout.
-_TIDY_S = 120.0
+_CLEANUP_S = 120.0
 #: The old acceptors keep running this long, so that the leader can commit its last digests (Rule R25).
 _LAST_SLOT_S = 0.2
 #: Stopped members are restarted after this long, before they exit with an error. They then find no peers, and idle.
@@ -130,32 +130,32 @@ def restart(
     if not ray.is_initialized():
         ray.init()
     ray_nodes.check_is_in_cluster("restart()")
-    with _one_at_a_time(name, until_s):
+    with _restart_lock(name, until_s):
         return _restart(name, settings, until_s, new_secret=new_secret)
 
 
 @contextlib.contextmanager
-def _one_at_a_time(name: str, until_s: float) -> Iterator[None]:
+def _restart_lock(name: str, until_s: float) -> Iterator[None]:
     """Hold a cluster-wide restart mutex. A concurrent restart would mistake our waiting members for abandoned ones."""
 
     class Restarter:  # A local class is sent by value, to nodes of any release.
         """The lock is this actor's name. Ray gives a name to one process, and frees it if that process dies."""
 
-    turns = ray.remote(Restarter).options(
+    lock_class = ray.remote(Restarter).options(
         name=run_plan.restarter_name(name), namespace=run_plan.NAMESPACE, num_cpus=0, resources=ray_nodes.on_head()
     )
-    turn: Any = None
-    while turn is None:
+    lock: Any = None
+    while lock is None:
         try:
-            turn = turns.remote()
+            lock = lock_class.remote()
         except ValueError:  # The name is taken.
             if time.monotonic() > until_s:
                 raise CallTimeout(f"Another call is still restarting {name!r}. Repeat this call later.") from None
-            time.sleep(_ASK_AGAIN_S)
+            time.sleep(_LOCK_RETRY_S)
     try:
         yield
     finally:
-        ray.kill(turn)
+        ray.kill(lock)
 
 
 def _restart(name: str, settings: dict[str, Any], until_s: float, *, new_secret: bool) -> Ensemble:
@@ -165,14 +165,14 @@ def _restart(name: str, settings: dict[str, Any], until_s: float, *, new_secret:
     gcs.check_is_owner(name, "restart()")
     old = _serving_run(name)
     plan = _next_plan(old, settings, new_secret=new_secret)
-    await_answer(client, old.plan.config.quorum_timeout_s)
+    await_leader_reply(client, old.plan.config.quorum_timeout_s)
     members.await_nodes(name, plan.config, Size(plan.config.acceptors, plan.config.replicas), until_s)
-    if not gcs.replace_beside(name, None, Run(plan)):
+    if not gcs.replace_secondary(name, None, Run(plan)):
         raise ConfigurationError(f"Another process has just begun to restart {name!r}. Try again.")
     try:
         _start_and_switch(plan, old.plan, until_s)
     except (ConcoordError, ray.exceptions.RayError) as error:
-        _finish_last_restart(name, time.monotonic() + _TIDY_S)
+        _finish_last_restart(name, time.monotonic() + _CLEANUP_S)
         cause = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
         outcome = "has its old members" if gcs.is_running(old.plan) else "has changed: see concoord.status()"
         kind = QuorumLost if isinstance(cause, QuorumLost) else ConfigurationError
@@ -229,18 +229,18 @@ def _start_and_switch(plan: Plan, old: Plan, until_s: float) -> None:
     except BaseException:
         _finish_or_undo(Run(plan))
         raise
-    ray.get(reconciler.create.remote(_switch, old, _left_s(until_s)), timeout=_left_s(until_s) + _TIDY_S)
+    ray.get(reconciler.create.remote(_switch, old, _left_s(until_s)), timeout=_left_s(until_s) + _CLEANUP_S)
 
 
 def _finish_last_restart(name: str, until_s: float) -> None:
     """Wait until no reconciler is executing a restart, and clean up after the last restart. Raises CallTimeout."""
-    while (beside := gcs.find_beside(name)) is not None:
+    while (secondary := gcs.find_secondary(name)) is not None:
         actor_names = [actor_name for actor_name in named_actors.all_names(name) if actor_name.endswith(":reconciler")]
         reconcilers = filter(None, map(named_actors.find_actor, actor_names))
         calls = [reconciler.wake.remote() for reconciler in reconcilers]  # It answers only after ``_switch``.
         if len(member_requests.wait_for_all(calls, _left_s(until_s))) < len(calls):
             raise CallTimeout(f"A restart of {name!r} has not ended yet, and goes on. Repeat this call later.")
-        _finish_or_undo(beside)
+        _finish_or_undo(secondary)
     members.sweep(name)
 
 
@@ -250,28 +250,31 @@ def _finish_last_restart(name: str, until_s: float) -> None:
 def _switch(plan: Plan, old: Plan, timeout_s: float) -> None:
     """Execute steps 2 to 4: validate the waiting members of ``plan``, and have them replace the members of ``old``."""
     until_s = time.monotonic() + timeout_s
-    named_actors.spare(plan.reconciler_name)  # If the restart fails, this actor must survive to report why.
+    named_actors.protect(plan.reconciler_name)  # If the restart fails, this actor must survive to report why.
     try:
-        _try_state(_serving_run(plan.name, old.run_id).plan, plan, until_s)
+        _validate_state(_serving_run(plan.name, old.run_id).plan, plan, until_s)
         reports = members.await_members(plan, until_s)
         for report in reports:
-            if not is_member(report.address, report.member, plan.ensemble, _ANSWER_S):
+            if not is_member(report.address, report.member, plan.ensemble, _REPLY_TIMEOUT_S):
                 raise ConfigurationError(
                     f"The head node cannot connect to the new {report.member}, at {report.address}."
                 )
         # Redirected clients bypass Ray, their only source of a new secret or frame limit, so neither may have changed.
-        may_be_sent = (old.secret, old.config.max_frame_bytes) == (plan.secret, plan.config.max_frame_bytes)
-        successor = Successor(plan.run_id, plan.run_id, contacts(reports if may_be_sent else ()))
+        may_redirect = (old.secret, old.config.max_frame_bytes) == (plan.secret, plan.config.max_frame_bytes)
+        successor = Successor(plan.run_id, plan.run_id, contacts(reports if may_redirect else ()))
         if plan.config.archive:
             _hand_over_archive(old, plan, successor, until_s)
         else:
             _hand_over_snapshot(old, plan, successor, until_s)
     finally:
-        if (beside := gcs.find_beside(plan.name)) is not None and beside.plan.run_id in (old.run_id, plan.run_id):
-            _finish_or_undo(beside)
+        if (secondary := gcs.find_secondary(plan.name)) is not None and secondary.plan.run_id in (
+            old.run_id,
+            plan.run_id,
+        ):
+            _finish_or_undo(secondary)
 
 
-def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
+def _validate_state(old: Plan, plan: Plan, until_s: float) -> None:
     """Dry-run a recent snapshot on the new members. Raise ConfigurationError if an object would be lost or fail.
 
     This is step 2. It runs while the old members still serve, so that a missing library causes no outage.
@@ -280,7 +283,7 @@ def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
     if not replicas:
         raise QuorumLost("No replica answers.")
     saved = _recent_state(old, replicas, until_s)
-    check_kept_calls(saved, f"the ensemble {old.name!r}")
+    check_retained_calls(saved, f"the ensemble {old.name!r}")
     if reason := header(saved.snapshot).only_in_memory:
         raise ConfigurationError(
             f"A restart would lose all data of an object, which no snapshot can keep: {reason.rstrip('.')}. Resume it, "
@@ -326,7 +329,7 @@ def _hand_over_archive(old: Plan, plan: Plan, successor: Successor, until_s: flo
     if last is None or last.successor != successor or run.ownership is None:
         raise ConfigurationError("Another cluster has taken its archive meanwhile.")
     record = ownership.record_of_new_run(run.ownership, claim, run_info(plan.boot(Role.REPLICA, 0)), last)
-    _change_places(old, plan, lambda waiting: waiting.with_ownership(record))
+    _swap_runs(old, plan, lambda waiting: waiting.with_ownership(record))
     controller.wake.remote()
     for member in _running_with_role(old, Role.REGISTRY):  # Their clients then look up the new members through Ray.
         named_actors.kill(old.actor_name(*member))
@@ -353,9 +356,9 @@ def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: fl
     serving = {
         (Role.REPLICA, report.member.index): report.member for report in before if report.member.role is Role.REPLICA
     }
-    former = _change_places(old, plan, lambda waiting: replace(waiting, phase=Phase.RUNNING))
+    previous = _swap_runs(old, plan, lambda waiting: replace(waiting, phase=Phase.RUNNING))
     replicas = named_actors.find_members(old, serving)
-    ray.get([actor.stop_serving.remote() for actor in replicas.values()], timeout=_ANSWER_S)
+    ray.get([actor.stop_serving.remote() for actor in replicas.values()], timeout=_REPLY_TIMEOUT_S)
     after = _describe(old, serving)
     are_same_processes = {report.member for report in after} == set(serving.values())
     in_views = {(Role.REPLICA, index) for report in after if report.view for index in report.view.replicas}
@@ -363,8 +366,10 @@ def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: fl
         raise ConfigurationError("A replica has failed meanwhile. Try again.")
     # Prefer the leader's state, which callers have seen: there may be no time left to repair a divergent follower.
     source = max(after, key=lambda report: (report.is_leader, report.applied_slot))
-    taking = replicas[Role.REPLICA, source.member.index].snapshot.remote(max(report.applied_slot for report in after))
-    member_requests.wait_for_all([taking], _LAST_SLOT_S)
+    snapshot_ref = replicas[Role.REPLICA, source.member.index].snapshot.remote(
+        max(report.applied_slot for report in after)
+    )
+    member_requests.wait_for_all([snapshot_ref], _LAST_SLOT_S)
     _stop(old, Role.ACCEPTOR)  # Otherwise the old leader would expire the sessions, since it ignores their renewals.
     stopped = [(role, index) for role, index in named_actors.running_members(old) if role is not Role.REPLICA]
     timer = threading.Timer(_STOPPED_S, _restart_processes, (old, stopped))
@@ -372,68 +377,68 @@ def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: fl
         timer.start()
         stack.callback(timer.cancel)
         # Redirect the clients to the new replicas, where they wait until the snapshot is loaded.
-        archive_requests.tell_replicas(old, "end_run", successor)
+        archive_requests.notify_replicas(old, "end_run", successor)
         _stop(old, Role.REGISTRY)
-        saved = SavedState.of(ray.get(taking, timeout=_left_s(until_s)))
-        if is_older(former.release, RELEASE):
-            _keep_way_back(plan, saved)
+        saved = SavedState.of(ray.get(snapshot_ref, timeout=_left_s(until_s)))
+        if is_older(previous.release, RELEASE):
+            _save_rollback_snapshot(plan, saved)
         members.build(plan, until_s, saved)
 
 
-def _change_places(old: Plan, plan: Plan, as_current: Callable[[Run], Run]) -> Run:
+def _swap_runs(old: Plan, plan: Plan, as_current: Callable[[Run], Run]) -> Run:
     """Swap the runs in the GCS: ``plan``'s run becomes current, and ``old``'s secondary. Return the old run."""
     waiting = gcs.find_run(plan)
-    former = gcs.find_run(old)
-    if waiting is not None and former is not None and gcs.replace_beside(plan.name, waiting, former):
+    previous = gcs.find_run(old)
+    if waiting is not None and previous is not None and gcs.replace_secondary(plan.name, waiting, previous):
         while (run := gcs.find_run(old)) is not None and run.phase is Phase.RUNNING:
-            if gcs.succeed(run, as_current(waiting)):
+            if gcs.replace_run(run, as_current(waiting)):
                 named_actors.kill(old.reconciler_name)
-                return former
+                return previous
     raise ConfigurationError("Another process has stopped or restarted it meanwhile.")
 
 
-def _keep_way_back(plan: Plan, saved: SavedState) -> None:
+def _save_rollback_snapshot(plan: Plan, saved: SavedState) -> None:
     """Save the previous package version's last snapshot to this node's disk, in its format, to allow a downgrade."""
     folder = Path(plan.config.storage, plan.name)
     if not (plan.config.storage and folder.is_dir()):
         folder = session_directory(ray_nodes.alive_nodes()[ray.get_runtime_context().get_node_id()])
-    path = folder / f"{plan.name}-{claiming.WAY_BACK}"
+    path = folder / f"{plan.name}-{claiming.ROLLBACK_BACKUP}"
     write_file(path, saved.snapshot, ensemble=saved.ensemble, slot=saved.next_slot, version=format_of(saved.snapshot))
-    claiming.record_way_back(plan, f"{path} on {socket.gethostname()}")
+    claiming.record_rollback_backup(plan, f"{path} on {socket.gethostname()}")
 
 
 # Step 4: finishing or undoing a restart.
 
 
-def _finish_or_undo(beside: Run) -> None:
+def _finish_or_undo(secondary: Run) -> None:
     """Complete or roll back a restart that is no longer in progress, and remove the run that is not needed.
 
     If the runs were never swapped, the new run is removed. If they were swapped but the new run has no first view, the
     old run is restored, unless it has released an archive. Otherwise the old run is removed.
     """
-    current = gcs.find_for_clients(beside.plan)
-    if current is None or current.phase is Phase.ENDING or current.plan.run_id == beside.plan.run_id:
-        gcs.replace_beside(beside.plan.name, beside, None)
-        members.sweep(beside.plan.name)
+    current = gcs.find_for_clients(secondary.plan)
+    if current is None or current.phase is Phase.ENDING or current.plan.run_id == secondary.plan.run_id:
+        gcs.replace_secondary(secondary.plan.name, secondary, None)
+        members.sweep(secondary.plan.name)
         return
     winner = current
-    loser = beside
-    have_changed_places = beside.view is not None  # Only the old run has ever had a view.
+    loser = secondary
+    were_swapped = secondary.view is not None  # Only the old run has ever had a view.
     # With an archive there is no rollback: the old run has released it.
-    if have_changed_places and current.view is None and current.ownership is None:
-        _bring_back(beside, current)
-        winner = beside
+    if were_swapped and current.view is None and current.ownership is None:
+        _roll_back(secondary, current)
+        winner = secondary
         loser = current
-    elif have_changed_places:
-        _complete(beside, current)
-    if gcs.replace_beside(beside.plan.name, beside, None):
+    elif were_swapped:
+        _complete(secondary, current)
+    if gcs.replace_secondary(secondary.plan.name, secondary, None):
         _remove(loser, winner.plan)
 
 
-def _bring_back(former: Run, failed: Run) -> None:
+def _roll_back(previous: Run, failed: Run) -> None:
     """Roll back: restart the old run's processes, which still have their data, and make that run current again."""
-    plan = former.plan
-    running = named_actors.running_members(former.plan)
+    plan = previous.plan
+    running = named_actors.running_members(previous.plan)
 
     def find_processes() -> set[tuple[str, int]]:
         return {(report.node_id, report.pid) for report in _describe(plan, running)}
@@ -442,23 +447,23 @@ def _bring_back(former: Run, failed: Run) -> None:
         stopped = find_processes()
         _restart_processes(plan, running)
         with contextlib.suppress(CallTimeout):  # The ensemble may be able to run without the late members.
-            _await(lambda: len(find_processes() - stopped) >= len(stopped), time.monotonic() + _TIDY_S / 2, "")
-    gcs.succeed(failed, replace(former, started=()))
+            _await(lambda: len(find_processes() - stopped) >= len(stopped), time.monotonic() + _CLEANUP_S / 2, "")
+    gcs.replace_run(failed, replace(previous, started=()))
     member_requests.announce_view(plan, running)
 
 
-def _complete(former: Run, current: Run) -> None:
+def _complete(previous: Run, current: Run) -> None:
     """Wait until the new run serves. Then restart the gateways if they need a new package, certificate or limit.
 
     Gateways (per-node actors for ObjectRefs) outlive a run. After a new secret they stay until their clients leave.
     """
-    old = former.plan
+    old = previous.plan
     plan = current.plan
-    _await_leader(plan, _TIDY_S / 2)
+    _await_leader(plan, _CLEANUP_S / 2)
     if old.secret != plan.secret:
         return
-    has_changed = (former.release, old.config.max_frame_bytes) != (RELEASE, plan.config.max_frame_bytes)
-    for key, report in member_requests.describe(old, named_actors.gateways_of(old), _ANSWER_S).reports.items():
+    has_changed = (previous.release, old.config.max_frame_bytes) != (RELEASE, plan.config.max_frame_bytes)
+    for key, report in member_requests.describe(old, named_actors.gateways_of(old), _REPLY_TIMEOUT_S).reports.items():
         if (has_changed or report.certificates) and (actor := named_actors.find_actor(old.actor_name(*key))):
             ray.kill(actor, no_restart=False)
 
@@ -467,8 +472,8 @@ def _remove(run: Run, current: Plan) -> None:
     """Remove the members and the data of a run that is no longer recorded in the GCS."""
     plan = run.plan
     if plan.config.storage:  # A member that still runs would write its files again.
-        member_requests.wait_for_all([*_stop(plan, Role.ACCEPTOR), *_stop(plan, Role.REPLICA)], _ANSWER_S)
-    members.remove_succeeded(plan, current)
+        member_requests.wait_for_all([*_stop(plan, Role.ACCEPTOR), *_stop(plan, Role.REPLICA)], _REPLY_TIMEOUT_S)
+    members.remove_replaced(plan, current)
     if plan.config.storage:
         delete_stored(plan, run.layout.nodes.values() if run.layout else ray_nodes.alive_nodes())
 
@@ -478,7 +483,7 @@ def _running_with_role(plan: Plan, role: Role) -> list[tuple[Role, int]]:
 
 
 def _describe(plan: Plan, asked: Iterable[named_actors.Key]) -> list[MemberReport]:
-    return list(member_requests.describe(plan, list(asked), _ANSWER_S).reports.values())
+    return list(member_requests.describe(plan, list(asked), _REPLY_TIMEOUT_S).reports.values())
 
 
 def _stop(plan: Plan, role: Role) -> list[Any]:
@@ -497,14 +502,14 @@ def _await_leader(plan: Plan, timeout_s: float) -> None:
     with contextlib.closing(Client(boot, discovery.RayDiscovery(boot), "a restart")) as client:
         client.start()
         client.wait_until_open(timeout_s)
-        await_answer(client, timeout_s)
+        await_leader_reply(client, timeout_s)
 
 
 def _await(is_done: Callable[[], bool], until_s: float, step: str) -> None:
     while not is_done():
         if time.monotonic() > until_s:
             raise CallTimeout(f"{step} has taken too long.")
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def _left_s(until_s: float) -> float:

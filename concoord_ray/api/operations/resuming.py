@@ -6,9 +6,9 @@ import functools
 import logging
 from typing import Any
 
-from concoord_ray.api.objects.lookup import handle_of, present_id
+from concoord_ray.api.objects.lookup import current_object_id, handle_of
 from concoord_ray.api.outgoing_calls import claim_calls, start_missing_dispatchers
-from concoord_ray.client.call_sites import own_site
+from concoord_ray.client.call_sites import current_site
 from concoord_ray.on_ray.caller.handle import Handle, SpreadHandle
 from concoord_ray.protocol.commands import DiscardCalls, Resume
 from concoord_ray.protocol.outgoing import Grounds
@@ -53,13 +53,13 @@ def resume(
         handle.concoord_in_each("resume", functools.partial(resume, discard_calls=discard_calls))
         return handle
     client = handle.concoord_connection().client
-    object_id = present_id(handle)
+    object_id = current_object_id(handle)
     if object_id is None:
         return handle
     n_discarded = client.call(DiscardCalls(object_id)) if discard_calls else 0
     if n_discarded:
         logger.warning("%r has lost the changes of up to %d calls, as discard_calls=True asked", handle, n_discarded)
-    client.call(Resume(object_id, own_site(), releases_calls=True))
+    client.call(Resume(object_id, current_site(), releases_calls=True))
     claim_calls(handle.concoord_connection(), object_id, Grounds.RESUME)
     start_missing_dispatchers(handle.concoord_connection())
     return handle

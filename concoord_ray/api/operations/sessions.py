@@ -6,8 +6,8 @@ import contextlib
 
 from concoord_ray.api.names import or_default
 from concoord_ray.api.objects.lookup import checked_positive, reader_of
-from concoord_ray.client.call_sites import own_site
-from concoord_ray.client.pagination import all_uses
+from concoord_ray.client.call_sites import current_site
+from concoord_ray.client.pagination import read_lock_table
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.caller.ensemble_connection import ask, connection_to
 from concoord_ray.protocol.commands import EndSession, ListUses
@@ -43,9 +43,9 @@ def lease(seconds: float, *, ensemble: str | None = None) -> contextlib.Abstract
     return connection_to(or_default(ensemble)).client.lease(seconds)
 
 
-def session_uses(session: int, *, ensemble: str | None = None, limit: int = 100) -> SessionUses:
+def session_lock_table(session: int, *, ensemble: str | None = None, limit: int = 100) -> SessionUses:
     """Return what one session holds and waits for, as ``ps`` does. Raises ConfigurationError if it does not exist."""
-    return all_uses(
+    return read_lock_table(
         reader_of(ensemble), ListUses(checked_positive(limit), checked_positive(session)), decode_session_uses
     )
 
@@ -76,6 +76,6 @@ def kill_session(session: int, *, ensemble: str | None = None, limit: int = 100)
         concoord.kill_session(holder.session)
         ```
     """
-    command = EndSession(checked_positive(session), checked_positive(limit), own_site())
+    command = EndSession(checked_positive(session), checked_positive(limit), current_site())
     _, answer = ask(or_default(ensemble), command, readonly=False)
     return decode_session_uses(answer)

@@ -20,12 +20,12 @@ from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.protocol.snapshots import format_of, header
 from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.storage.archive.bucket import Bucket, checked_url, is_url
-from concoord_ray.storage.disk.durable_writes import machine_faults, make_directory
+from concoord_ray.storage.disk.durable_writes import make_directory, wrap_os_errors
 from concoord_ray.storage.disk.snapshot_format import checked_target, file_pieces, write_file
 
 logger = logging.getLogger(__name__)
 
-_TRY_AGAIN_S = 0.5
+_RETRY_INTERVAL_S = 0.5
 
 
 def backup(
@@ -90,7 +90,7 @@ def _take_snapshot(name: str, until_s: float) -> tuple[bytes, str]:
         except (QuorumLost, CallTimeout):  # Ray restarts the members that have died.
             if time.monotonic() >= until_s:
                 raise
-        time.sleep(_TRY_AGAIN_S)
+        time.sleep(_RETRY_INTERVAL_S)
 
 
 def _try_snapshot(name: str, until_s: float) -> tuple[bytes, str]:
@@ -126,7 +126,7 @@ def backup_writer(target: str | Path) -> Callable[[bytes], None]:
     bucket = Bucket(parent)
     if bucket.directory is None:
         return partial(_upload, bucket, key)
-    with machine_faults(bucket.directory):
+    with wrap_os_errors(bucket.directory):
         make_directory(bucket.directory)
     return backup_writer(bucket.directory / key)  # ``obstore`` would let every user read the file.
 

@@ -35,7 +35,7 @@ from concoord_ray.api.saved_state.recovery_state import (
     state_on_disks,
 )
 from concoord_ray.api.saved_state.rescue_directory import naming_rescue_directory, rescue
-from concoord_ray.api.saved_state.restore_sources import checked_time, own_archive
+from concoord_ray.api.saved_state.restore_sources import checked_time, default_source
 from concoord_ray.config import Config
 from concoord_ray.errors import (
     ConcoordError,
@@ -43,7 +43,12 @@ from concoord_ray.errors import (
 )
 from concoord_ray.on_ray.caller.ensemble_connection import check_has_members, connection_to, detach
 from concoord_ray.on_ray.cluster import member_requests
-from concoord_ray.on_ray.cluster.initial_snapshot import Restored, check_kept_calls, open_snapshot, retry_missing_code
+from concoord_ray.on_ray.cluster.initial_snapshot import (
+    Restored,
+    check_retained_calls,
+    open_snapshot,
+    retry_missing_code,
+)
 from concoord_ray.on_ray.cluster.members import await_nodes, build, destroy
 from concoord_ray.on_ray.cluster.node_disks.start_from_disks import await_release
 from concoord_ray.on_ray.cluster.node_disks.state_on_disks import find_replaced
@@ -65,8 +70,8 @@ from concoord_ray.protocol.saved_state import EarlierState, SavedState
 logger = logging.getLogger(__name__)
 
 #: An ensemble counts as lost only if it stays unhealthy for this many election timeouts.
-_PATIENCE_ELECTIONS = 3
-_LOOK_AGAIN_S = 0.1
+_GRACE_ELECTIONS = 3
+_POLL_INTERVAL_S = 0.1
 #: How long a recovery waits for the old ensemble to flush its last calls to the archive.
 _LAST_FLUSH_S = 20.0
 
@@ -136,10 +141,10 @@ def recover(
         ray.init()
     ray_nodes.check_is_in_cluster("recover()")
     until_s = time.monotonic() + timeout_s
-    gcs.check_own_release(name, "recover()")
+    gcs.check_same_release(name, "recover()")
     old = gcs.find_plan(name)
     if source is None and at is not None:
-        source = own_archive(name, given.get("archive") or ("" if old is None else old.config.archive))
+        source = default_source(name, given.get("archive") or ("" if old is None else old.config.archive))
     is_healthy = old is not None and _is_healthy(old)
     if source is not None:
         state = earlier_state(name, old if is_healthy else None, source, wall_ns, progress, force=force)
@@ -180,7 +185,7 @@ def _recover_from(
     if config.archive and not has_source:
         generation = disks_generation if old is None else old.generation
         state = archive_if_further(name, config.archive, state, generation, progress)
-    check_kept_calls(state.saved, state.origin)
+    check_retained_calls(state.saved, state.origin)
     loss = _describe_loss(old, state.saved) if old is not None and has_source else ""
 
     # Up to here nothing has changed.
@@ -269,11 +274,11 @@ def _is_healthy(plan: Plan) -> bool:
     """
     if gcs.find_record(plan.name).is_ending:
         return False
-    until_s = time.monotonic() + _PATIENCE_ELECTIONS * plan.config.election_timeout_s
+    until_s = time.monotonic() + _GRACE_ELECTIONS * plan.config.election_timeout_s
     while not gather_status(plan).is_healthy:
         if time.monotonic() >= until_s:
             return False
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_POLL_INTERVAL_S)
     return True
 
 

@@ -31,7 +31,7 @@ from concoord_ray.storage.archive.manifest import NO_STATE, RunInfo
 logger = logging.getLogger(__name__)
 
 #: Timeout for fetching the state of a replica that has left the view because of a fault.
-_FAULTY_ANSWERS_S = 10.0
+_FAULTY_REPLICA_TIMEOUT_S = 10.0
 
 
 class RecoveredState(NamedTuple):
@@ -177,9 +177,9 @@ def _states_of_faulty_replicas(old: Plan, status: EnsembleStatus, until_s: float
     for replica in status.replicas:
         if replica.fault is None or replica.alive:
             continue
-        patience_s = min(_FAULTY_ANSWERS_S, max(1.0, until_s - time.monotonic()))
+        timeout_s = min(_FAULTY_REPLICA_TIMEOUT_S, max(1.0, until_s - time.monotonic()))
         try:
-            snapshot = member_requests.snapshot_of(old, replica.index, 0, patience_s)
+            snapshot = member_requests.snapshot_of(old, replica.index, 0, timeout_s)
         except (ConcoordError, ray.exceptions.RayError) as error:
             logger.warning("replica %d of %r, which has left, gives no state: %s", replica.index, old.name, error)
         else:

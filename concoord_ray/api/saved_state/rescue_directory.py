@@ -22,7 +22,7 @@ from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.storage.disk.decided_log_files import LogFiles
-from concoord_ray.storage.disk.durable_writes import machine_faults, make_directory
+from concoord_ray.storage.disk.durable_writes import make_directory, wrap_os_errors
 from concoord_ray.storage.disk.snapshot_files import snapshot_path
 from concoord_ray.storage.disk.snapshot_format import write_file
 
@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 def rescue(old: Plan, saved: SavedState) -> Rescued:
     """Save the state of an ensemble that is about to be stopped in a rescue directory, laid out as a replica's."""
     storage = Path(old.config.storage) if old.config.storage else None
-    with machine_faults(storage or Path(tempfile.gettempdir())):
+    with wrap_os_errors(storage or Path(tempfile.gettempdir())):
         if storage is not None and storage.is_dir():
             make_directory(storage / old.name)
             directory = tempfile.mkdtemp(prefix="recovery-", dir=storage / old.name)

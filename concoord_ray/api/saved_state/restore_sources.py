@@ -146,7 +146,7 @@ def split_url(url: str) -> tuple[str, str]:
     return (f"{scheme}://{parent or '/'}", key) if slash else (url, "")
 
 
-def own_archive(name: str, archive: str) -> str:
+def default_source(name: str, archive: str) -> str:
     """Return the URL of an ensemble's archive, as the default source. Raises ConfigurationError if it has none."""
     if not archive:
         raise ConfigurationError(

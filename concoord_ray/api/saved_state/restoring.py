@@ -20,8 +20,8 @@ from concoord_ray.api.ensembles.replica_snapshots import live_replicas
 from concoord_ray.api.names import full_name, or_default
 from concoord_ray.api.objects.spread_families import link_shards
 from concoord_ray.api.outgoing_calls import start_missing_dispatchers, warn_if_held
-from concoord_ray.api.saved_state.restore_sources import checked_time, flush_if_recent, own_archive, read_source
-from concoord_ray.client.call_sites import own_site
+from concoord_ray.api.saved_state.restore_sources import checked_time, default_source, flush_if_recent, read_source
+from concoord_ray.client.call_sites import current_site
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import ConfigurationError, FrameTooLarge, NoSuchObject, ObjectExists, Quarantined
 from concoord_ray.errors.advice import advise
@@ -34,7 +34,7 @@ from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.protocol.commands import Lookup, ObjectInfo, Reinstate, Resume
-from concoord_ray.protocol.family_keys import home_of, split_name
+from concoord_ray.protocol.family_keys import shard_of, split_name
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.storage.archive.chain import time_text
 
@@ -101,20 +101,20 @@ def restore(
     run = current_run(connection.plan)
     client = connection.client
     plan = run.plan
-    gcs.check_own_release(plan.name, "restore()")
+    gcs.check_same_release(plan.name, "restore()")
     if not run.has_members:
         raise ConfigurationError(
             f"This cluster is only a client of {plan.name!r}, and has no replica that could replay the log. Call "
             f"restore() in a cluster that has members."
         )
     _check_new_name(client, to, plan.name)
-    source = own_archive(plan.name, plan.config.archive) if source is None else source
+    source = default_source(plan.name, plan.config.archive) if source is None else source
     flush_if_recent(plan, source, wall_ns)
     saved = read_source(source, plan.name, wall_ns, progress).saved
     if saved.values:  # The log after the snapshot runs user code, so a replica has to execute it.
         saved = SavedState.of(replay_log(plan, _choose_replaying_replica(run), saved, until_s, progress))
     with reporting_step(progress, "Adding the object"):
-        info = client.call(msgspec.structs.replace(_reinstatement(saved, name, to, plan), site=own_site()))
+        info = client.call(msgspec.structs.replace(_restore_command(saved, name, to, plan), site=current_site()))
         client.call(Resume(info.object_id))  # This loads the copy, or raises Quarantined.
     warn_if_held(start_missing_dispatchers(connection))
     return Handle(plan.name, plan.ensemble, link_shards(info))
@@ -128,7 +128,7 @@ def _check_new_name(client: Client, name: str, ensemble: str) -> None:
         raise ObjectExists(f"An object called {name!r} exists. {advice}")
     family_name, key_text = split_name(name)
     with suppress(NoSuchObject):
-        _check_home(client.call(Lookup(family_name), readonly=True), key_text, ensemble)
+        _check_shard(client.call(Lookup(family_name), readonly=True), key_text, ensemble)
 
 
 def _choose_replaying_replica(run: Run) -> int:
@@ -139,7 +139,7 @@ def _choose_replaying_replica(run: Run) -> int:
     return followers_first[0].index if followers_first else 0
 
 
-def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinstate:
+def _restore_command(saved: SavedState, name: str, to: str, plan: Plan) -> Reinstate:
     """Build the command that copies the object ``name`` from ``saved`` into the running ensemble, named ``to``.
 
     Raises an error, before anything has changed, if the object is missing, quarantined, or too large for one command.
@@ -152,24 +152,24 @@ def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinsta
         raise NoSuchObject(f"{then} there is no object called {name!r}. {advice} a time at which it existed.")
     records = machine.state.keyed_objects.with_members(info.object_id)
     for record in records[1:]:  # For a family, these are the objects of its keys.
-        _check_home(info, record.info.key_text, plan.name)
+        _check_shard(info, record.info.key_text, plan.name)
     groups = dict.fromkeys(record.group for record in records)
     copied_ids = {object_id for group in groups for object_id in group.objects}
     for quarantine in machine.quarantined:
         if quarantine.object_id in copied_ids:
             raise Quarantined(f"{then}, {quarantine} Nothing was restored. Choose a time before that.")
-    command = machine.reinstatement(info, to, plan.ensemble)
-    most_bytes = plan.config.max_payload_bytes
-    if len(command.group) > most_bytes:
+    command = machine.export_for_restore(info, to, plan.ensemble)
+    max_bytes = plan.config.max_payload_bytes
+    if len(command.group) > max_bytes:
         raise FrameTooLarge(
-            f"{name!r} has {len(command.group)} bytes, and at most {most_bytes} fit into a command. Nothing was "
+            f"{name!r} has {len(command.group)} bytes, and at most {max_bytes} fit into a command. Nothing was "
             f"changed. Start a second ensemble with {advise('recover', 'other', source=...)}, and copy from there. "
             f"Give it the backup; or the archive's URL with /{plan.name} at its end, and the same at= (--at)."
         )
     return command
 
 
-def _check_home(family: ObjectInfo, key_text: str, ensemble: str) -> None:
+def _check_shard(family: ObjectInfo, key_text: str, ensemble: str) -> None:
     """Raise ConfigurationError if a key of a sharded family belongs in another ensemble: it would get two objects."""
-    if ensemble in family.ensembles and (home := home_of(key_text, family.ensembles)) != ensemble:
-        raise ConfigurationError(f"The key {key_text} of {family.name!r} belongs in {home!r}: restore it there.")
+    if ensemble in family.ensembles and (shard := shard_of(key_text, family.ensembles)) != ensemble:
+        raise ConfigurationError(f"The key {key_text} of {family.name!r} belongs in {shard!r}: restore it there.")

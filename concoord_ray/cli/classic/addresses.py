@@ -46,10 +46,10 @@ def _resolver(domain: str) -> Any:
     address = Address.parse(where, _DNS_PORT)
     if not ip_version(address.host):
         raise ConfigurationError(f"{_NAMESERVER_VARIABLE}={where}: give the IP address of a nameserver, and its port.")
-    own = resolver.Resolver(configure=False)
-    own.nameservers = [address.host]
-    own.port = address.port
-    return own
+    custom = resolver.Resolver(configure=False)
+    custom.nameservers = [address.host]
+    custom.port = address.port
+    return custom
 
 
 def _look_up(resolver: Any, name: str, kind: str) -> list[Any]:

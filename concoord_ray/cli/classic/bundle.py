@@ -194,25 +194,25 @@ def _modules(location: ClassLocation) -> Iterator[Path]:
     """Yield the file of a class's module, and the files under ``location.root`` that it imports, also indirectly."""
     elsewhere = {"", _OURS, "concoord", *sys.stdlib_module_names}
     seen: set[str] = set()
-    waiting = [location.module]
-    while waiting:
-        module = waiting.pop()
+    pending = [location.module]
+    while pending:
+        module = pending.pop()
         if module in seen or module.partition(".")[0] in elsewhere:
             continue
         seen.add(module)
         package = module.rpartition(".")[0]
-        waiting.append(package)
-        beside = location.root.joinpath(*module.split("."))
-        if (beside / "__init__.py").is_file():
+        pending.append(package)
+        path = location.root.joinpath(*module.split("."))
+        if (path / "__init__.py").is_file():
             package = module
-            file = beside / "__init__.py"
-        elif beside.with_suffix(".py").is_file():
-            file = beside.with_suffix(".py")
+            file = path / "__init__.py"
+        elif path.with_suffix(".py").is_file():
+            file = path.with_suffix(".py")
         else:
             continue
         yield file
         with contextlib.suppress(ImportError, SyntaxError, ValueError):
-            waiting += _imported(file, package)
+            pending += _imported(file, package)
 
 
 def _imported(file: Path, package: str) -> Iterator[str]:
@@ -228,16 +228,16 @@ def _imported(file: Path, package: str) -> Iterator[str]:
 def needed_by(*requirements: str) -> dict[str, metadata.Distribution]:
     """Return the installed distributions in the transitive dependency closure of ``requirements``, by name."""
     needed: dict[str, metadata.Distribution] = {}
-    waiting = list(map(Requirement, requirements))
-    while waiting:
-        asked = waiting.pop()
+    pending = list(map(Requirement, requirements))
+    while pending:
+        asked = pending.pop()
         name = canonicalize_name(asked.name)
         distribution = next(iter(metadata.distributions(name=name)), None)
         if distribution is None or (name in needed and not asked.extras):
             continue
         needed[name] = distribution
         environments = [{"extra": extra} for extra in ("", *asked.extras)]
-        waiting += [
+        pending += [
             requirement
             for requirement in map(Requirement, distribution.requires or ())
             if requirement.marker is None or any(map(requirement.marker.evaluate, environments))
@@ -253,10 +253,10 @@ def _files_of(distribution: metadata.Distribution) -> Iterator[tuple[str, bytes]
             yield path, Path(str(distribution.locate_file(file))).read_bytes()
 
 
-def _record(files: dict[str, bytes], own: str) -> bytes:
+def _record(files: dict[str, bytes], record_path: str) -> bytes:
     """Return a wheel's RECORD, which lists every file with its hash. ``record_path`` is the RECORD's own path."""
     lines = []
     for path, content in sorted(files.items()):
         digest = base64.urlsafe_b64encode(hashlib.sha256(content).digest()).rstrip(b"=").decode()
         lines.append(f"{path},sha256={digest},{len(content)}\n")
-    return "".join([*lines, f"{own},,\n"]).encode()
+    return "".join([*lines, f"{record_path},,\n"]).encode()

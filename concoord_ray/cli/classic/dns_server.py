@@ -136,7 +136,7 @@ class NameServer(Publisher):
     async def _serve(self, is_closed: asyncio.Event) -> None:
         loop = asyncio.get_running_loop()
         datagrams, _ = await loop.create_datagram_endpoint(lambda: _Datagrams(self), sock=self._datagrams)
-        server = await asyncio.start_server(self._converse, sock=self._stream)
+        server = await asyncio.start_server(self._serve_connection, sock=self._stream)
         await is_closed.wait()
         server.close()
         datagrams.close()
@@ -144,7 +144,7 @@ class NameServer(Publisher):
             connection.abort()
         await asyncio.gather(*self._connections)
 
-    async def _converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Answer the queries of one TCP connection until it is idle. Evict the oldest connections over the limit."""
         task = asyncio.current_task()
         assert task is not None

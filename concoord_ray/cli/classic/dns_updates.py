@@ -45,9 +45,9 @@ _KEY = re.compile(
 class _RemoteZone(Publisher, ABC):
     """Publishes DNS records to an external nameserver. It changes only records that this command manages."""
 
-    def __init__(self, domain: dns.name.Name, place: str) -> None:
+    def __init__(self, domain: dns.name.Name, server_name: str) -> None:
         self._domain = domain
-        self._place = place
+        self._server_name = server_name
 
     @override
     def publish(self, records: Records) -> None:
@@ -55,20 +55,20 @@ class _RemoteZone(Publisher, ABC):
 
         Raises ConfigurationError rather than overwrite a domain that has foreign records: no TXT with ``TXT_PREFIX``.
         """
-        present = self._read()
-        texts = present.get((self._domain, RdataType.TXT), ())
+        current = self._read()
+        texts = current.get((self._domain, RdataType.TXT), ())
         is_ours = any(text.startswith(TXT_PREFIX.encode()) for rdata in texts for text in rdata.strings)
-        if not is_ours and any(name == self._domain for name, _ in present):
+        if not is_ours and any(name == self._domain for name, _ in current):
             raise ConfigurationError(
-                f"{domain_text(self._domain)} has records of somebody else at {self._place}, which would be lost: "
-                f"give -n a name of its own, such as locks.{domain_text(self._domain)}, or delete its A, AAAA and TXT "
-                f"records."
+                f"{domain_text(self._domain)} has records of somebody else at {self._server_name}, which would be "
+                f"lost: give -n a name of its own, such as locks.{domain_text(self._domain)}, or delete its A, AAAA "
+                f"and TXT records."
             )
-        changed = {key: rdataset for key, rdataset in records.items() if present.get(key) != rdataset}
-        gone = {key: rdataset for key, rdataset in present.items() if key not in records}
+        changed = {key: rdataset for key, rdataset in records.items() if current.get(key) != rdataset}
+        gone = {key: rdataset for key, rdataset in current.items() if key not in records}
         if changed or gone:
             self._write(changed, gone)
-            logger.info("%s: %d records written, %d deleted", self._place, len(changed), len(gone))
+            logger.info("%s: %d records written, %d deleted", self._server_name, len(changed), len(gone))
 
     def _is_host(self, name: dns.name.Name) -> bool:
         """Return whether this is a name that we give to a host, such as ``ip-192-0-2-1.locks.example``."""
@@ -117,7 +117,7 @@ class Master(_RemoteZone):
             (rrset.name for rrset in soa_answer.answer + soa_answer.authority if rrset.rdtype == RdataType.SOA), None
         )
         if zone is None:
-            raise ConfigurationError(f"{self._place} has no zone for {domain_text(self._domain)}.")
+            raise ConfigurationError(f"{self._server_name} has no zone for {domain_text(self._domain)}.")
         update = dns.update.UpdateMessage(zone)
         for name, kind in gone:
             update.delete(name, kind)
@@ -133,10 +133,12 @@ class Master(_RemoteZone):
             host = socket.getaddrinfo(*self._address, type=socket.SOCK_STREAM)[0][4][0]
             response = dns.query.tcp(message, str(host), port=self._address.port, timeout=_ANSWER_TIMEOUT_S)
         except (OSError, dns.exception.DNSException) as error:
-            raise ConcoordError(f"{self._place} gives no answer: {str(error) or type(error).__name__}.") from error
+            raise ConcoordError(
+                f"{self._server_name} gives no answer: {str(error) or type(error).__name__}."
+            ) from error
         if response.rcode() not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
             raise ConcoordError(
-                f"{self._place} answers {dns.rcode.to_text(response.rcode())}: check that it has the zone of "
+                f"{self._server_name} answers {dns.rcode.to_text(response.rcode())}: check that it has the zone of "
                 f"{domain_text(self._domain)}, and lets this machine, or the key, update it."
             )
         return response

@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 #: The name of the ``Endpoints`` object in every ensemble.
 NAME = "concoord.endpoints"
 _OWNER = "endpoints"
-_LOOK_AGAIN_S = 2.0
+_POLL_INTERVAL_S = 2.0
 #: The number of consecutive failures before a warning is logged. A failover causes one or two.
 _WARN_AFTER_FAILURES = 3
 _CALL_TIMEOUT_S = 5.0
@@ -80,7 +80,7 @@ class Endpoints:
         """List an address until the caller's session ends. Safe to repeat."""
         call = current()
         self._leased.served.setdefault(call.owner.scope, {})[host, port] = Served(host, port, object_name, domain)
-        call.effects.holds(call.owner.scope, self._leased)
+        call.effects.record_holder(call.owner.scope, self._leased)
 
     def remove(self, host: str, port: int) -> None:
         """Remove an address that the caller's own session has listed."""
@@ -113,7 +113,7 @@ class Listing:
         self._client = client
         self._served = Served(host, port, object_name, domain)
         self._is_closed = threading.Event()
-        self._thread = threading.Thread(target=self._keep_listed, name=f"concoord-listing-{port}", daemon=True)
+        self._thread = threading.Thread(target=self._renew_loop, name=f"concoord-listing-{port}", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
@@ -127,7 +127,7 @@ class Listing:
         except ConcoordError as error:
             logger.info("%s:%d stays listed until the session ends: %s", served.host, served.port, error)
 
-    def _keep_listed(self) -> None:
+    def _renew_loop(self) -> None:
         """Until closed, periodically add this address again if it is missing, as after the session has expired."""
         failures = 0
         while not self._is_closed.is_set():
@@ -142,7 +142,7 @@ class Listing:
                 if failures == _WARN_AFTER_FAILURES:
                     text = "%s:%d is not listed in its ensemble, trying again: %s"
                     logger.warning(text, self._served.host, self._served.port, error)
-            self._is_closed.wait(_LOOK_AGAIN_S)
+            self._is_closed.wait(_POLL_INTERVAL_S)
 
 
 def find_endpoints(client: Client) -> list[Served]:

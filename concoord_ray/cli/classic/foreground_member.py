@@ -73,7 +73,7 @@ _START_TIMEOUT_S = 180.0
 _JOIN_TIMEOUT_S = 120.0
 _LEAVE_TIMEOUT_S = 15.0
 #: The interval at which a terminal fetches its member's log, and polls for changes to the ensemble.
-_LOOK_INTERVAL_S = 0.5
+_POLL_INTERVAL_S = 0.5
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
@@ -173,7 +173,7 @@ def _run(role: Role, options: argparse.Namespace) -> int:
         )
         _check_object(options, ticket)
         _check_storage(options, ticket.boot.name, ticket.boot.config)
-    ending = EndSignals()
+    signals = EndSignals()
     tickets = _Tickets(options)
     with contextlib.closing(tickets.endpoint):
         if ticket is None:
@@ -181,7 +181,7 @@ def _run(role: Role, options: argparse.Namespace) -> int:
         else:
             connect(ticket.ray_address)
         ray_nodes.check_is_in_cluster()
-        ending.catch()  # Again, since Ray has installed its own signal handlers.
+        signals.catch()  # Again, since Ray has installed its own signal handlers.
         plan = _start_ensemble(options) if ticket is None else _find_ensemble(ticket)
         with _membership(plan, role, may_add=ticket is not None) as terminal:
             log = _MemberLog(terminal, options)
@@ -191,10 +191,10 @@ def _run(role: Role, options: argparse.Namespace) -> int:
                 say(f"The log of {role} {terminal.index} is shown once it answers ({type(error).__name__}).")
             if cls is not None:
                 _create_object(cls, options.objectname)
-            tickets.offer(plan.name, options.objectname if ticket is None else ticket.object_name)
-            with _watch(terminal, tickets, log, ending):
+            tickets.serve(plan.name, options.objectname if ticket is None else ticket.object_name)
+            with _watch(terminal, tickets, log, signals):
                 member = f"A spare {role}" if terminal.is_standing_by else f"{role} {terminal.index}"
-                reason = ending.wait(f"{member} of {plan.name} is ready, at {tickets.address}. Ctrl-C leaves.")
+                reason = signals.wait(f"{member} of {plan.name} is ready, at {tickets.address}. Ctrl-C leaves.")
     if reason:
         raise ConcoordError(reason)
     return 0
@@ -317,7 +317,7 @@ class _Tickets:
 
     def __init__(self, options: argparse.Namespace) -> None:
         """Listen on the port ``-p``, or else on the first free port. Raises ConfigurationError."""
-        self._offered: tuple[EnsembleConnection, ObjectInfo | None] | None = None
+        self._served: tuple[EnsembleConnection, ObjectInfo | None] | None = None
         ports = range(options.first_port, options.first_port + _PORTS) if options.port is None else [options.port]
         for port in ports:
             try:
@@ -330,7 +330,7 @@ class _Tickets:
         self.address = Address(*self.endpoint.address)
         self.object_name = ""
 
-    def offer(self, name: str, object_name: str) -> None:
+    def serve(self, name: str, object_name: str) -> None:
         """Look up the ensemble ``name`` and its object ``object_name``, and serve ``Ticket``s for them from now on."""
         connection = connection_to(name)
         info = None
@@ -338,18 +338,18 @@ class _Tickets:
             with contextlib.suppress(NoSuchObject):  # The object was deleted, and may be created again.
                 connection, info = ask(name, Lookup(object_name))
         self.object_name = object_name
-        self._offered = connection, info
+        self._served = connection, info
 
     def renew(self) -> None:
         """Look up the ensemble and the object again, since a recovery or a deletion may have replaced either."""
-        if self._offered is not None:
-            connection, _ = self._offered
-            self.offer(connection.plan.name, self.object_name)
+        if self._served is not None:
+            connection, _ = self._served
+            self.serve(connection.plan.name, self.object_name)
 
     def _make(self) -> Ticket:
-        if self._offered is None:
+        if self._served is None:
             raise QuorumLost("it is starting")
-        connection, info = self._offered
+        connection, info = self._served
         return Ticket(
             boot=connection.client.tracker.messenger.boot,
             directory=connection.client.directory,
@@ -391,7 +391,7 @@ class _MemberLog:
 
 
 @contextlib.contextmanager
-def _watch(terminal: Terminal, tickets: _Tickets, log: _MemberLog, ending: EndSignals) -> Iterator[None]:
+def _watch(terminal: Terminal, tickets: _Tickets, log: _MemberLog, signals: EndSignals) -> Iterator[None]:
     """During the block, print the member's log in the background, and list this terminal's address in ``Endpoints``.
 
     After a restart, recovery or resize, the terminal takes over another member if needed, and renews its ``tickets``.
@@ -404,14 +404,12 @@ def _watch(terminal: Terminal, tickets: _Tickets, log: _MemberLog, ending: EndSi
     listing = Listing(lambda: connection_to(name).client, host, port, tickets.object_name)
     is_over = threading.Event()
 
-    def look() -> None:
+    def poll() -> None:
         if not _follow_member(terminal, tickets, log):
             is_over.set()
-            ending.end(f"{name} was stopped, or made smaller, by somebody else.")
+            signals.end(f"{name} was stopped, or made smaller, by somebody else.")
 
-    threading.Thread(
-        target=_keep_looking, args=(look, terminal, is_over), name="concoord-terminal", daemon=True
-    ).start()
+    threading.Thread(target=_poll_loop, args=(poll, terminal, is_over), name="concoord-terminal", daemon=True).start()
     try:
         yield
     finally:
@@ -419,14 +417,14 @@ def _watch(terminal: Terminal, tickets: _Tickets, log: _MemberLog, ending: EndSi
         listing.close()
 
 
-def _keep_looking(look: Callable[[], None], terminal: Terminal, is_over: threading.Event) -> None:
+def _poll_loop(poll: Callable[[], None], terminal: Terminal, is_over: threading.Event) -> None:
     """Call ``poll`` periodically until ``is_over`` is set. Print each new error once, and report recovery from it."""
     name = terminal.plan.name
     last_fault = ""
     while not is_over.is_set():
         fault = ""
         try:
-            look()
+            poll()
         except ConcoordError as error:
             fault = str(error)
         except Exception as error:  # Ray raises various errors while the member restarts, or the GCS is unavailable.
@@ -434,24 +432,24 @@ def _keep_looking(look: Callable[[], None], terminal: Terminal, is_over: threadi
         if fault != last_fault and not is_over.is_set():
             say(fault or f"{terminal.role} {terminal.index} of {name} answers again.")
         last_fault = fault
-        is_over.wait(_LOOK_INTERVAL_S)
+        is_over.wait(_POLL_INTERVAL_S)
 
 
 def _follow_member(terminal: Terminal, tickets: _Tickets, log: _MemberLog) -> bool:
     """Track changes of this terminal's member, and print them and its new log lines. False means no member is left."""
     name = terminal.plan.name
-    former_index = terminal.index
+    previous_index = terminal.index
     if not terminal.follow(_LEAVE_TIMEOUT_S):
         return False
     if terminal.is_standing_by:
-        if former_index is not None:
+        if previous_index is not None:
             say(f"{name} has moved to another cluster. Proxies still find it through this terminal.")
         tickets.renew()
     elif terminal.index is not None:
-        if terminal.index != former_index:
-            was_standing_by = former_index is None
+        if terminal.index != previous_index:
+            was_standing_by = previous_index is None
             change = (
-                f"{name} runs in this cluster now" if was_standing_by else f"{terminal.role} {former_index} has left"
+                f"{name} runs in this cluster now" if was_standing_by else f"{terminal.role} {previous_index} has left"
             )
             say(f"{change}. This terminal goes on with {terminal.role} {terminal.index}.")
         log.show()

@@ -159,10 +159,10 @@ def _derive_key(token: str) -> bytes:
     return hashlib.pbkdf2_hmac("sha256", token.encode(errors="surrogatepass"), b"concoord_ray ticket", _KEY_ROUNDS)
 
 
-def _cipher(key: bytes, asked: bytes, nonce: bytes) -> ChaCha20_Poly1305.ChaCha20Poly1305Cipher:
+def _cipher(key: bytes, client_nonce: bytes, nonce: bytes) -> ChaCha20_Poly1305.ChaCha20Poly1305Cipher:
     """Return the cipher for one reply. It authenticates ``client_nonce``, which prevents replay attacks."""
     cipher = ChaCha20_Poly1305.new(key=hmac.digest(key, b"ticket encryption", "sha256"), nonce=nonce)
-    cipher.update(asked)
+    cipher.update(client_nonce)
     return cipher
 
 
@@ -213,13 +213,13 @@ class Endpoint(Handler):
     def received(self, connection: Connection, payloads: list[Payload]) -> None:
         """Answer a client's request with an encrypted reply, and close the connection."""
         try:
-            asked = _decode_ask(payloads[0] if isinstance(payloads[0], bytes) else b"").nonce
+            client_nonce = _decode_ask(payloads[0] if isinstance(payloads[0], bytes) else b"").nonce
         except ValueError as error:  # msgspec's errors are ValueErrors.
             logger.warning("an endpoint received an invalid request: %s", error)
             connection.close()
             return
         nonce = secrets.token_bytes(_NONCE_BYTES)
-        data, proof = _cipher(self._key, asked, nonce).encrypt_and_digest(_encode(self._answer()))
+        data, proof = _cipher(self._key, client_nonce, nonce).encrypt_and_digest(_encode(self._answer()))
         connection.send(_encode(_Sealed(nonce, data, proof)))
         connection.close()
 
@@ -260,10 +260,10 @@ def fetch_ticket(
     invalid address, for wrong TLS settings, or if something other than an endpoint answers there.
     """
     token = known_token(token)
-    begun_s = time.monotonic()
+    started_s = time.monotonic()
     where = re.sub(r"\s*,\s*", ",", _checked_string("address", where).strip())
-    until_s = begun_s + timeout_s
-    pause_s = _SHORTEST_PAUSE_S
+    until_s = started_s + timeout_s
+    backoff_s = _SHORTEST_PAUSE_S
     is_logged = False
     while True:
         reason = ""
@@ -274,36 +274,36 @@ def fetch_ticket(
                 reason = f"{part}: {error}"
                 continue
             for address in addresses:
-                left_s = max(until_s - time.monotonic(), pause_s)
+                left_s = max(until_s - time.monotonic(), backoff_s)
                 try:
                     return _fetch(address, token, min(left_s, _ATTEMPT_S))
                 except (OSError, _NotReady) as error:
                     reason = f"{address}: {str(error) or type(error).__name__}"
                     if isinstance(error, _NotReady):
-                        until_s = max(until_s, begun_s + starting_timeout_s)
+                        until_s = max(until_s, started_s + starting_timeout_s)
         now_s = time.monotonic()
         if now_s >= until_s:
             raise CallTimeout(
-                f"No ensemble was found at {where} within {round(until_s - begun_s, 2):g} s ({reason}). Check that it "
-                f"runs: 'concoord replica' with this address and port shows its log."
+                f"No ensemble was found at {where} within {round(until_s - started_s, 2):g} s ({reason}). Check that "
+                f"it runs: 'concoord replica' with this address and port shows its log."
             )
-        if now_s - begun_s > _SILENT_S and not is_logged:
+        if now_s - started_s > _SILENT_S and not is_logged:
             is_logged = True
             logger.warning("waiting for an ensemble at %s (%s)", where, reason)
-        time.sleep(min(pause_s * random.uniform(0.5, 1.0), until_s - now_s))
-        pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+        time.sleep(min(backoff_s * random.uniform(0.5, 1.0), until_s - now_s))
+        backoff_s = min(2 * backoff_s, _LONGEST_PAUSE_S)
 
 
 def _fetch(address: Address, token: Token, timeout_s: float) -> Ticket:
     """Make one attempt to fetch and decrypt a ``Ticket`` from ``address``. Raises ``_NotReady`` if it has none yet."""
     key = token.key
-    asked = secrets.token_bytes(_NONCE_BYTES)
+    client_nonce = secrets.token_bytes(_NONCE_BYTES)
     contexts = load_tls_contexts()
     handshake = ConnectorHandshake(_identity(), key)
     tls = contexts.dialing if contexts else None
     try:
         with contextlib.closing(BlockingConnection(address, handshake, _MAX_FRAME_BYTES, timeout_s, tls)) as connection:
-            connection.send(_encode(_Ask(asked)))
+            connection.send(_encode(_Ask(client_nonce)))
             sealed = _decode_sealed(connection.receive()[0])
     except (ssl.SSLError, ConnectionResetError, BrokenPipeError):
         check_tls(address)
@@ -318,7 +318,7 @@ def _fetch(address: Address, token: Token, timeout_s: float) -> Ticket:
     except ConfigurationError as error:
         raise ConfigurationError(f"{address} is not an endpoint that this process can use: {error}") from error
     try:
-        data = _cipher(key, asked, sealed.nonce).decrypt_and_verify(sealed.data, sealed.proof)
+        data = _cipher(key, client_nonce, sealed.nonce).decrypt_and_verify(sealed.data, sealed.proof)
     except ValueError as error:
         raise Unauthorized(f"Somebody between this process and {address} has changed the ticket.") from error
     answer = _decode_answer(data)

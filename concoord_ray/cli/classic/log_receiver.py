@@ -10,11 +10,11 @@ from itertools import islice
 
 from typing_extensions import override
 
-from concoord_ray.logs import PEER_TIMEOUT_S, decode_line, own_record, record_of
+from concoord_ray.logs import PEER_TIMEOUT_S, decode_line, local_record, record_of
 from concoord_ray.protocol.net.connection import HANDSHAKE_TIMEOUT_S
 from concoord_ray.protocol.net.frames import NO_TLS, TLS_HELLO
 from concoord_ray.protocol.net.handshake import Address
-from concoord_ray.protocol.net.sockets import ServerThread, bind, notice_death
+from concoord_ray.protocol.net.sockets import ServerThread, bind, enable_keepalive
 from concoord_ray.protocol.net.tls import load_tls_contexts
 
 _MAX_LINE_BYTES = 64 << 10
@@ -56,7 +56,7 @@ class LogReceiver:
         await is_closed.wait()
         server.close()
         for sender in list(self._senders):
-            sender.cut()
+            sender.abort()
         await asyncio.sleep(0)  # Transports close in the loop's next iteration.
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)
 
@@ -67,23 +67,23 @@ class LogReceiver:
         """
         self._senders[sender] = None
         if len(self._senders) > _MAX_SENDERS:
-            min(islice(self._senders, _MAX_SENDERS // 2), key=lambda older: older.has_sent_line).cut()
+            min(islice(self._senders, _MAX_SENDERS // 2), key=lambda older: older.has_sent_line).abort()
 
     def closed(self, sender: _LogSource) -> None:
         """Remove a connection."""
         self._senders.pop(sender, None)
 
-    def take(self, data: bytes, peer: str) -> bool:
+    def handle_line(self, data: bytes, peer: str) -> bool:
         """Handle one line; return False if it is not a log line."""
         try:
             line = decode_line(data)
         except (ValueError, RecursionError) as error:  # msgspec's errors and broken UTF-8 are ValueErrors.
-            self.refuse(f"{peer} sent {data[:80]!r}: {error}")
+            self.record_invalid(f"{peer} sent {data[:80]!r}: {error}")
             return False
         self._handle(record_of(line))
         return True
 
-    def refuse(self, description: str) -> None:
+    def record_invalid(self, description: str) -> None:
         """Count an invalid input, and report its ``description``, subject to a rate limit."""
         self._n_junk += 1
         if not self._is_report_recent:
@@ -95,7 +95,7 @@ class LogReceiver:
         self._n_junk = 0
         self._is_report_recent = True
         self._loop.call_later(_REPORT_JUNK_EVERY_S, self._report_more_junk)
-        self._handle(own_record(f"received {junk} that {'is' if junk == 1 else 'are'} no log line: {last}"))
+        self._handle(local_record(f"received {junk} that {'is' if junk == 1 else 'are'} no log line: {last}"))
 
     def _report_more_junk(self) -> None:
         self._is_report_recent = False
@@ -118,7 +118,7 @@ class _LogSource(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        notice_death(transport.get_extra_info("socket"), PEER_TIMEOUT_S)
+        enable_keepalive(transport.get_extra_info("socket"), PEER_TIMEOUT_S)
         host, port, *_ = transport.get_extra_info("peername") or ("somebody", 0)
         self._peer = str(Address(host, port))
         if self._receiver.tls is not None:
@@ -135,8 +135,8 @@ class _LogSource(asyncio.Protocol):
                 self._transport, self, tls, server_side=True, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
             )
         except OSError as error:
-            self._receiver.refuse(f"TLS with {self._peer} failed ({error!r}). {_SAME_TLS}")
-            self.cut()
+            self._receiver.record_invalid(f"TLS with {self._peer} failed ({error!r}). {_SAME_TLS}")
+            self.abort()
 
     @override
     def connection_lost(self, _: Exception | None) -> None:
@@ -146,7 +146,7 @@ class _LogSource(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Split the stream into lines for the receiver. Reject an unexpected TLS handshake, and drop overlong lines."""
         if not self.has_sent_line and data.startswith(TLS_HELLO):
-            self._receiver.refuse(f"{self._peer} uses TLS, and this process does not. {_SAME_TLS}")
+            self._receiver.record_invalid(f"{self._peer} uses TLS, and this process does not. {_SAME_TLS}")
             self._transport.write(NO_TLS)
             self._transport.close()
             return
@@ -156,14 +156,14 @@ class _LogSource(asyncio.Protocol):
             self._is_skipping = False
         for line in lines:
             if line.strip():
-                self.has_sent_line |= self._receiver.take(line, self._peer)
+                self.has_sent_line |= self._receiver.handle_line(line, self._peer)
         if len(self._buffer) > _MAX_LINE_BYTES:
             if not self._is_skipping:
-                self._receiver.take(self._buffer[:_MAX_LINE_BYTES] + b"...", self._peer)
+                self._receiver.handle_line(self._buffer[:_MAX_LINE_BYTES] + b"...", self._peer)
             self._buffer = b""
             self._is_skipping = True
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Close the connection at once."""
         self._transport.abort()
         self._receiver.closed(self)

@@ -38,7 +38,7 @@ _ANSWER_QUERIES = 1
 _DNS_UPDATE = 2
 _ROUTE53 = 3
 
-_LOOK_S = 1.0
+_POLL_INTERVAL_S = 1.0
 #: Timeout for reconnecting when the ensemble does not reply. A recovery may have replaced it.
 _CONNECT_TIMEOUT_S = 5.0
 #: How often the records on another nameserver are checked and corrected, even if the ensemble has not changed.
@@ -119,8 +119,8 @@ def run(options: argparse.Namespace) -> int:
         raise ConfigurationError(f"The ensemble at {options.boot} has {ticket.object_name}, not {options.objectname}.")
     ProcessLog(f"nameserver of {domain}", level="DEBUG" if options.debug else "INFO", log_to=options.logger)
     watch = EnsembleWatch(domain, options.boot, options.token, publisher, address)
-    place = address or options.master or "Route 53"
-    print(f"{options.domainname} is served at {place}. Ctrl-C ends this.", flush=True)
+    location = address or options.master or "Route 53"
+    print(f"{options.domainname} is served at {location}. Ctrl-C ends this.", flush=True)
     try:
         watch.follow(threading.Event())
     finally:
@@ -153,16 +153,18 @@ class EnsembleWatch:
         self._served: list[Served] = []
         self._published: Records = {}
         self._published_at_s = 0.0
-        self._own = None if nameserver is None else self._dialable(nameserver.host)
+        self._local_host = None if nameserver is None else self._dialable(nameserver.host)
         self._publish()
         self._listing: Listing | None = None
-        if nameserver is not None and self._own is not None:
-            self._listing = Listing(lambda: self._connection.client, self._own, nameserver.port, domain=str(domain))
+        if nameserver is not None and self._local_host is not None:
+            self._listing = Listing(
+                lambda: self._connection.client, self._local_host, nameserver.port, domain=str(domain)
+            )
 
     def follow(self, is_ended: threading.Event) -> None:
         """Publish the records whenever they change, until ``is_ended`` is set."""
         fault = ""
-        while not is_ended.wait(_LOOK_S):
+        while not is_ended.wait(_POLL_INTERVAL_S):
             try:
                 self._publish()
                 fault = ""
@@ -177,26 +179,26 @@ class EnsembleWatch:
             self._listing.close()
 
     def _publish(self) -> None:
-        records = self._look()
+        records = self._query_records()
         now_s = time.monotonic()
         if records != self._published or now_s - self._published_at_s > _COMPARE_EVERY_S:
             self._publisher.publish(records)
             self._published = records
             self._published_at_s = now_s
 
-    def _look(self) -> Records:
+    def _query_records(self) -> Records:
         """Query the ensemble, reconnecting if needed, and return its current DNS records. Raises ConcoordError."""
         try:
             listed = find_endpoints(self._connection.client)
         except ConcoordError:  # Another ensemble may have replaced it.
-            places = [self._where, *(str(Address(entry.host, entry.port)) for entry in self._served)]
-            self._connection = connect(",".join(places), token=self._token, timeout_s=_CONNECT_TIMEOUT_S)
+            addresses = [self._where, *(str(Address(entry.host, entry.port)) for entry in self._served)]
+            self._connection = connect(",".join(addresses), token=self._token, timeout_s=_CONNECT_TIMEOUT_S)
             listed = find_endpoints(self._connection.client)
         # A link-local address, "fe80::1%eth0", is valid on one machine only.
         self._served = [entry for entry in listed if not entry.domain and "%" not in entry.host]
         nameservers: set[str] = set()
-        if self._own is not None:
-            nameservers = {self._own, *(entry.host for entry in listed if entry.domain == str(self._domain))}
+        if self._local_host is not None:
+            nameservers = {self._local_host, *(entry.host for entry in listed if entry.domain == str(self._domain))}
         return records_of(self._domain, self._connection.client.directory, self._served, sorted(nameservers))
 
     def _dialable(self, host: str) -> str:

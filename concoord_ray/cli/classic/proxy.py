@@ -35,13 +35,13 @@ from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
 from concoord_ray.runtime.pickling.references import Reference, check_ensemble
 from concoord_ray.runtime.pickling.values.values import encode
 from concoord_ray.runtime.safe_repr import ADDRESS, text_of
-from concoord_ray.runtime.wait_limits import longest_wait_s
+from concoord_ray.runtime.wait_limits import max_wait_s
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 #: The interval at which to poll for an object that does not exist yet.
-_LOOK_AGAIN_S = 0.2
+_POLL_INTERVAL_S = 0.2
 #: Timeout of ``repr`` and ``str``.
 _SHOW_S = 5.0
 
@@ -63,7 +63,7 @@ class _ProxiedObject(NamedTuple):
         self, client: Client, owner: str, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Call:
         """Build the ``Call`` command for a method, with the given ``owner``."""
-        client.tracker.tasks.note_caller(owner)
+        client.tracker.tasks.watch_caller(owner)
         info = self.info
         encoded = self.arguments(method, args, kwargs)
         keys = ((info.family, info.key_text),) if info.key_text else ()
@@ -158,7 +158,7 @@ class Proxy(HandleBase, Reference):
         def submit(target: _ProxiedObject, client: Client) -> Future[Any]:
             flags = target.flags.get(method, MethodFlag.PLAIN)
             command = target.command(client, method, args, kwargs)
-            wait_s = longest_wait_s(target.info, method, args, kwargs)
+            wait_s = max_wait_s(target.info, method, args, kwargs)
             return client.submit(command, readonly=bool(flags & MethodFlag.READONLY), flags=flags, wait_s=wait_s)
 
         return self._concoord_ask(submit)
@@ -188,12 +188,13 @@ class Proxy(HandleBase, Reference):
             except NoSuchObject:
                 if time.monotonic() > until_s:
                     raise
-                time.sleep(_LOOK_AGAIN_S)
+                time.sleep(_POLL_INTERVAL_S)
         pin(info.about.module)
         return _ProxiedObject(connection, info, {method: MethodFlag(flags) for method, flags in info.methods.items()})
 
     def _concoord_show(self, method: str) -> str:
         """Return the object's ``__repr__`` or ``__str__``, by a remote read, or a placeholder if the read fails."""
+
         def show(target: _ProxiedObject, client: Client) -> str:
             command = target.command(client, method, (), {})
             # A memory address is valid only inside one executor.
@@ -238,7 +239,7 @@ def _connected(cls: type[Proxy], where: str, timeout: float | None) -> Proxy:
 def _call(target: _ProxiedObject, client: Client, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     flags = target.flags.get(method, MethodFlag.PLAIN)
     command = target.command(client, method, args, kwargs)
-    wait_s = longest_wait_s(target.info, method, args, kwargs) if flags else None
+    wait_s = max_wait_s(target.info, method, args, kwargs) if flags else None
     return client.call(command, readonly=bool(flags and flags & MethodFlag.READONLY), flags=int(flags), wait_s=wait_s)
 
 

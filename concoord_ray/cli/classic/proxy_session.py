@@ -23,9 +23,9 @@ from concoord_ray.protocol.commands import OWN
 from concoord_ray.roles.messaging.member_directory import Directory
 
 #: Timeout for asking an endpoint, while there is no leader, whether the ensemble still exists.
-_LOOK_S = 1.0
+_PROBE_TIMEOUT_S = 1.0
 #: Connecting waits at least this long for a leader, even if fetching the ticket has used up the timeout.
-_LEAST_S = 1.0
+_MIN_LEADER_WAIT_S = 1.0
 
 
 class ProxySession:
@@ -93,7 +93,7 @@ class ProxySession:
         other = ""
         for where, token in list(self.endpoints):
             with contextlib.suppress(ConcoordError):  # The client asks again soon.
-                ticket = fetch_ticket(where, token=token, timeout_s=_LOOK_S)
+                ticket = fetch_ticket(where, token=token, timeout_s=_PROBE_TIMEOUT_S)
                 if _session_key(ticket) == _session_key(self._ticket):
                     self._client.learn(ticket.directory)
                     return True
@@ -142,20 +142,20 @@ def open_session(where: str, token: Token, until_s: float) -> tuple[ProxySession
         session = _sessions.get(_session_key(ticket))
         if session is None or session.client.is_gone:
             session = ProxySession(ticket)
-            _succeed_namesakes(session)
+            _inherit_from_earlier_sessions(session)
             _sessions[_session_key(ticket)] = session
     session.found_at(where, token, ticket)
-    session.client.wait_until_open(max(_LEAST_S, until_s - time.monotonic()))
+    session.client.wait_until_open(max(_MIN_LEADER_WAIT_S, until_s - time.monotonic()))
     return session, ticket
 
 
-def _succeed_namesakes(session: ProxySession) -> None:
+def _inherit_from_earlier_sessions(session: ProxySession) -> None:
     """Have a new session report what earlier sessions with a same-named ensemble lost. Evict the dead sessions."""
     for key, earlier in reversed(list(_sessions.items())):  # The latest session comes first, and takes precedence.
         if earlier.client.boot.name == session.client.boot.name:
             tracker = earlier.client.tracker
-            is_own = earlier.client.pid == os.getpid()  # Otherwise it was inherited through a fork.
-            session.client.tracker.inherit_loss(tracker.last_used, tracker.left_session if is_own else OWN)
+            is_this_process = earlier.client.pid == os.getpid()  # Otherwise it was inherited through a fork.
+            session.client.tracker.inherit_loss(tracker.last_used, tracker.left_session if is_this_process else OWN)
             if earlier.client.is_gone:
                 del _sessions[key]
 

@@ -29,7 +29,7 @@ _LINE_LENGTH = 88
 _RUNTIME = "concoord_ray.cli.classic.proxy"
 _CONSTRUCTOR = "__concoordinit__"
 #: A default with more characters than this appears as ``OWN_DEFAULT`` in a proxy's signature.
-_LONGEST_DEFAULT = 50
+_MAX_DEFAULT_LENGTH = 50
 _STARS: dict[Any, str] = {Parameter.VAR_POSITIONAL: "*", Parameter.VAR_KEYWORD: "**"}
 _MAY_BE_NONE = re.compile(r"\b(_*Any|None|Optional|object)\b")
 #: An annotation is copied into a proxy only if it consists of these names.
@@ -50,8 +50,8 @@ def proxy_source(cls: type, name: str, *, futures: bool = False) -> str:
     """
     flags = method_flags(cls)
     methods = list(_methods_to_write(cls, flags))
-    own = name.rpartition(".")[2]
-    names = _ProxyImports(own, methods)
+    class_name = name.rpartition(".")[2]
+    names = _ProxyImports(class_name, methods)
     base = names.use(_RUNTIME, "Proxy")
     parts = [_docstring(inspect.cleandoc(cls.__doc__ or "") or f"A proxy of ``{name}``.")]
     if cls.__init__ is not object.__init__:  # type: ignore[misc]  # It is only compared.
@@ -60,12 +60,12 @@ def proxy_source(cls: type, name: str, *, futures: bool = False) -> str:
     parts += (_method_source(cls, method, flags, names, futures=futures) for method in methods)
     docstring = _docstring(
         f"A proxy of ``{name}``: its methods are those of the object that the ensemble has.\n\n"
-        f'``{own}("127.0.0.1:14000")`` connects, and needs no Ray. If the ensemble has a security\n'
+        f'``{class_name}("127.0.0.1:14000")`` connects, and needs no Ray. If the ensemble has a security\n'
         f"token, set the environment variable CONCOORD_TOKEN. The decorators make the calls."
     )
     head = "\n\n".join([docstring, "from __future__ import annotations", *names.imports()])
     body = textwrap.indent("\n\n".join(parts), "    ")
-    return f"{head}\n\n\nclass {own}({base}):\n{body}\n"
+    return f"{head}\n\n\nclass {class_name}({base}):\n{body}\n"
 
 
 def _methods_to_write(cls: type, methods: Mapping[str, int]) -> Iterator[str]:
@@ -75,8 +75,8 @@ def _methods_to_write(cls: type, methods: Mapping[str, int]) -> Iterator[str]:
     acquires and releases, as ``with handle`` does. The same holds for an ``__enter__`` that runs in the caller.
     """
     is_lock = "acquire" in methods and "release" in methods
-    has_own_block = "__enter__" in methods and not methods["__enter__"] & MethodFlag.IN_CALLER
-    unwritten = set() if has_own_block and not is_lock else {"__enter__", "__exit__"}
+    has_custom_enter = "__enter__" in methods and not methods["__enter__"] & MethodFlag.IN_CALLER
+    unwritten = set() if has_custom_enter and not is_lock else {"__enter__", "__exit__"}
     for name in dict.fromkeys(name for base in cls.__mro__ for name in vars(base)):
         if name in methods and name not in unwritten and name.isidentifier() and not keyword.iskeyword(name):
             yield name
@@ -86,7 +86,7 @@ def _method_source(cls: type, name: str, flags: Mapping[str, int], names: _Proxy
     """Return the source of one proxy method, with the right decorator. Operators and properties always block."""
     method = _ProxyMethod(cls, name, names)
     if name == "__enter__" and method.returns_self():
-        return method.text(name, "enters", names.own)
+        return method.text(name, "enters", names.class_name)
     result = method.annotation("return")
     if name == "__exit__":  # Unless it is annotated as None, type checkers may assume that it suppresses errors.
         return method.text(name, "leaves", "None")
@@ -102,10 +102,10 @@ def _method_source(cls: type, name: str, flags: Mapping[str, int], names: _Proxy
 class _ProxyImports:
     """The imports of the proxy's module, each with a unique local name."""
 
-    def __init__(self, own: str, methods: Iterable[str]) -> None:
+    def __init__(self, class_name: str, methods: Iterable[str]) -> None:
         #: The name of the proxy's class.
-        self.own = own
-        self._taken = {own, *methods}
+        self.class_name = class_name
+        self._taken = {class_name, *methods}
         self._imported: dict[tuple[str, str], str] = {}
 
     def use(self, module: str, name: str) -> str:
@@ -222,7 +222,7 @@ class _ProxyMethod:
 
     def _default(self, value: Any) -> str:
         written = literal(value)
-        if written is None or len(written) > _LONGEST_DEFAULT:
+        if written is None or len(written) > _MAX_DEFAULT_LENGTH:
             return self._names.use(_RUNTIME, "OWN_DEFAULT")
         return written
 

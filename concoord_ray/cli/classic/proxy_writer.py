@@ -80,7 +80,7 @@ def run(options: argparse.Namespace) -> int:
         ) from error
     check_names(cls, methods)
     for finding in nondeterministic:
-        say(f"warning: {finding}", always=finding.rule.is_sure)
+        say(f"warning: {finding}", always=finding.rule.is_certain)
     command = f"concoord object -o {location.name} -p {options.proxytype}"
     _write(location.proxy, f"# Written by: {command}\n", text, force=options.force)
     print(f"Wrote {os.path.relpath(location.proxy)}: from {location.proxy_module} import {location.class_name}")

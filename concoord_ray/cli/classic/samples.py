@@ -14,7 +14,7 @@ from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
 from typing_extensions import override
 
-from concoord_ray.objects.arguments import whole_number
+from concoord_ray.objects.arguments import as_integer
 from concoord_ray.objects.events import Event
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.tags import stored
@@ -323,7 +323,7 @@ class _Presence(Event):
         call = current()
         before = self.members.get(member)
         self.members[member] = call.owner.scope
-        call.effects.holds(call.owner.scope, self)
+        call.effects.record_holder(call.owner.scope, self)
         self._leave(before)
         if before is None:
             self.changed()
@@ -335,7 +335,7 @@ class _Presence(Event):
 
     def _leave(self, scope: Scope | None) -> None:
         if scope is not None and scope not in self.members.values():
-            current().effects.holds_no_more(scope, self)
+            current().effects.remove_holder(scope, self)
 
     @override
     def _release_scope(self, scope: Scope) -> None:
@@ -391,7 +391,7 @@ class _MeshGroup(_Presence):
 
     def __init__(self, minsize: int) -> None:
         super().__init__()
-        self.minsize = whole_number(minsize, "minsize")
+        self.minsize = as_integer(minsize, "minsize")
         self.epoch = 1
         #: The sessions that have reported a member as dead, by member.
         self.suspecting: dict[Hashable, dict[int, None]] = {}

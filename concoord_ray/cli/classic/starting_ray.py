@@ -27,7 +27,7 @@ def connect_or_start(address: str) -> None:
     if address == "auto" and not os.environ.get("RAY_ADDRESS"):
         with (_ray_directory() / "starting.lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)  # Of several concurrent commands, only the first starts Ray.
-            if not _has_own_cluster():
+            if not _has_local_cluster():
                 print(
                     "No Ray cluster of yours runs on this machine: starting one, which goes on when this command ends. "
                     "To stop it, and lose all objects that have no storage or archive: ray stop. An archive then "
@@ -38,7 +38,7 @@ def connect_or_start(address: str) -> None:
     connect(address)
 
 
-def _has_own_cluster() -> bool:
+def _has_local_cluster() -> bool:
     try:
         find_cluster("auto")
     except ConfigurationError:
@@ -89,8 +89,8 @@ def _ray_directory() -> Path:
 
 def _run_ray(*arguments: str) -> tuple[int, str]:
     """Run the ``ray`` command, preferably that of this Python environment. Return its exit code and its output."""
-    beside = Path(sys.executable).parent
-    command = shutil.which("ray", path=f"{beside}{os.pathsep}{os.environ.get('PATH', os.defpath)}")
+    bin_directory = Path(sys.executable).parent
+    command = shutil.which("ray", path=f"{bin_directory}{os.pathsep}{os.environ.get('PATH', os.defpath)}")
     if command is None:
         raise ConfigurationError(f"There is no 'ray' beside {sys.executable}, nor on PATH. Start Ray by hand.")
     with tempfile.TemporaryFile("w+") as output:  # Not a pipe, which background processes would keep open.

@@ -33,11 +33,11 @@ from concoord_ray.on_ray.cluster.records.gcs import Phase
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.paxos.messages import Role, ordinal_of
 
-_LOOK_AGAIN_S = 0.05
+_POLL_INTERVAL_S = 0.05
 #: The prefix of the name of the lock that a terminal holds for its member.
 _MEMBER = "terminal"
 #: The name of the lock that a terminal holds while it joins or leaves.
-_TURN = "turn"
+_MEMBERSHIP_LOCK = "turn"
 #: The smallest bundle of resources that Ray accepts for a placement group.
 _SMALLEST_BUNDLE = {"memory": 1.0}
 
@@ -101,10 +101,10 @@ class Terminal:
             if self.is_standing_by:
                 self.is_standing_by = False
                 return LeaveOutcome.GONE
-            with _turn(self.plan, until_s):
+            with _membership_lock(self.plan, until_s):
                 if not gcs.is_active(self.plan):
                     return LeaveOutcome.GONE
-                if not any(name.startswith(_MEMBER) for name in _taken(self.plan)):
+                if not any(name.startswith(_MEMBER) for name in _held_locks(self.plan)):
                     shutdown(self.plan.name)
                     return LeaveOutcome.STOPPED
                 if self.count == 1:
@@ -128,7 +128,7 @@ class Terminal:
                 break
             if time.monotonic() > until_s:  # The ensemble is still starting or stopping. The next call checks again.
                 return True
-            time.sleep(_LOOK_AGAIN_S)
+            time.sleep(_POLL_INTERVAL_S)
         with self._lock:
             has_left = self.index is None and not self.is_standing_by
             is_same_run = record.plan.run_id == self.plan.run_id
@@ -137,18 +137,18 @@ class Terminal:
                 return True
             self._release()
             self.plan = record.plan
-            has_place = is_elsewhere or self._join(until_s, may_add=self.is_standing_by)
+            may_stay = is_elsewhere or self._join(until_s, may_add=self.is_standing_by)
             self.is_standing_by = is_elsewhere
-            return has_place
+            return may_stay
 
     def _join(self, until_s: float, *, may_add: bool) -> bool:
         """Lock the first member without a terminal, or add a member, and wait until it is in the configuration.
 
         Returns False if every member has a terminal and ``may_add`` is False. A failed addition is rolled back.
         """
-        with _turn(self.plan, until_s):
+        with _membership_lock(self.plan, until_s):
             count = self.count
-            taken = _taken(self.plan)
+            taken = _held_locks(self.plan)
             index = next((index for index in range(count) if self._lock_name(index) not in taken), count)
             if index == count and not may_add:
                 return False
@@ -187,21 +187,21 @@ class Terminal:
 
 
 @contextlib.contextmanager
-def _turn(plan: Plan, until_s: float) -> Iterator[None]:
+def _membership_lock(plan: Plan, until_s: float) -> Iterator[None]:
     """Hold the lock that lets only one ``Terminal`` at a time join or leave the ensemble."""
-    while (group := _acquire(plan, _TURN)) is None:
+    while (group := _acquire(plan, _MEMBERSHIP_LOCK)) is None:
         if time.monotonic() > until_s:
             raise CallTimeout(
                 f"Another terminal of {plan.name!r} has been joining or leaving all this time. Try again later."
             )
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_POLL_INTERVAL_S)
     try:
         yield
     finally:
         ray.util.remove_placement_group(group)
 
 
-def _taken(plan: Plan) -> set[str]:
+def _held_locks(plan: Plan) -> set[str]:
     """Return the names of the locks that terminals of the ensemble hold."""
     prefix = f"{plan.group_name}:"
     return {name.removeprefix(prefix) for name in placement_groups.names_in_use() if name.startswith(prefix)}
@@ -209,7 +209,7 @@ def _taken(plan: Plan) -> set[str]:
 
 def _acquire(plan: Plan, name: str) -> PlacementGroup | None:
     """Try to acquire a lock by creating a named placement group. Return None if another process holds the lock."""
-    if name in _taken(plan):  # Ray would log an error for a name in use.
+    if name in _held_locks(plan):  # Ray would log an error for a name in use.
         return None
     try:
         group: PlacementGroup = placement_group([_SMALLEST_BUNDLE], name=f"{plan.group_name}:{name}")

@@ -25,14 +25,14 @@ class EndSignals:
     def __init__(self) -> None:
         self._reasons: list[str] = []  # A list needs no lock, and a lock would be unsafe in a signal handler.
         self._is_waiting = False
-        self._heard_at_s = -math.inf
+        self._last_signal_s = -math.inf
         self.catch()
 
     def catch(self) -> None:
         """Install handlers for SIGINT, SIGTERM and SIGHUP. Ignored signals, as under ``nohup``, stay ignored."""
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if signal.getsignal(number) is not signal.SIG_IGN:
-                signal.signal(number, self._hear)
+                signal.signal(number, self._on_signal)
 
     def end(self, reason: str = "") -> None:
         """Make ``wait`` return ``reason``."""
@@ -46,13 +46,13 @@ class EndSignals:
         self._is_waiting = False
         return self._reasons.pop(0)
 
-    def _hear(self, number: int, _: FrameType | None) -> None:
+    def _on_signal(self, number: int, _: FrameType | None) -> None:
         now_s = time.monotonic()
-        is_repeated = now_s - self._heard_at_s < _REPEATED_S
+        is_repeated = now_s - self._last_signal_s < _REPEATED_S
         if not is_repeated:
-            self._heard_at_s = now_s
+            self._last_signal_s = now_s
         if number == signal.SIGHUP:
-            _be_silent()
+            _discard_output()
         if self._is_waiting:
             self.end()
         elif not is_repeated:
@@ -74,10 +74,10 @@ def say(text: str) -> None:
     try:
         print(text, flush=True)
     except OSError:  # The terminal was closed, or the reader of a pipe has gone.
-        _be_silent()
+        _discard_output()
 
 
-def _be_silent() -> None:
+def _discard_output() -> None:
     """Discard everything that is printed from now on."""
     with contextlib.suppress(OSError):
         nowhere = os.open(os.devnull, os.O_WRONLY)

@@ -111,10 +111,10 @@ def locate(name: str) -> ClassLocation:
     if parts[0] != _OURS:
         for folder in ("", *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))):
             top = PathFinder.find_spec(parts[0], [folder])
-            own_spec = top and _find_submodule(top, parts[1:-1], name)
-            if own_spec:
-                return ClassLocation(module, class_name, _source(own_spec), top)
-    real = _shipped_module(module, class_name) or module
+            user_spec = top and _find_submodule(top, parts[1:-1], name)
+            if user_spec:
+                return ClassLocation(module, class_name, _source(user_spec), top)
+    real = _builtin_module(module, class_name) or module
     try:
         spec = find_spec(real)
     except (ImportError, AttributeError, ValueError):  # One of its packages is a module, or cannot be imported.
@@ -122,23 +122,23 @@ def locate(name: str) -> ClassLocation:
     if spec is None or spec.origin is None:
         raise ConfigurationError(
             f"There is no module {module!r} in this directory, on PYTHONPATH or among the objects that come with "
-            f"concoord_ray.{_did_you_mean(name, _shipped_names())}"
+            f"concoord_ray.{_did_you_mean(name, _builtin_names())}"
         )
     return ClassLocation(module, class_name, _source(spec), None)
 
 
-def load(place: ClassLocation) -> type:
+def load(location: ClassLocation) -> type:
     """Import the class that ``locate`` has found, and return it. Raises ConfigurationError if that fails."""
-    module, named = _look_up(place)
+    module, named = _look_up(location)
     if isinstance(named, type):
         return named
     if named is not None:
-        raise ConfigurationError(f"{place.name} is not a class but an instance of {type(named).__name__}.")
+        raise ConfigurationError(f"{location.name} is not a class but an instance of {type(named).__name__}.")
     classes = [name for name, member in vars(module).items() if isinstance(member, type)]
     others = f" It has {', '.join(classes[:_SHOWN_CLASSES])}." if classes else ""
     raise ConfigurationError(
-        f"The module {place.module!r} ({place.source or module.__name__}) has no class {place.class_name!r}."
-        f"{_did_you_mean(place.class_name, classes) or others}"
+        f"The module {location.module!r} ({location.source or module.__name__}) has no class {location.class_name!r}."
+        f"{_did_you_mean(location.class_name, classes) or others}"
     )
 
 
@@ -150,16 +150,20 @@ def load_function(name: str) -> Any:
     return function
 
 
-def _look_up(place: ClassLocation) -> tuple[ModuleType, Any]:
+def _look_up(location: ClassLocation) -> tuple[ModuleType, Any]:
     """Import the module of ``location``. Return it with its attribute ``class_name``, which is None if missing."""
-    real = _shipped_module(place.module, place.class_name) if place.top is None else None
+    real = _builtin_module(location.module, location.class_name) if location.top is None else None
     try:
-        module = import_module(real or place.module) if place.top is None else _import(place.module, place.top)
-        attribute = getattr(module, place.class_name, None)
+        module = (
+            import_module(real or location.module) if location.top is None else _import(location.module, location.top)
+        )
+        attribute = getattr(module, location.class_name, None)
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # User code may raise anything, also SystemExit.
-        raise ConfigurationError(f"{place.module!r} cannot be imported: {_error_as_line(error, place)}.") from error
+        raise ConfigurationError(
+            f"{location.module!r} cannot be imported: {_error_as_line(error, location)}."
+        ) from error
     return module, attribute
 
 
@@ -214,19 +218,21 @@ def _execute(spec: ModuleSpec, modules: dict[str, ModuleType]) -> ModuleType:
     return module
 
 
-def _error_as_line(error: BaseException, place: ClassLocation) -> str:
+def _error_as_line(error: BaseException, location: ClassLocation) -> str:
     """Format an exception as one line. Begin with the traceback's last location in the user's module, if any."""
     summary = f"{type(error).__name__}: {text_of(error)}".strip().splitlines()[0].rstrip(":.")
     if isinstance(error, SyntaxError) and error.filename:
         return f"{error.filename}, line {error.lineno}: {type(error).__name__}: {error.msg}"
-    lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if frame.filename == str(place.source)]
-    return f"{place.source}, line {lines[-1]}: {summary}" if lines else summary
+    lines = [
+        frame.lineno for frame in traceback.extract_tb(error.__traceback__) if frame.filename == str(location.source)
+    ]
+    return f"{location.source}, line {lines[-1]}: {summary}" if lines else summary
 
 
 # Built-in classes.
 
 
-def _shipped_module(module: str, class_name: str) -> str | None:
+def _builtin_module(module: str, class_name: str) -> str | None:
     """Return the module that defines a built-in class, or None if the names do not refer to a built-in class.
 
     ``module`` may be this package's name for the module, ConCoord's name, or a bare name such as ``semaphore``.
@@ -235,12 +241,12 @@ def _shipped_module(module: str, class_name: str) -> str | None:
     if package is None:
         return None
     inner = module.removeprefix(f"{_OURS}.").removeprefix("concoord.").removeprefix("objects.").removeprefix("object.")
-    home: str = getattr(package, class_name).__module__
-    neighbours = (name.lower() for name in package.__all__ if getattr(package, name).__module__ == home)
-    return home if inner in (_OURS, "concoord", home.rpartition(".")[2], *neighbours) else None
+    defining_module: str = getattr(package, class_name).__module__
+    neighbours = (name.lower() for name in package.__all__ if getattr(package, name).__module__ == defining_module)
+    return defining_module if inner in (_OURS, "concoord", defining_module.rpartition(".")[2], *neighbours) else None
 
 
-def _shipped_names() -> Iterator[str]:
+def _builtin_names() -> Iterator[str]:
     for name in (*objects.__all__, *samples.__all__):
         yield f"{name.lower()}.{name}"
 

@@ -33,7 +33,7 @@ from concoord_ray.runtime.safe_repr import identity
 #: The size of Ray's ids of actors.
 _ID_BYTES = 16
 #: An outbox still recognizes Ray's handles of this many ended or recreated actors, and more if the outbox is large.
-_FORMER_IDS = 1000
+_MAX_STALE_IDS = 1000
 
 #: The handles that this process has not freed.
 _handles: WeakValueDictionary[int, CreatedActor] = WeakValueDictionary()
@@ -72,12 +72,12 @@ class ActorLife(OutboxCall):
         return order if order.submission is None else order.as_creation()
 
     @override
-    def note_repeat(self) -> None:
+    def on_resubmit(self) -> None:
         self.results[0] = Ref(self.birth.id, self.name, self.outbox)
         self.birth.is_passed_on = True
 
     @override
-    def note_result(self, index: int, result: RefResult) -> None:
+    def on_result(self, index: int, result: RefResult) -> None:
         """When the actor starts (index 0), index it by Ray's id. When it ends (index 1), free its arguments."""
         if index:  # A handle may outlive its actor, and must not keep the values of its arguments.
             self.arguments = self.code = b""
@@ -88,14 +88,14 @@ class ActorLife(OutboxCall):
             if outbox.actors is None:
                 outbox.actors = {}
             outbox.actors[_rays_handle(result)._actor_id] = self
-            if len(outbox.actors) > 2 * (_FORMER_IDS + len(outbox)):
-                _forget_former_ids(outbox.actors)
+            if len(outbox.actors) > 2 * (_MAX_STALE_IDS + len(outbox)):
+                _evict_stale_ids(outbox.actors)
 
 
-def _forget_former_ids(actors: dict[bytes, ActorLife]) -> None:
-    present = {life.id: actor_id for actor_id, life in actors.items() if life.code}
-    former = [actor_id for actor_id, life in actors.items() if present.get(life.id) != actor_id]
-    for actor_id in former[:-_FORMER_IDS]:
+def _evict_stale_ids(actors: dict[bytes, ActorLife]) -> None:
+    current_ids = {life.id: actor_id for actor_id, life in actors.items() if life.code}
+    stale_ids = [actor_id for actor_id, life in actors.items() if current_ids.get(life.id) != actor_id]
+    for actor_id in stale_ids[:-_MAX_STALE_IDS]:
         del actors[actor_id]
 
 
@@ -150,7 +150,7 @@ class CreatedActor(OwnedHandle):
         if not no_restart:
             super().concoord_kill(no_restart=False)
             return
-        current().effects.changing()
+        current().effects.check_writable()
         self._life.outbox.cancel(self._life.birth, {"force": False})
 
 
@@ -165,7 +165,7 @@ def _handle_for(life: ActorLife) -> CreatedActor:
 
 
 def create_actor(
-    outbox: CallOutbox, cls: RemoteClass, parts: tuple[Any, Any, Any], objects: Callable[[], Objects], most_bytes: int
+    outbox: CallOutbox, cls: RemoteClass, parts: tuple[Any, Any, Any], objects: Callable[[], Objects], max_bytes: int
 ) -> CreatedActor:
     """Add the call that creates an actor, and return the handle. The other arguments are as in ``CallOutbox.call``."""
     _, _, options = parts
@@ -175,14 +175,14 @@ def create_actor(
             f"A replicated method cannot create {cls.name} with lifetime='detached' or get_if_exists=True, since its "
             f"actors end with its object. Leave that out, or let a task create a detached actor and return its handle."
         )
-    life = outbox.add_call(cls, parts, objects, most_bytes, n_results=2, kind=ActorLife)
+    life = outbox.add_call(cls, parts, objects, max_bytes, n_results=2, kind=ActorLife)
     assert isinstance(life, ActorLife)
     for ref in life.results:
         ref.is_passed_on = True  # As in Ray, the actor's calls raise its errors.
     return _handle_for(life)
 
 
-def own_handle(outbox: CallOutbox, actor_id: bytes) -> CreatedActor | None:
+def find_created_actor(outbox: CallOutbox, actor_id: bytes) -> CreatedActor | None:
     """Map Ray's actor id back to the outbox's handle, as when a caller passes the actor back. None for other actors."""
     life = (outbox.actors or {}).get(actor_id)
     return None if life is None else _handle_for(life)

@@ -22,7 +22,7 @@ from concoord_ray.runtime.pickling.references import Reference
 from concoord_ray.runtime.pickling.values.arguments import encode_arguments, with_advice
 from concoord_ray.runtime.safe_repr import identity
 
-_LONGEST_KEY_BYTES = 255
+_MAX_KEY_BYTES = 255
 #: A plain int, because every call tests it and the & of an IntFlag is slow.
 _BY_RECEIPT = int(MethodFlag.BY_RECEIPT)
 
@@ -54,8 +54,8 @@ def check_key(key: Any, method: str, flags: int) -> None:
     """Raise TypeError or ValueError if ``key`` is not a valid key, and IdempotencyError if the method takes none."""
     if not isinstance(key, str):
         raise TypeError(f"idempotency_key={key!r}: give a string, such as 'order-17'; not a {type(key).__name__}")
-    if not 0 < len(key.encode()) <= _LONGEST_KEY_BYTES:
-        raise ValueError(f"idempotency_key={key[:80]!r}: give a string of 1 to {_LONGEST_KEY_BYTES} bytes in UTF-8")
+    if not 0 < len(key.encode()) <= _MAX_KEY_BYTES:
+        raise ValueError(f"idempotency_key={key[:80]!r}: give a string of 1 to {_MAX_KEY_BYTES} bytes in UTF-8")
     if (error := key_refusal(method, flags)) is not None:
         raise error
 
@@ -66,7 +66,7 @@ def call_key(
     method: str,
     args: tuple[Any, ...],
     kwargs: dict[str, Any],
-    own: Mapping[int, Any] | None = None,
+    local: Mapping[int, Any] | None = None,
 ) -> CallKey:
     """Return the ``CallKey`` for a call of an object's method.
 
@@ -89,7 +89,7 @@ def call_key(
                 name: value for name, value in bound.items() if not _is_default(value, signature.parameters[name])
             }
     try:
-        return CallKey(str.__str__(key), fingerprint(arguments, functools.partial(_stand_in_for, own or {})))
+        return CallKey(str.__str__(key), fingerprint(arguments, functools.partial(_stand_in_for, local or {})))
     except NoFingerprint as error:
         raise IdempotencyError(
             f"The arguments of {method} cannot be compared with those of a later call: {error}. This call was not "
@@ -113,19 +113,19 @@ def _is_default(value: Any, parameter: Parameter) -> bool:
     return type(value) in PLAIN_TYPES and type(value) is type(parameter.default) and value == parameter.default
 
 
-def _stand_in_for(own: Mapping[int, Any], value: Any) -> list[Any] | None:
+def _stand_in_for(local: Mapping[int, Any], value: Any) -> list[Any] | None:
     """Return a process-independent substitute for a handle or a class in a fingerprint, or None for any other value.
 
     A handle becomes its object's id, without the ensemble's id, which changes in a recovery. So does the calling object
     (``local``). A class becomes its name, to which ``fingerprint`` adds the module.
     """
     if isinstance(value, type):
-        is_own = any(info.class_name == value.__name__ for _, info in own.values())
-        return ["handle" if is_own or issubclass(value, Reference) or is_actor_handle(value) else value.__name__]
+        is_local = any(info.class_name == value.__name__ for _, info in local.values())
+        return ["handle" if is_local or issubclass(value, Reference) or is_actor_handle(value) else value.__name__]
     if is_actor_handle(type(value)) or is_ref_of_ray(type(value)):
         return [repr(value)]
-    if identity(value) in own:
-        _, info = own[identity(value)]
+    if identity(value) in local:
+        _, info = local[identity(value)]
         return [info.target]
     if isinstance(value, Reference):
         _, object_id = value.concoord_reference()

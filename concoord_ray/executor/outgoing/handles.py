@@ -34,14 +34,14 @@ from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, ke
 from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime import block_calls
-from concoord_ray.runtime.accepted_calls import OPERATORS, check_has_truth, no_method, warn_of_hidden_name
+from concoord_ray.runtime.accepted_calls import OPERATORS, check_bool_allowed, no_method, warn_of_hidden_name
 from concoord_ray.runtime.context import AlwaysPicklable, current, executing
 from concoord_ray.runtime.pickling.references import OF_ANOTHER_ENSEMBLE, Reference, family_keys, mark_of, proxy_of
 from concoord_ray.runtime.wait_limits import checked_timeout
 
 #: Plain ints, because each operation on an enum flag takes half a microsecond.
-_TAKES = int(MethodFlag.TAKES)
-_GIVES_BACK = int(MethodFlag.GIVES_BACK)
+_ACQUIRES = int(MethodFlag.TAKES)
+_RELEASES = int(MethodFlag.GIVES_BACK)
 _FAMILY_METHODS = {"__contains__": CONTAINS, "contains": CONTAINS, "configure": CONFIGURE}
 #: Options of Ray that make no difference to a call that executes exactly once.
 _IGNORED_OPTIONS = frozenset({"concurrency_group", "enable_task_events", "max_task_retries", "name"})
@@ -89,7 +89,7 @@ class StoredHandle(Reference, AlwaysPicklable):
     def __bool__(self) -> bool:
         info = self.concoord_info()
         if info is not None and not self._is_family(info):
-            check_has_truth(self, info, "await pending.__len__.remote()")
+            check_bool_allowed(self, info, "await pending.__len__.remote()")
         return True
 
     def __repr__(self) -> str:
@@ -378,15 +378,15 @@ class StoredMethod(AlwaysPicklable):  # noqa: PLW1641  # The dataclass makes the
         args = tuple(map(_resolved, args))
         kwargs = {name: _resolved(argument) for name, argument in kwargs.items()}
         command = self._command(caller, info, args, kwargs, block or _block_around(caller, self.handle))
-        if flags & _GIVES_BACK and block is None:
-            releases = mailbox.take_acquire(self.handle, caller.owner)
+        if flags & _RELEASES and block is None:
+            releases = mailbox.pop_acquire(self.handle, caller.owner)
         label = self.name if info is None else f"{info.class_name}.{self.name}"
         call = mailbox.call(self.handle, label, command, flags, releases)
-        current().effects.sender().note_call(mailbox.object_id, command, (args, kwargs))
-        if info is not None and flags & _TAKES and block is None and not kwargs.get("detach"):
+        current().effects.sender().record_call(mailbox.object_id, command, (args, kwargs))
+        if info is not None and flags & _ACQUIRES and block is None and not kwargs.get("detach"):
             call.expects_release = _is_like_lock(info)
         call.ref.is_direct = is_direct
-        call.ref.ends_with_await = bool(is_direct or flags & _TAKES) and not flags & _GIVES_BACK
+        call.ref.ends_with_await = bool(is_direct or flags & _ACQUIRES) and not flags & _RELEASES
         if self.timeout_s is not None:
             mailbox.limit_time(call, self.timeout_s)
         return call.ref
@@ -407,14 +407,16 @@ class StoredMethod(AlwaysPicklable):  # noqa: PLW1641  # The dataclass makes the
         if info is None:  # The object is deleted, so the call will be refused, and needs no arguments.
             return Call(object_id, self.name, caller.owner, b"", site=caller.site)
         used: list[Reference] = []
-        own = partial(current().effects.sender().own_instance, caller.mailbox.object_id)
-        encoded = sent_arguments(self._flags_in(info), info.about.stores.get(self.name, ()), args, kwargs, used, own)
+        get_self = partial(current().effects.sender().self_as_handle, caller.mailbox.object_id)
+        encoded = sent_arguments(
+            self._flags_in(info), info.about.stores.get(self.name, ()), args, kwargs, used, get_self
+        )
         return Call(
             object_id=object_id,
             method=self.name,
             owner=caller.owner,
             args=encoded,
-            key=None if self.key is None else call_key(self.key, info, self.name, args, kwargs, own()),
+            key=None if self.key is None else call_key(self.key, info, self.name, args, kwargs, get_self()),
             site=caller.site,
             family_keys=family_keys(used, info.methods, ((object_id, key_text),) if key_text else ()),
             block=block,
@@ -424,12 +426,12 @@ class StoredMethod(AlwaysPicklable):  # noqa: PLW1641  # The dataclass makes the
 
 def _is_like_lock(info: ObjectInfo) -> bool:
     """Return whether an object's grants must be released. A container instead hands out items, which callers keep."""
-    return not info.about.stores and any(flags & _GIVES_BACK for flags in info.methods.values())
+    return not info.about.stores and any(flags & _RELEASES for flags in info.methods.values())
 
 
 def _resolved(argument: Any) -> Any:
     """Replace a top-level ObjectRef argument with its value, as Ray does. Return any other argument unchanged."""
-    return argument.present_value() if type(argument) is Ref else argument
+    return argument.available_value() if type(argument) is Ref else argument
 
 
 async def _call(send: Any) -> Any:
@@ -545,7 +547,7 @@ def _block_around(caller: _Caller, handle: StoredHandle) -> BlockId | None:
     return msgspec.structs.replace(inner, is_exact=False, is_named=False, outer=outer)
 
 
-def _take_entered(caller: _Caller, handle: StoredHandle, manager: object) -> _Entered:
+def _pop_entered(caller: _Caller, handle: StoredHandle, manager: object) -> _Entered:
     """Pop the innermost entered block of ``manager``. Prefer the running task's: an exit stack may exit another's."""
     by_owner = caller.mailbox.blocks.get(handle, {})
     for owner in chain((caller.owner,), by_owner):
@@ -564,7 +566,7 @@ def _take_entered(caller: _Caller, handle: StoredHandle, manager: object) -> _En
 def leave_block(handle: StoredHandle, manager: object, error: BaseException | None) -> Awaitable[None]:
     """Exit an ``async with`` block. The release is sent before the first await, so no cancellation can prevent it."""
     caller = _running_caller(is_blocked=True)
-    entered = _take_entered(caller, handle, manager)
+    entered = _pop_entered(caller, handle, manager)
     block = entered.block
     caller.owner = entered.id.holder
     release = None

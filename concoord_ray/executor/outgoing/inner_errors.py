@@ -43,24 +43,24 @@ def mark_denials(error: BaseException) -> BaseException:
 def for_caller(error: BaseException, method: str) -> BaseException:
     """Return the error for the caller if ``error`` escapes from ``method``: an inner denial becomes OutcomeUnknown."""
     raised = unwrapped(error)
-    told: BaseException
+    reported: BaseException
     if is_group(raised):
         members = GROUP.exceptions.__get__(raised)
         replaced = [for_caller(member, method) for member in members]
         if all(new is old for new, old in zip(replaced, members, strict=True)):
             return error
-        told = GROUP(GROUP.message.__get__(raised), replaced)
+        reported = GROUP(GROUP.message.__get__(raised), replaced)
     elif issubclass(type(raised), tuple(errors.LOST_BY.values())):  # Its second base class describes the inner release.
-        told = GrantLost(*raised.args)
-        told.__cause__ = error
+        reported = GrantLost(*raised.args)
+        reported.__cause__ = error
     elif "is_inner" in vars(BaseException)["__dict__"].__get__(raised):
-        told = OutcomeUnknown(
+        reported = OutcomeUnknown(
             f"The call of {method} has begun, and what it did remains in effect. The method did not catch the "
             f"{type(raised).__name__} of one of its steps, which is this error's cause. Check the object before a "
             f"retry. A repeat with the same idempotency key gets this error again."
         )
-        told.__cause__ = error
+        reported.__cause__ = error
     else:
         return error
     # Replicas compare errors by the class that follows the last frame, and a snapshot drops the frames of the cause.
-    return told.with_traceback(vars(BaseException)["__traceback__"].__get__(error))
+    return reported.with_traceback(vars(BaseException)["__traceback__"].__get__(error))

@@ -33,27 +33,27 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
 from concoord_ray.protocol.outgoing import RefResult, ResultKind
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Alarm, AlwaysPicklable, KeepsTimes, Primitive, current
+from concoord_ray.runtime.context import Alarm, AlwaysPicklable, Primitive, StoresTimes, current
 from concoord_ray.runtime.pickling.ray_types.task_errors import errors_of_ray, task_error
 from concoord_ray.runtime.pickling.values.exceptions import error_text, load_exception
 from concoord_ray.runtime.pickling.values.values import Objects, encode
 
 #: The quota for the ``_charged_bytes`` of all open calls of one object. It allows 131,072 small calls.
-MOST_BYTES = 512 << 20
+MAX_BYTES = 512 << 20
 #: The quotas for the objects of one class together, and for all objects.
-MOST_BYTES_OF_CLASS = 768 << 20
-MOST_BYTES_OF_ALL = 1024 << 20
-_LEAST_BYTES = 4 << 10
+MAX_CLASS_BYTES = 768 << 20
+MAX_TOTAL_BYTES = 1024 << 20
+_MIN_CHARGE_BYTES = 4 << 10
 #: The maximum number of unread errors. Beyond that the oldest is reported, although its ref may still be awaited.
-_MOST_UNREAD = 1000
+_MAX_UNREAD = 1000
 #: The maximum number of tracked acquires outside of blocks. Some are never released, as when a semaphore is a signal.
-_MOST_ACQUIRES = 1000
+_MAX_ACQUIRES = 1000
 #: The result of ``sys.getrefcount`` for a value that only one container references.
 _ONE_REFERENCE = 2
-_TAKES = int(MethodFlag.TAKES)
-_GIVES_BACK = int(MethodFlag.GIVES_BACK)
+_ACQUIRES = int(MethodFlag.TAKES)
+_RELEASES = int(MethodFlag.GIVES_BACK)
 _CANCELLED = CallCancelled("The call was cancelled.")
-_OF_OTHER_PAST = OutcomeUnknown(
+_ROLLED_BACK = OutcomeUnknown(
     "The calling object has gone back to an earlier state, as by restore or discard_calls, while this call was open. "
     "The call may have been executed. Check the called object before a retry."
 )
@@ -65,19 +65,19 @@ class Sender(Protocol):
     def mailbox_of(self, object_id: int) -> Mailbox:
         """Return an object's mailbox. Raises TypeError if its code may not call other objects."""
 
-    def own_instance(self, object_id: int) -> Objects:
+    def self_as_handle(self, object_id: int) -> Objects:
         """Return the substitution that turns ``self`` into the object's handle when arguments are pickled."""
 
     def send(self, object_id: int, command: Command, after: tuple[int, ...] = ()) -> int:
         """Queue a command for the leader to propose, and return its seq. Raises FrameTooLarge."""
 
-    def check_room(self, object_id: int, label: str, used_bytes: int, room_bytes: int) -> None:
+    def check_quota(self, object_id: int, label: str, used_bytes: int, call_bytes: int) -> None:
         """Raise Overloaded if one more call would exceed the quota of all objects, or of this object's class."""
 
-    def note_room(self, object_id: int, used_bytes: int) -> None:
+    def record_usage(self, object_id: int, used_bytes: int) -> None:
         """Record the total size of an object's open calls."""
 
-    def note_call(self, object_id: int, call: Call, arguments: Any) -> None:
+    def record_call(self, object_id: int, call: Call, arguments: Any) -> None:
         """Add a call to the digests by which replicas and replays are compared."""
 
 
@@ -106,7 +106,7 @@ class CallRef(Ref):
     def cancel_if_given_up(self, _future: object = None) -> None:
         """Cancel the call if it ``ends_with_await``, and all awaits so far were cancelled."""
         if self.ends_with_await and self._waiting and not self.is_awaited:
-            self.source.give_up(self, _CANCELLED)
+            self.source.abandon(self, _CANCELLED)
 
     @override
     def _load(self) -> Any:
@@ -145,9 +145,9 @@ class CallRef(Ref):
 
     @override
     def __setstate__(self, state: tuple[Any, ...]) -> None:
-        of_base, own = state
-        super().__setstate__(of_base)
-        vars(self).update(own)
+        base_state, attributes = state
+        super().__setstate__(base_state)
+        vars(self).update(attributes)
 
 
 @stored("Acquire")
@@ -160,7 +160,7 @@ class Acquire(NamedTuple):
 
 @stored("OpenCall")
 @dataclass(slots=True, eq=False)
-class OpenCall(KeepsTimes):
+class OpenCall(StoresTimes):
     """One call whose reply has not arrived."""
 
     ref: CallRef
@@ -180,9 +180,9 @@ class OpenCall(KeepsTimes):
     is_meant_to_fail: bool = False
 
     @property
-    def takes(self) -> bool:
+    def acquires(self) -> bool:
         """Whether the call acquires something for the object, such as an item or a lock."""
-        return bool(self.flags & _TAKES)
+        return bool(self.flags & _ACQUIRES)
 
     @override
     def _shift_times(self, by_ns: int) -> None:
@@ -198,7 +198,7 @@ class _TimeLimit(Primitive):
         self._seq = seq
 
     @override
-    def _rings(self, alarm: Alarm) -> None:
+    def _on_alarm(self, alarm: Alarm) -> None:
         self._mailbox.send_cancel(self._mailbox.calls[self._seq].ref, timed_out=True)
 
 
@@ -233,9 +233,9 @@ class Mailbox(AlwaysPicklable):
 
         For a release, ``releases`` identifies the acquire whose grant it ends.
         """
-        room_bytes = _room_for(command)
+        call_bytes = _charged_bytes(command)
         # A release is never refused: the open calls may be waiting for it.
-        if self.calls and self._used_bytes + room_bytes > MOST_BYTES and not flags & _GIVES_BACK:
+        if self.calls and self._used_bytes + call_bytes > MAX_BYTES and not flags & _RELEASES:
             text = (
                 f"This object has {len(self.calls)} open calls of other objects, and no room for more, so {label} was "
                 f"not called. Await some of them first, or limit them with an asyncio.Semaphore."
@@ -243,8 +243,8 @@ class Mailbox(AlwaysPicklable):
             raise inner(Overloaded(text))
         sender = current().effects.sender()
         # Nor is an object's only call, if small. So a flood does not affect objects that await one call at a time.
-        if (self.calls or room_bytes > _LEAST_BYTES) and not flags & _GIVES_BACK:
-            sender.check_room(self.object_id, label, self._used_bytes, room_bytes)
+        if (self.calls or call_bytes > _MIN_CHARGE_BYTES) and not flags & _RELEASES:
+            sender.check_quota(self.object_id, label, self._used_bytes, call_bytes)
         after: tuple[int, ...] = ()
         if releases is not None:
             after = (releases.seq if releases.era == self.era else 0,)
@@ -253,9 +253,9 @@ class Mailbox(AlwaysPicklable):
         ref.source = self
         ref.seq = seq
         site = command.site or CallSite()
-        self.calls[seq] = OpenCall(ref, handle, command.owner, site, flags, current().effects.time_ns, room_bytes)
-        self._used_bytes += room_bytes
-        sender.note_room(self.object_id, self._used_bytes)
+        self.calls[seq] = OpenCall(ref, handle, command.owner, site, flags, current().effects.time_ns, call_bytes)
+        self._used_bytes += call_bytes
+        sender.record_usage(self.object_id, self._used_bytes)
         return self.calls[seq]
 
     def _send(self, command: Command, after: tuple[int, ...] = ()) -> int:
@@ -269,24 +269,24 @@ class Mailbox(AlwaysPicklable):
         """Set an alarm that cancels a call unless it is answered in time."""
         call.timeout = current().effects.alarm(_TimeLimit(self, call.ref.seq), timeout_s)
 
-    def take_acquire(self, handle: Any, owner: str) -> Acquire | None:
+    def pop_acquire(self, handle: Any, owner: str) -> Acquire | None:
         """Remove and return the acquire that a release matches: the task's latest, or else the object's latest."""
         of_handle = [acquire for acquire, (acquired, _) in self._acquires.items() if acquired == handle]
-        own = [acquire for acquire in of_handle if self._acquires[acquire][1] == owner]
+        of_task = [acquire for acquire in of_handle if self._acquires[acquire][1] == owner]
         if not of_handle:
             return None
-        acquire = (own or of_handle)[-1]
+        acquire = (of_task or of_handle)[-1]
         del self._acquires[acquire]
         return acquire
 
     def send_cancel(self, ref: CallRef, *, timed_out: bool = False, regains_lock: bool = False) -> None:
         """Cancel a call unless it has ended, or is a release. The log order decides whether that is in time."""
         call = self.calls.get(ref.seq)
-        if call is not None and call.ref is ref and not call.is_meant_to_fail and not call.flags & _GIVES_BACK:
+        if call is not None and call.ref is ref and not call.is_meant_to_fail and not call.flags & _RELEASES:
             call.cancel_seq = self._send(Cancel(ref.seq, timed_out=timed_out, regains_lock=regains_lock))
             call.is_meant_to_fail = regains_lock or not timed_out
 
-    def give_up(self, ref: CallRef, error: Exception) -> None:
+    def abandon(self, ref: CallRef, error: Exception) -> None:
         """Fail a ref with ``error``, and cancel its call, so that it leaves its queue or its grant is released."""
         self.send_cancel(ref)
         ref.settle(_failure(error))
@@ -304,7 +304,7 @@ class Mailbox(AlwaysPicklable):
         if not ref.is_needed:
             self.send_cancel(ref)
 
-    def note_read(self, ref: Ref) -> None:
+    def mark_read(self, ref: Ref) -> None:
         """Record that a ref's error need not be reported."""
         self.unread.pop(ref.id, None)
 
@@ -320,20 +320,20 @@ class Mailbox(AlwaysPicklable):
         if call is None:  # A duplicate ``Deliver``.
             return True
         call.ref.cancel_if_given_up()  # The callback that does this may have been deferred.
-        if answer.outcome is Outcome.REFUSED and call.takes and call.ref.outcome is None:
+        if answer.outcome is Outcome.REFUSED and call.acquires and call.ref.outcome is None:
             error = _refusal(answer.payload)
             if isinstance(error, (ResultTooLarge, OutcomeUnknown)):  # Undo the acquire: its result will never arrive.
-                self.give_up(call.ref, error)
+                self.abandon(call.ref, error)
         if not self.accepts(answer.seq, answer.executed_seq):
             return False
         if call.expects_release and answer.outcome is Outcome.PLAIN and decode_plain(answer.payload):
-            self._note_acquire(call)
+            self._record_acquire(call)
         self._finish(call, _result_of(answer))
         return True
 
-    def _note_acquire(self, call: OpenCall) -> None:
+    def _record_acquire(self, call: OpenCall) -> None:
         self._acquires[Acquire(self.era, call.ref.seq)] = call.handle, call.owner
-        if len(self._acquires) > _MOST_ACQUIRES:
+        if len(self._acquires) > _MAX_ACQUIRES:
             del self._acquires[next(iter(self._acquires))]
 
     def _finish(self, call: OpenCall, result: RefResult) -> None:
@@ -342,37 +342,37 @@ class Mailbox(AlwaysPicklable):
         del self.calls[ref.seq]
         self._used_bytes -= call.room_bytes
         if call.timeout is not None:
-            current().effects.turn_off(call.timeout)
+            current().effects.cancel_alarm(call.timeout)
         if ref.outcome is None:
-            is_heeded = ref.is_awaited or call.is_meant_to_fail
+            is_handled = ref.is_awaited or call.is_meant_to_fail
             ref.settle(result)
-            if ref.has_failed and not is_heeded:
+            if ref.has_failed and not is_handled:
                 self.unread[ref.id] = call
 
-    def start_over(self, object_id: int, last_seq: int) -> None:
+    def reset(self, object_id: int, last_seq: int) -> None:
         """Fail the open calls and abandon all grants, since the object's state no longer matches its logged session."""
         for call in list(self.calls.values()):
-            self._finish(call, _failure(_OF_OTHER_PAST))
+            self._finish(call, _failure(_ROLLED_BACK))
         self.object_id = object_id
         self.last_seq = last_seq
         self.era += 1
         if last_seq:  # Otherwise the log has no entry of this session.
             self._send(CloseSession())
 
-    def find_unheeded(self) -> Iterator[str]:
+    def find_unhandled(self) -> Iterator[str]:
         """Yield the ids of the refs whose errors should be reported: mostly refs that the object has dropped.
 
         Replicas may differ in when Python frees a value. So the result may only lead to a proposal, not change state.
         """
-        n_too_many = len(self.unread) - _MOST_UNREAD
+        n_too_many = len(self.unread) - _MAX_UNREAD
         for index, (ref_id, call) in enumerate(self.unread.items()):
             if index < n_too_many or sys.getrefcount(call.ref) <= _ONE_REFERENCE:
                 yield ref_id
 
 
-def _room_for(command: Call) -> int:
+def _charged_bytes(command: Call) -> int:
     """Return the size charged for a call, rounded up to a power of two, since equal values' pickles may differ."""
-    return max(_LEAST_BYTES, 1 << len(command.args).bit_length())
+    return max(_MIN_CHARGE_BYTES, 1 << len(command.args).bit_length())
 
 
 def _refusal(payload: bytes) -> Exception:

@@ -32,23 +32,23 @@ from concoord_ray.protocol.outgoing import (
     ResultKind,
 )
 from concoord_ray.protocol.tags import PACKAGE, stored
-from concoord_ray.runtime.context import KeepsTimes, Primitive, current
+from concoord_ray.runtime.context import Primitive, StoresTimes, current
 from concoord_ray.runtime.pickling.ray_types.actor_handles import OwnedHandle
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteTask
 from concoord_ray.runtime.pickling.references import Reference, mentions_objects
 from concoord_ray.runtime.pickling.values.values import Objects, ValuePickler, encode
 
 #: The maximum number of unfinished calls of one object.
-MOST_CALLS = 250_000
+MAX_CALLS = 250_000
 #: The maximum number of unread errors. Beyond that the oldest is reported, although its ref may still be awaited.
-_MOST_UNREAD = 1000
+_MAX_UNREAD = 1000
 #: The name prefixes of the modules that are skipped when looking for the user's source line.
-_MACHINERY = f"{PACKAGE}.", "asyncio.", "contextlib"
+_INTERNAL_MODULES = f"{PACKAGE}.", "asyncio.", "contextlib"
 
 
 @stored("OutboxCall")
 @dataclass(slots=True, eq=False)
-class OutboxCall(KeepsTimes):
+class OutboxCall(StoresTimes):
     """One unfinished call. Without a ``target`` it only fetches a value from the object store."""
 
     id: str
@@ -88,7 +88,7 @@ class OutboxCall(KeepsTimes):
         return self.target[0] if type(self.target) is tuple else None
 
     @property
-    def is_meant_to_fail(self) -> bool:
+    def expects_failure(self) -> bool:
         """Whether the object has cancelled the call or ended its actor, so that an error is expected."""
         is_of_own_actor = type(self.target) is tuple and self.target[2] == CREATED
         is_killed = is_of_own_actor and self.refs[-1].concoord_is_killed()
@@ -112,7 +112,7 @@ class OutboxCall(KeepsTimes):
         fetch = {index: ref.outcome for index, ref in self.fetching.items() if ref.outcome is not None}
         return Order(object_id, self.id, self.revision, submission, fetch, self.cancel)
 
-    def note_offer(self) -> None:
+    def mark_offered(self) -> None:
         """Record that the request is in a reply to the dispatcher, so that the call may run from now on."""
         self.is_offered = True
 
@@ -128,10 +128,10 @@ class OutboxCall(KeepsTimes):
         elif mentions_objects(self.arguments):
             self.copies = copies
 
-    def note_repeat(self) -> None:
+    def on_resubmit(self) -> None:
         """A hook that runs before the call is resubmitted. Only ``ActorLife`` needs it."""
 
-    def note_result(self, index: int, result: RefResult) -> None:
+    def on_result(self, index: int, result: RefResult) -> None:
         """A hook that runs when one of the call's refs gets its result. Only ``ActorLife`` needs it."""
 
     @override
@@ -152,7 +152,7 @@ class _ArgumentPickler(ValuePickler):
         return None if is_ref else ACTOR_ARGUMENT, len(refs) - 1
 
     @override
-    def _note_handle(self, handle: Reference) -> None:
+    def _record_handle(self, handle: Reference) -> None:
         """Do not list handles of replicated objects among the refs: the pickle contains all that the task needs."""
 
 
@@ -200,7 +200,7 @@ class CallOutbox(Primitive):
 
     # For the object's code.
 
-    def call(self, target: Any, parts: tuple[Any, Any, Any], objects: Callable[[], Objects], most_bytes: int) -> Any:
+    def call(self, target: Any, parts: tuple[Any, Any, Any], objects: Callable[[], Objects], max_bytes: int) -> Any:
         """Add a call of a task or an actor's method. ``parts`` is (args, kwargs, options). Return its ref or refs."""
         is_task = type(target) is RemoteTask
         _, _, options = parts
@@ -212,7 +212,7 @@ class CallOutbox(Primitive):
                 f"A replicated method cannot call {target.name} with num_returns={n_results!r}, as for a streaming "
                 f"generator. Return a list, or make one call for each item."
             )
-        call = self.add_call(target, parts, objects, most_bytes, n_results=max(1, n_results))
+        call = self.add_call(target, parts, objects, max_bytes, n_results=max(1, n_results))
         starter = current().effects.tasks_of(self.object_id).running_starter()
         for ref in call.results:
             ref.starter = starter
@@ -225,7 +225,7 @@ class CallOutbox(Primitive):
         target: Any,
         parts: tuple[Any, Any, Any],
         objects: Callable[[], Objects],
-        most_bytes: int,
+        max_bytes: int,
         *,
         n_results: int,
         kind: type[OutboxCall] = OutboxCall,
@@ -238,9 +238,9 @@ class CallOutbox(Primitive):
         is_task = isinstance(target, RemoteTask)
         refs: list[Any] = []
         arguments = encode(parts, refs, objects, _ArgumentPickler)
-        if len(arguments) > most_bytes:
+        if len(arguments) > max_bytes:
             text = (
-                f"The arguments of {target.name} have over {most_bytes} bytes, so it was not called. Pass bulk data "
+                f"The arguments of {target.name} have over {max_bytes} bytes, so it was not called. Pass bulk data "
                 f"by a ref: that of a task which loads them, or a caller's ray.put, which it passes inside a list."
             )
             raise inner(FrameTooLarge(text))
@@ -253,7 +253,7 @@ class CallOutbox(Primitive):
             if type(ref) is Ref:
                 ref.is_passed_on = True
                 if ref.source is not None:
-                    ref.source.note_read(ref)
+                    ref.source.mark_read(ref)
         if not is_task and isinstance(target.actor, OwnedHandle):
             refs.append(target.actor)
         return call
@@ -271,9 +271,9 @@ class CallOutbox(Primitive):
 
         A call of an actor whose earlier calls were left with a previous job joins those calls, to preserve their order.
         """
-        if len(self._calls) >= MOST_CALLS:
+        if len(self._calls) >= MAX_CALLS:
             text = (
-                f"This object has {MOST_CALLS} unfinished calls of Ray, and cannot make more until some have ended. "
+                f"This object has {MAX_CALLS} unfinished calls of Ray, and cannot make more until some have ended. "
                 f"Limit them with an asyncio.Semaphore."
             )
             raise inner(Overloaded(text))
@@ -295,8 +295,8 @@ class CallOutbox(Primitive):
     def _revise(self, call: OutboxCall) -> None:
         """Queue a request for the dispatcher about a call that is new or has changed."""
         call.revision += 1
-        self._unconfirmed_of(self.former_job_of(call.id))[call.id] = call
-        current().effects.note_orders(self.object_id)
+        self._unconfirmed_of(self.previous_job_of(call.id))[call.id] = call
+        current().effects.mark_outbox_changed(self.object_id)
 
     def cancel(self, ref: Ref, keywords: dict[str, bool]) -> None:
         """Cancel a ref's call, unless it has ended. Ray decides whether that is in time."""
@@ -317,10 +317,10 @@ class CallOutbox(Primitive):
     def key_of(self, ref: Ref) -> str:
         """Return the key under which the dispatcher holds a result."""
         key = self._key_format.format(ref.id)
-        job = self.former_job_of(ref.id)
+        job = self.previous_job_of(ref.id)
         return key if job is None else str(RefKey.parse(key)._replace(job=job))
 
-    def note_read(self, ref: Ref) -> None:
+    def mark_read(self, ref: Ref) -> None:
         """Record that a ref's error need not be reported."""
         self._unread.pop(ref.id, None)
 
@@ -339,7 +339,7 @@ class CallOutbox(Primitive):
             return
         last_ensemble, last_id, last_term = self._served_by
         is_same_object = (last_ensemble, last_id) == (ensemble, object_id)
-        calls = {call.id: call for call in self._calls.values() if self.former_job_of(call.id) is None}
+        calls = {call.id: call for call in self._calls.values() if self.previous_job_of(call.id) is None}
         if calls:
             actors = dict.fromkeys(filter(None, (call.actor_id for call in calls.values())))
             left = _LeftCalls(last_term if is_same_object else 0, calls, self._unconfirmed, actors)
@@ -347,34 +347,34 @@ class CallOutbox(Primitive):
         self._unconfirmed = {}
         self._served_by = "", 0, 0
 
-    def former_job_of(self, ref_id: str) -> str | None:
+    def previous_job_of(self, ref_id: str) -> str | None:
         """Return the previous job with which a ref's call was left, or None."""
         for job, left in self._left.items():
             if ref_id.partition(".")[0] in left.calls:
                 return job
         return None
 
-    def _unconfirmed_of(self, former_job: str | None) -> dict[str, OutboxCall]:
-        return self._unconfirmed if former_job is None else self._left[former_job].unconfirmed
+    def _unconfirmed_of(self, previous_job: str | None) -> dict[str, OutboxCall]:
+        return self._unconfirmed if previous_job is None else self._left[previous_job].unconfirmed
 
     @property
-    def former_terms(self) -> dict[str, int]:
+    def previous_terms(self) -> dict[str, int]:
         """For each previous job that has calls: the term of the dispatcher that they were left with, or 0."""
         return {job: left.term for job, left in self._left.items()}
 
-    def take_back(self, job: str, *, is_orderly: bool) -> None:
+    def reclaim_calls(self, job: str, *, is_orderly: bool) -> None:
         """Move the calls of a previous job to the current job, since their dispatcher has ended."""
         calls = self._left[job].calls
-        self._forget_former(job)
-        self._lose(calls, is_orderly=is_orderly)
+        self._drop_previous_job(job)
+        self._requeue_lost(calls, is_orderly=is_orderly)
         self._unconfirmed = {key: call for key, call in self._calls.items() if key in calls or key in self._unconfirmed}
 
-    def _forget_former(self, job: str) -> None:
+    def _drop_previous_job(self, job: str) -> None:
         self._left = {other: left for other, left in self._left.items() if other != job}
 
-    def number_after(self, former: CallOutbox) -> None:
+    def number_after(self, previous: CallOutbox) -> None:
         """Continue the numbering of the object's previous outbox, whose results may still arrive."""
-        self._n_made = former._n_made
+        self._n_made = previous._n_made
 
     def fail(self, call: OutboxCall, result: RefResult) -> None:
         """End a call with an error, without its dispatcher."""
@@ -389,10 +389,10 @@ class CallOutbox(Primitive):
             return
         self._served_by = ensemble, self.object_id, term
         is_orderly = is_same_object and last_term in orderly_terms
-        self._unconfirmed = {key: call for key, call in self._calls.items() if self.former_job_of(key) is None}
-        self._lose(self._unconfirmed, is_orderly=is_orderly)
+        self._unconfirmed = {key: call for key, call in self._calls.items() if self.previous_job_of(key) is None}
+        self._requeue_lost(self._unconfirmed, is_orderly=is_orderly)
 
-    def _lose(self, calls: dict[str, OutboxCall], *, is_orderly: bool) -> None:
+    def _requeue_lost(self, calls: dict[str, OutboxCall], *, is_orderly: bool) -> None:
         """Reset calls for resubmission by the next dispatcher, and count a loss for each unless ``is_orderly``.
 
         Consecutive losses without progress identify a poison call, which may be what kills the dispatchers.
@@ -407,14 +407,14 @@ class CallOutbox(Primitive):
                     call.n_fruitless_losses = 0
                 call.n_fruitless_losses += not is_orderly
                 call.fetching = {}
-                call.note_repeat()
+                call.on_resubmit()
             call.is_offered = call.is_received = False
         self._finished_ns = None
 
-    def next_calls(self, limit: int, former_job: str | None = None) -> list[OutboxCall]:
+    def next_calls(self, limit: int, previous_job: str | None = None) -> list[OutboxCall]:
         """Return the first calls with unacknowledged requests, for the object's job or for a previous job."""
-        is_known = former_job is None or former_job in self._left
-        return list(islice(self._unconfirmed_of(former_job).values(), limit)) if is_known else []
+        is_known = previous_job is None or previous_job in self._left
+        return list(islice(self._unconfirmed_of(previous_job).values(), limit)) if is_known else []
 
     def find_call(self, ref_id: str) -> OutboxCall | None:
         """Return the call of a ref, or None if the call has finished."""
@@ -425,28 +425,28 @@ class CallOutbox(Primitive):
         """The ids of the refs whose errors no code has read."""
         return list(self._unread)
 
-    def take_news(self, term: int, news: CallNews) -> list[Ref]:
+    def apply_completions(self, term: int, completions: CallNews) -> list[Ref]:
         """Apply the dispatcher's acknowledgements and results.
 
         Return refs for the errors to report because no code will read them: those of dropped refs that were not passed
         to another process, and the oldest beyond ``_MAX_UNREAD``.
         """
-        _, _, present_term = self._served_by  # A replay of retained calls may have set a later term.
-        for call_id, revision in news.received:
-            job = self.former_job_of(call_id)
-            is_of_term = term == (present_term if job is None else self._left[job].term)
+        _, _, current_term = self._served_by  # A replay of retained calls may have set a later term.
+        for call_id, revision in completions.received:
+            job = self.previous_job_of(call_id)
+            is_of_term = term == (current_term if job is None else self._left[job].term)
             if is_of_term and (call := self._calls.get(call_id)) is not None:
                 call.is_offered = call.is_received = True
                 if revision == call.revision:
                     self._unconfirmed_of(job).pop(call_id, None)
-        for call_id, index, result in news.results:
+        for call_id, index, result in completions.results:
             if (call := self._calls.get(call_id)) is not None:
                 self._finish(call, index, result)
-        n_too_many = max(0, len(self._unread) - _MOST_UNREAD)
+        n_too_many = max(0, len(self._unread) - _MAX_UNREAD)
         errors = []
-        for ref_id in (*islice(self._unread, n_too_many), *news.dropped):
+        for ref_id in (*islice(self._unread, n_too_many), *completions.dropped):
             error = self._unread.pop(ref_id, None)
-            if error is not None and not news.dropped.get(ref_id):
+            if error is not None and not completions.dropped.get(ref_id):
                 ref = Ref(ref_id)
                 ref.name, ref.outcome = error
                 errors.append(ref)
@@ -468,22 +468,22 @@ class CallOutbox(Primitive):
                 self._revise(call)
             return
         call.fetching.pop(index, None)
-        is_heeded = ref.is_awaited or ref.is_passed_on or call.is_meant_to_fail or call.target is None
+        is_handled = ref.is_awaited or ref.is_passed_on or call.expects_failure or call.target is None
         ref.settle(result)
-        call.note_result(index, result)
-        if ref.has_failed and not is_heeded:
+        call.on_result(index, result)
+        if ref.has_failed and not is_handled:
             self._unread[ref.id] = f"{call.label} at {call.file}:{call.line}", result
         if all(other.outcome is not None for other in reversed(call.results)):
             self._remove(call)
 
     def _remove(self, call: OutboxCall) -> None:
-        job = self.former_job_of(call.id)
+        job = self.previous_job_of(call.id)
         del self._calls[call.id]
         self._unconfirmed_of(job).pop(call.id, None)
         if job is not None:
             del self._left[job].calls[call.id]
             if not self._left[job].calls:
-                self._forget_former(job)
+                self._drop_previous_job(job)
         if self._finished_ns is None or call.made_ns < self._finished_ns:
             self._finished_ns = call.made_ns
 
@@ -491,6 +491,6 @@ class CallOutbox(Primitive):
 def calling_line(depth: int) -> tuple[str, int]:
     """Return the file and line of the running user code. At least ``depth`` frames are known to be internal."""
     frame: FrameType | None = sys._getframe(depth)  # Skip those frames, since inspecting a frame is slow.
-    while frame is not None and str(frame.f_globals.get("__name__")).startswith(_MACHINERY):
+    while frame is not None and str(frame.f_globals.get("__name__")).startswith(_INTERNAL_MODULES):
         frame = frame.f_back
     return ("", 0) if frame is None else (frame.f_code.co_filename, frame.f_lineno)

@@ -51,7 +51,7 @@ class RefSource(Protocol):
     def key_of(self, ref: Ref) -> str:
         """Return the key under which the dispatcher holds the result."""
 
-    def note_read(self, ref: Ref) -> None:
+    def mark_read(self, ref: Ref) -> None:
         """Record that the ref's error need not be reported."""
 
     def cancel(self, ref: Ref, keywords: dict[str, bool]) -> None:
@@ -159,7 +159,7 @@ class Ref(ReplicatedRef):
     #: ``Tasks.create_task`` looks for the second name, so that ``gather`` needs no task for each ref.
     as_future = concoord_future = future
 
-    def present_value(self) -> Any:
+    def available_value(self) -> Any:
         """Return the value, or raise the error, to pass it to another object. Raises TypeError if not available yet."""
         if self.outcome is None or self.outcome.kind is ResultKind.STORED:
             raise TypeError(_AWAIT_IT)
@@ -171,7 +171,7 @@ class Ref(ReplicatedRef):
         # An object's ref may have come back from a task or a caller. Its id then starts with the object's id.
         if self.source is None and not self.id.startswith(f"{call.object_id:x}_"):
             raise TypeError(f"A method can cancel only its own calls, and {self!r} is another's. Cancel it there.")
-        call.effects.changing()
+        call.effects.check_writable()
         source = call.effects.outbox_of(call.object_id) if self.source is None else self.source
         source.cancel(self, {"force": bool(force), "recursive": bool(recursive)})
 
@@ -231,7 +231,7 @@ class Ref(ReplicatedRef):
         """Whether the ref has an error."""
         return self.outcome is not None and self.outcome.kind in (ResultKind.RAISED, ResultKind.FAILED)
 
-    def kept_keys(self) -> list[str]:
+    def pinned_keys(self) -> list[str]:
         """Return the keys of the values that the ref pins in the object store: its value, or the refs nested in it."""
         if self.outcome is None:
             return []
@@ -249,14 +249,14 @@ class Ref(ReplicatedRef):
                 self._resolve(future)
 
     def _watch(self) -> None:
-        if self.has_failed or self.kept_keys():
+        if self.has_failed or self.pinned_keys():
             watched[identity(self)] = self
 
     def _resolve(self, future: Any) -> None:
         assert self.outcome is not None
         if self.has_failed:
             if self.source is not None:
-                self.source.note_read(self)
+                self.source.mark_read(self)
             future.set_exception(mark_denials(self._with_advice(self.error())))
             return
         try:

@@ -39,7 +39,7 @@ class _CapturedStream(io.FileIO):
     def write(self, data: Any) -> int:
         # A library's background thread belongs to no call, and must not touch the state machine.
         call = executing() if get_ident() == self._thread else None
-        if call is not None and call.effects.take_output(call, bytes(data), is_stderr=self._is_stderr):
+        if call is not None and call.effects.capture_output(call, bytes(data), is_stderr=self._is_stderr):
             return memoryview(data).nbytes
         return super().write(data)
 

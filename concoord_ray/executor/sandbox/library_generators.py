@@ -15,12 +15,12 @@ from hashlib import shake_128
 from typing import Any, NamedTuple
 
 from concoord_ray.executor.sandbox.randomness import Draws
-from concoord_ray.runtime.pickling.random_generators import OF_RANDOM, kind_of
+from concoord_ray.runtime.pickling.random_generators import STDLIB_RANDOM, kind_of
 
 _TORCH_STATE_BYTES = 5056
 
 
-class Seeding(NamedTuple):
+class GeneratorOps(NamedTuple):
     """The operations on one type of generator. Each takes the generator as its first argument."""
 
     get_state: Callable[[Any], Any]
@@ -67,21 +67,21 @@ def _seed_torch(generator: Any, seed: bytes) -> None:
 
 
 #: By the names that ``pickling.random_generators.kind_of`` returns.
-_SEEDINGS = {
-    "random.Random": Seeding(
+_OPS_BY_KIND = {
+    "random.Random": GeneratorOps(
         get_state=random.Random.getstate,
         set_state=random.Random.setstate,
         seed=lambda generator, seed: generator.seed(int.from_bytes(seed, "little")),
     ),
-    "numpy.RandomState": Seeding(
+    "numpy.RandomState": GeneratorOps(
         get_state=lambda generator: generator.get_state(legacy=False),
         set_state=_set_random_state,
         seed=_seed_random_state,
     ),
-    "numpy.Generator": Seeding(
+    "numpy.Generator": GeneratorOps(
         get_state=lambda generator: generator.bit_generator.state, set_state=_set_bits, seed=_seed_bits
     ),
-    "torch.Generator": Seeding(
+    "torch.Generator": GeneratorOps(
         get_state=lambda generator: generator.get_state(),
         set_state=lambda generator, state: generator.set_state(state),
         seed=_seed_torch,
@@ -94,29 +94,29 @@ class LibraryGenerators:
 
     def __init__(self) -> None:
         #: Each generator with its ``GeneratorOps``, by location.
-        self.by_place: dict[str, tuple[Any, Seeding]] = {}
+        self.by_location: dict[str, tuple[Any, GeneratorOps]] = {}
         #: The generators' states before they were first seeded, by location.
         self._unseeded_states: dict[str, Any] = {}
 
     def add(self, generators: Iterable[tuple[str, Any]]) -> list[str]:
         """Register (location, generator) pairs, and return the locations that are new."""
-        new_places = []
-        for place, generator in generators:
+        new_locations = []
+        for location, generator in generators:
             # The generator of ``random`` needs no seeding, since ``randomness`` redirects its functions.
-            if place != OF_RANDOM and place not in self.by_place:
-                self.by_place[place] = generator, _SEEDINGS[kind_of(generator)]
-                new_places.append(place)
-        return new_places
+            if location != STDLIB_RANDOM and location not in self.by_location:
+                self.by_location[location] = generator, _OPS_BY_KIND[kind_of(generator)]
+                new_locations.append(location)
+        return new_locations
 
-    def seed(self, draws: Draws, places: Iterable[str]) -> None:
+    def seed(self, draws: Draws, locations: Iterable[str]) -> None:
         """Seed the generators at these locations, each with a distinct value derived from ``draws``."""
-        for place in places:
-            generator, seeding = self.by_place[place]
-            if place not in self._unseeded_states:
-                self._unseeded_states[place] = seeding.get_state(generator)
-            seeding.seed(generator, draws.derive(f"/generator/{place}"))
+        for location in locations:
+            generator, ops = self.by_location[location]
+            if location not in self._unseeded_states:
+                self._unseeded_states[location] = ops.get_state(generator)
+            ops.seed(generator, draws.derive(f"/generator/{location}"))
 
-    def undo_seeding(self) -> None:
+    def restore_unseeded(self) -> None:
         """Restore the states that the generators had before they were first seeded."""
         states = self._unseeded_states
         self._unseeded_states = {}
@@ -124,10 +124,10 @@ class LibraryGenerators:
 
     def get_states(self) -> dict[str, Any]:
         """Return the states of all generators, by location."""
-        return {place: seeding.get_state(generator) for place, (generator, seeding) in self.by_place.items()}
+        return {location: ops.get_state(generator) for location, (generator, ops) in self.by_location.items()}
 
     def set_states(self, states: dict[str, Any]) -> None:
         """Restore states that ``get_states`` has returned."""
-        for place, state in states.items():
-            generator, seeding = self.by_place[place]
-            seeding.set_state(generator, state)
+        for location, state in states.items():
+            generator, ops = self.by_location[location]
+            ops.set_state(generator, state)

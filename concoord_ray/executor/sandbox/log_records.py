@@ -66,14 +66,14 @@ def _add_handler(logger: logging.Logger, hdlr: logging.Handler) -> None:
 def _is_enabled_for(logger: logging.Logger, level: int) -> bool:
     call = sandboxed_call()
     job_level = 0 if call is None else call.effects.log_level(call)
-    if not job_level or _has_own_level(logger):
+    if not job_level or _has_explicit_level(logger):
         return _real_is_enabled_for(logger, level)
     return level >= job_level and level > logger.manager.disable and not logger.disabled
 
 
-def _has_own_level(logger: logging.Logger) -> bool:
+def _has_explicit_level(logger: logging.Logger) -> bool:
     """Return whether a logger's effective level is set below the root logger, rather than inherited from it."""
-    return logger.parent is not None and (logger.level != logging.NOTSET or _has_own_level(logger.parent))
+    return logger.parent is not None and (logger.level != logging.NOTSET or _has_explicit_level(logger.parent))
 
 
 def _call_handlers(logger: logging.Logger, record: logging.LogRecord) -> None:
@@ -129,4 +129,4 @@ class _ToCaller(logging.Handler):
         except Exception:  # As with any handler, a wrong format string does not fail the method.
             self.handleError(record)
         else:
-            self._call.effects.take_output(self._call, line.encode(), is_stderr=True, kind=TextKind.RECORDS)
+            self._call.effects.capture_output(self._call, line.encode(), is_stderr=True, kind=TextKind.RECORDS)

@@ -103,7 +103,7 @@ def _generate_uuid1(real: Callable[[], Any] | None) -> Any:
     return real()
 
 
-def _own_generator(generator: Any) -> Any:
+def _call_generator(generator: Any) -> Any:
     """Substitute the running call's private generator for the global one of ``random``. Return any other unchanged."""
     call = sandboxed_call() if generator is _GLOBAL else None
     return generator if call is None else draws_of(call).generator
@@ -115,25 +115,25 @@ def _seed(generator: Any, seed: Any = None, /) -> None:
         call, package = calling_code()
         if call is not None:
             seed = int.from_bytes(draws_of(call).take(package, _SEED_BYTES), "little")
-    _seed_twister(_own_generator(generator), seed)
+    _seed_twister(_call_generator(generator), seed)
 
 
-def _method_on_own_generator(name: str) -> Callable[..., Any]:
+def _method_on_call_generator(name: str) -> Callable[..., Any]:
     """Return a method that runs the real method ``name`` on the ``_call_generator``."""
     real = getattr(_TWISTER, name)
-    return lambda generator, /, *args: real(_own_generator(generator), *args)
+    return lambda generator, /, *args: real(_call_generator(generator), *args)
 
 
-def _function_on_own_generator(name: str) -> Callable[..., Any]:
+def _function_on_call_generator(name: str) -> Callable[..., Any]:
     """Return a function for ``Redirect`` that stands for the builtin function ``name`` of ``random``."""
     real = getattr(_TWISTER, name)
-    return lambda _, /, *args: real(_own_generator(_GLOBAL), *args)
+    return lambda _, /, *args: real(_call_generator(_GLOBAL), *args)
 
 
 #: The builtin functions to redirect, by module and name, each with its replacement.
 RANDOM_FUNCTIONS = {
     (os, "urandom"): _urandom,
-    **{(random, name): _function_on_own_generator(name) for name in ("random", "getrandbits")},
+    **{(random, name): _function_on_call_generator(name) for name in ("random", "getrandbits")},
 }
 
 
@@ -148,10 +148,10 @@ def random_patches() -> Iterator[Patch]:
     yield Assignment(uuid, "_generate_time_safe", partial(_generate_uuid1, vars(uuid).get("_generate_time_safe")))
     yield Assignment(_TWISTER, "seed", _seed)
     for name in ("getstate", "setstate"):
-        yield Assignment(_TWISTER, name, _method_on_own_generator(name))
+        yield Assignment(_TWISTER, name, _method_on_call_generator(name))
     # ``gauss`` draws two numbers at a time, and keeps the second in this attribute.
     spare = property(
-        lambda generator: vars(_own_generator(generator)).get("gauss_next"),
-        lambda generator, value: vars(_own_generator(generator)).update(gauss_next=value),
+        lambda generator: vars(_call_generator(generator)).get("gauss_next"),
+        lambda generator, value: vars(_call_generator(generator)).update(gauss_next=value),
     )
     yield Assignment(random.Random, "gauss_next", spare)

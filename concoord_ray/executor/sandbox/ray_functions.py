@@ -31,7 +31,7 @@ _REFUSALS = {
 }
 
 
-class _InMethods:
+class _RayWrapper:
     """Replaces a function of Ray for replicated code. Other code gets the previous function, ``outer``."""
 
     def __init__(self, ray: Any, name: str, replacement: Callable[..., Any]) -> None:
@@ -57,14 +57,14 @@ class _RayPatch:
     def __init__(self, ray: Any, name: str, replacement: Callable[..., Any]) -> None:
         self._functions = vars(ray)
         self._name = name
-        self._new_wrapper = partial(_InMethods, ray, name, replacement)
+        self._new_wrapper = partial(_RayWrapper, ray, name, replacement)
         self._wrapper = self._new_wrapper()
 
     def apply(self) -> None:
         wrapper = self._wrapper = self._new_wrapper()
         # This statement calls nothing, so no other thread can replace the function between the read and the write.
         wrapper.outer, self._functions[self._name] = self._functions[self._name], wrapper
-        if type(wrapper.outer) is _InMethods:  # A mock has restored an old wrapper. Wrappers must not accumulate.
+        if type(wrapper.outer) is _RayWrapper:  # A mock has restored an old wrapper. Wrappers must not accumulate.
             wrapper.outer = wrapper.outer.outer
 
     def undo(self) -> None:

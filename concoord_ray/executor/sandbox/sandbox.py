@@ -32,7 +32,7 @@ from concoord_ray.executor.sandbox.side_effects import torch_save_patches
 from concoord_ray.executor.sandbox.stdlib_patches import Assignment, IgnoredWarning, Patch, Redirect, check_effects
 from concoord_ray.executor.sandbox.thread_locks import lock_patches
 from concoord_ray.runtime.context import CallContext, Inside, sandboxed_call
-from concoord_ray.runtime.pickling.random_generators import share, well_known
+from concoord_ray.runtime.pickling.random_generators import register_shared, well_known
 
 #: Every import of a new module goes through ``_find_and_load`` here: the statement, ``import_module``, and C code.
 _IMPORTER: Any = importlib._bootstrap
@@ -93,7 +93,7 @@ class Sandbox:
                 Inside.thread = self._thread = 0
                 for patch in self._patches:
                     patch.undo()
-                self._generators.undo_seeding()
+                self._generators.restore_unseeded()
         finally:
             self._lock.release()
 
@@ -105,8 +105,8 @@ class Sandbox:
     def seed_generators(self, call: CallContext) -> None:
         """Prepare for the user code that a call is about to run. Give this to the state machine as ``on_user_code``."""
         # Seeds without a session are numbered, so every replica must take one, whatever modules it has imported.
-        if (self._generators.by_place or not call.session) and Inside.thread:
-            self._generators.seed(draws_of(call), self._generators.by_place)
+        if (self._generators.by_location or not call.session) and Inside.thread:
+            self._generators.seed(draws_of(call), self._generators.by_location)
 
     def _prepare(self) -> None:
         """Create the missing patches. This runs on each entry, since mocks may have ended and modules been imported."""
@@ -193,10 +193,10 @@ class Sandbox:
         self._patch_new_libraries()
         generators = list(well_known())
         for module in imported:
-            generators += share(module)
-        new_places = self._generators.add(generators)
-        if new_places and (call := sandboxed_call()) is not None:
-            self._generators.seed(draws_of(call), new_places)
+            generators += register_shared(module)
+        new_locations = self._generators.add(generators)
+        if new_locations and (call := sandboxed_call()) is not None:
+            self._generators.seed(draws_of(call), new_locations)
 
 
 def _last_module() -> object:

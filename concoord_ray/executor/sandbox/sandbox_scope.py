@@ -13,9 +13,9 @@ from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import CallContext, sandboxed_call
 
 #: These modules only forward a request, so their frames are skipped to find the calling code.
-_GO_BETWEENS = frozenset({"random", "secrets", "uuid"})
+_FORWARDING_MODULES = frozenset({"random", "secrets", "uuid"})
 #: The packages that write log lines, wait for real time to pass, or draw names that only this process uses.
-_OUTSIDERS = frozenset(
+_EXEMPT_PACKAGES = frozenset(
     {"asyncio", "cloudpickle", "concurrent", "logging", "multiprocessing", "queue", "selectors", "subprocess"}
     | {"ray", "tempfile", "threading", "_pytest"}
 )
@@ -35,10 +35,10 @@ def calling_code() -> tuple[CallContext | None, str]:
     if call is None:
         return None, ""
     frame = sys._getframe(2)  # The caller of the replaced function.
-    while (module := str(frame.f_globals.get("__name__"))) in _GO_BETWEENS and frame.f_back is not None:
+    while (module := str(frame.f_globals.get("__name__"))) in _FORWARDING_MODULES and frame.f_back is not None:
         frame = frame.f_back
     package = module.partition(".")[0]
-    if (package in _OUTSIDERS and not module.startswith(_RAY_LIBRARIES)) or module.startswith(_CLIENT):
+    if (package in _EXEMPT_PACKAGES and not module.startswith(_RAY_LIBRARIES)) or module.startswith(_CLIENT):
         return None, ""
     is_imported = frame.f_globals.get("__spec__")  # The globals of a function that was sent by value have none.
     return call, package if is_imported else ""

@@ -35,7 +35,7 @@ _HARMLESS = frozenset({"logging", "loguru", "structlog", "tempfile", "ctypes", "
 #: These read source lines, the records of installed packages, or the system's tables. Each name is a prefix.
 _HARMLESS_READERS = ("linecache", "importlib.metadata", "mimetypes", is_installed.__module__)
 #: Devices, the kernel's files and time zones, as ``_safe_text`` writes their paths.
-_OF_THE_SYSTEM = re.compile(r"^'/(dev/(?!shm/)|proc/|sys/|etc/localtime)|/zoneinfo/")
+_SYSTEM_PATH = re.compile(r"^'/(dev/(?!shm/)|proc/|sys/|etc/localtime)|/zoneinfo/")
 #: These start a pool whose work the method waits for, or a thread that only draws a progress bar.
 _HARMLESS_THREADS = ("concurrent.", "multiprocessing.", "tqdm.")
 _STARTS_THREAD = "starts a thread"
@@ -55,7 +55,7 @@ def _describe_open(path: Any, _mode: Any, flags: int) -> str:
     """Describe an ``open`` audit event for the warning, or return "" if the access is harmless."""
     is_open_already = type(path) is int
     name = _safe_text(path)
-    if is_open_already or _OF_THE_SYSTEM.search(name):
+    if is_open_already or _SYSTEM_PATH.search(name):
         return ""
     if flags & (os.O_WRONLY | os.O_RDWR):
         return f"writes the file {name}"
@@ -165,7 +165,7 @@ def _warn_once(machine: StateMachine, call: CallContext, action: str, warned: se
         f"Warning: {method} {action}{next(lines, '')}. That happens on every replica, and again whenever a replica "
         f"replays the call. {advice}.\n"
     )
-    call.effects.take_output(call, text.encode(errors="backslashreplace"), is_stderr=True, kind=TextKind.WARNING)
+    call.effects.capture_output(call, text.encode(errors="backslashreplace"), is_stderr=True, kind=TextKind.WARNING)
 
 
 def _frames_of_call() -> Iterator[FrameType]:

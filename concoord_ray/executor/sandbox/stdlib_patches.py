@@ -33,7 +33,7 @@ _CALL: Any = ctypes.cast(ctypes.pythonapi.PyObject_Call, ctypes.c_void_p).value
 _new_function = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_size_t, ctypes.py_object, ctypes.py_object)(
     ("PyCFunction_NewEx", ctypes.pythonapi)
 )
-_keep_for_ever = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("Py_IncRef", ctypes.pythonapi))
+_leak = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("Py_IncRef", ctypes.pythonapi))
 _type_modified = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyType_Modified", ctypes.pythonapi))
 
 _ABSENT = object()
@@ -75,8 +75,8 @@ class Redirect:
         real = _new_function(fields[_DEFINITION], bound_to, function.__module__)
         stand_in = _stand_in(bound_to, replacement.__get__(real))
         # Leak these objects: another thread may still be inside the replacement after ``undo``.
-        _keep_for_ever((function, definition))
-        _keep_for_ever(stand_in)
+        _leak((function, definition))
+        _leak(stand_in)
         self._fields: Any = fields
         # The values of the fields (definition, self) and of the vectorcall, without and with the patch. Without a
         # vectorcall, Python calls the C function of the definition.
@@ -169,8 +169,8 @@ def check_effects() -> None:
 class IgnoredWarning:
     """Suppresses the warnings whose text has a given prefix, even under ``-W error``."""
 
-    def __init__(self, beginning: str) -> None:
-        self._filter = "ignore", re.compile(beginning), Warning, None, 0
+    def __init__(self, prefix: str) -> None:
+        self._filter = "ignore", re.compile(prefix), Warning, None, 0
 
     def apply(self) -> None:
         """Put the filter before all others."""

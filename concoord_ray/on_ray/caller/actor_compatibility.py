@@ -15,17 +15,17 @@ import ray
 
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, ObjectExists
 from concoord_ray.protocol.commands import FURTHER_REF, MethodFlag
-from concoord_ray.runtime.class_members import find_definition, is_shipped, once_if_shipped
+from concoord_ray.runtime.class_members import cache_if_builtin, find_definition, is_builtin
 
 #: Ray's options that are accepted with any value. Only the two that ``concurrency_limit`` reads have an effect.
-_NEEDLESS = frozenset(
+_ALWAYS_ACCEPTED = frozenset(
     """concurrency_group concurrency_groups enable_task_events max_concurrency max_restarts
     max_task_retries _labels""".split()  # noqa: SIM905
 )
 _NO_RESOURCES = "objects share the replicas' processes, and reserve nothing. Keep heavy work in a Ray actor"
 _NO_NODE = "an object is on every replica. Choose the replicas' nodes by concoord.init(ENSEMBLE, label_selector=...)"
 #: Ray's options that configure an actor's process. On a class they are ignored. Each maps to advice for the user.
-_OF_A_PROCESS = {
+_PROCESS_OPTIONS = {
     **dict.fromkeys(("num_cpus", "memory", "object_store_memory"), _NO_RESOURCES),
     **dict.fromkeys(("resources", "label_selector", "fallback_strategy", "scheduling_strategy"), _NO_NODE),
     **{f"placement_group{rest}": _NO_NODE for rest in ("", "_bundle_index", "_capture_child_tasks")},
@@ -33,7 +33,7 @@ _OF_A_PROCESS = {
 }
 #: Ray's other options, each with the reason why it cannot work, and with advice.
 _ADVICE = {
-    **_OF_A_PROCESS,
+    **_PROCESS_OPTIONS,
     **dict.fromkeys(
         ("num_gpus", "accelerator_type"), "replicas have no GPUs. Remove it; keep that work in a Ray actor"
     ),
@@ -77,8 +77,14 @@ class NameTaken(ObjectExists, ray.exceptions.ActorAlreadyExistsError):
 
 
 #: Maps each public error to a subclass that is also Ray's error, so that ``except`` clauses written for actors work.
-LIKE_RAYS: dict[type[ConcoordError], type[ConcoordError]] = {NoSuchObject: ObjectDeleted, ObjectExists: NameTaken}
-for _public, _kind in LIKE_RAYS.items():  # Logs and metrics that use the error's class name show the public name.
+RAY_ERROR_SUBCLASSES: dict[type[ConcoordError], type[ConcoordError]] = {
+    NoSuchObject: ObjectDeleted,
+    ObjectExists: NameTaken,
+}
+for (
+    _public,
+    _kind,
+) in RAY_ERROR_SUBCLASSES.items():  # Logs and metrics that use the error's class name show the public name.
     _kind.__name__ = _public.__name__
 
 
@@ -100,43 +106,43 @@ def option_of_method(cls: type, name: str, option: str) -> Any:
     return getattr(getattr(member, "__func__", member), f"__ray_{option}__", None)
 
 
-def check_options(where: str, options: Mapping[str, Any], own: Iterable[str] = ()) -> None:
+def check_options(where: str, options: Mapping[str, Any], extra: Iterable[str] = ()) -> None:
     """Raise ConfigurationError for unsupported Ray options, and TypeError for unknown options not in ``extra``."""
     refused = []
     for name, value in options.items():
-        if name in _NEEDLESS or name in own or (name == "num_returns" and _is_count(value)):
+        if name in _ALWAYS_ACCEPTED or name in extra or (name == "num_returns" and _is_count(value)):
             continue
         if name not in _ADVICE:
-            raise TypeError(f"{where} has no option {name!r}. Its options are Ray's, and {', '.join(sorted(own))}.")
-        if _asks_for_something(name, value):
+            raise TypeError(f"{where} has no option {name!r}. Its options are Ray's, and {', '.join(sorted(extra))}.")
+        if _has_effect(name, value):
             refused.append(f"{where} cannot have {name}={value!r}: {_ADVICE[name]}.")
     if refused:
         raise ConfigurationError("\n".join(refused))
 
 
-def _asks_for_something(option: str, value: Any) -> bool:
+def _has_effect(option: str, value: Any) -> bool:
     """Return whether one of Ray's options has a value that would make a difference to an actor."""
     if not value or value == _DEFAULTS.get(option):
         return False
     return option != "num_cpus" or value > 1
 
 
-def check_class_options(cls: type, options: Mapping[str, Any], own: Iterable[str], *, has_groups: bool) -> str:
+def check_class_options(cls: type, options: Mapping[str, Any], extra: Iterable[str], *, has_groups: bool) -> str:
     """Validate a class's Ray options like ``check_options``, but ignore those that configure an actor's process.
 
     Return a warning about the ignored options, or "" if this process has already warned about them for this class.
     ``has_groups`` means that the class has both ``concurrency_groups`` and methods that await, so that ignoring the
     groups matters.
     """
-    check_options(cls.__name__, {name: value for name, value in options.items() if name not in _OF_A_PROCESS}, own)
-    ignored = [name for name, value in options.items() if name in _OF_A_PROCESS and _asks_for_something(name, value)]
+    check_options(cls.__name__, {name: value for name, value in options.items() if name not in _PROCESS_OPTIONS}, extra)
+    ignored = [name for name, value in options.items() if name in _PROCESS_OPTIONS and _has_effect(name, value)]
     if has_groups:
         ignored.append("concurrency_groups")
     new = [name for name in ignored if name not in _warned.get(cls, ())]
     if not new:
         return ""
     _warned.setdefault(cls, set()).update(new)
-    reasons = dict.fromkeys(_OF_A_PROCESS.get(name, _NO_GROUPS) for name in new)
+    reasons = dict.fromkeys(_PROCESS_OPTIONS.get(name, _NO_GROUPS) for name in new)
     return f"{cls.__name__} ignores {' and '.join(new)}: {'. Also, '.join(reasons)}."
 
 
@@ -148,7 +154,7 @@ def concurrency_limit(cls: type, options: Mapping[str, Any]) -> int | None:
     limit = options.get("max_concurrency")
     if limit is not None and (not isinstance(limit, int) or limit < 1):
         raise ConfigurationError(f"max_concurrency={limit!r}: give a whole number of at least 1, or remove it.")
-    if options.get("concurrency_groups") or is_shipped(cls):
+    if options.get("concurrency_groups") or is_builtin(cls):
         return 0
     return None if limit is None else min(int(limit), _ANY_NUMBER)
 
@@ -166,13 +172,13 @@ def with_call_order(cls: type, methods: dict[str, int], options: Mapping[str, An
     return {name: flags | order for name, flags in methods.items()}
 
 
-@once_if_shipped
+@cache_if_builtin
 def _has_async_methods(cls: type) -> bool:
     members = (getattr(member, "__func__", member) for base in cls.__mro__ for member in vars(base).values())
     return any(type(member) is FunctionType and inspect.iscoroutinefunction(member) for member in members)
 
 
-def check_methods(cls: type, methods: Iterable[str], is_own: Callable[[Any], bool]) -> None:
+def check_methods(cls: type, methods: Iterable[str], is_user_defined: Callable[[Any], bool]) -> None:
     """Raise ConfigurationError if a class has methods that only a Ray actor can have.
 
     ``is_user_defined`` returns whether a class is the user's, as opposed to a library's.
@@ -190,7 +196,7 @@ def check_methods(cls: type, methods: Iterable[str], is_own: Callable[[Any], boo
         function = getattr(member, "__func__", member)
         yields = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
         # A library's generator cannot be rewritten, so its items are collected. A user's may be meant as a stream.
-        if yields and name not in ("__iter__", "__reversed__") and is_own(owner):
+        if yields and name not in ("__iter__", "__reversed__") and is_user_defined(owner):
             raise ConfigurationError(
                 f"{where} is a generator, and a call has one result. Return a list instead, and write: for item in "
                 f"handle.{name}(). For a stream use concoord.Queue. If only other methods call it, rename it _{name}."

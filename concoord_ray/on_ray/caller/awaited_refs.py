@@ -37,10 +37,10 @@ from typing_extensions import override
 
 from concoord_ray.client.calls import is_result
 from concoord_ray.client.client_thread import Client
-from concoord_ray.client.pending_call import TAKES, PendingCall
+from concoord_ray.client.pending_call import ACQUIRES, PendingCall
 from concoord_ray.client.sleep_and_wake import waker_of
 from concoord_ray.on_ray.ray_private.ref_counts import RefAlias
-from concoord_ray.on_ray.ray_private.refs_without_tasks import OwnRefs
+from concoord_ray.on_ray.ray_private.refs_without_tasks import TasklessRefs
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Outcome
 from concoord_ray.protocol.net.loop_logs import loop_safe_logger
@@ -50,7 +50,7 @@ logger = loop_safe_logger(__name__)
 #: A warning is logged if an awaiting task has not woken up this long after its result arrived.
 _WARN_AFTER_S = 3.0
 #: ``.remote()`` returns its ref within this time, unless it was interrupted.
-_HANDED_OUT_WITHIN_S = 3.0
+_RETURNED_WITHIN_S = 3.0
 #: A ref created on an event loop is not published for this long, to give the calling code time to await it.
 _NEW_FOR_S = 0.002
 _CANCELLED = (
@@ -58,7 +58,7 @@ _CANCELLED = (
     "again after a timeout, write asyncio.wait_for(asyncio.shield(ref), seconds). The call then goes on, so what it "
     "takes is lost unless you do read the ref."
 )
-_NOT_TAKEN = (
+_NOT_CONSUMED = (
     "The result of %s.remote() has waited for %g s, because the event loop that awaits it is blocked or stopped. "
     "Nothing is lost, but no other reader of the ref gets the result until that loop goes on. If the loop itself waits "
     "in ray.get or ray.wait for this ref, it hangs: write 'await ref' there."
@@ -98,33 +98,33 @@ class AwaitedResult:
         #: Decided as False if an await was cancelled first.
         self._is_published = _Decision()
         #: Whether an await consumes the result. Decided as False if ``ray.cancel`` or a Ray error came first.
-        self._is_taken = _Decision()
+        self._is_consumed = _Decision()
         #: One wake-up callback for each task that awaits the ref.
         self._wakers: list[Callable[[PendingCall], None]] = []
         #: Whether asyncio has just been given the ref, so that a task is about to await it.
         self._is_expected = False
         #: Until this ``time.monotonic`` deadline, the code that made the call may be about to await the ref.
-        self._is_new_until_s = 0.0 if asyncio._get_running_loop() is None else time.monotonic() + _HANDED_OUT_WITHIN_S
+        self._is_new_until_s = 0.0 if asyncio._get_running_loop() is None else time.monotonic() + _RETURNED_WITHIN_S
         #: While publication is deferred: the timer for the next check, or for the warning.
         self._timer: asyncio.TimerHandle | None = None
 
-    def follow(self) -> None:
+    def subscribe(self) -> None:
         """Subscribe to the call's completion, which may already have happened."""
-        self.call.on_end = self._ended  # Before reading ``ending``: ``end`` sets ``ending``, then reads ``on_end``.
-        if self.call.ending is not None:
+        self.call.on_end = self._ended  # Before reading ``outcome``: ``end`` sets ``outcome``, then reads ``on_end``.
+        if self.call.outcome is not None:
             self._ended(self.call)
 
-    def hand_out(self) -> None:
+    def mark_returned(self) -> None:
         """Record that ``.remote()`` is about to return the ref, which starts the grace period for awaiting it."""
         self._is_new_until_s = min(self._is_new_until_s, time.monotonic() + _NEW_FOR_S)
 
     def expect_await(self) -> None:
         """Defer publication for an asyncio task that has been created for the ref, but has not started yet."""
         loop = asyncio._get_running_loop()
-        if loop is not None and self.published.ending is None:
+        if loop is not None and self.published.outcome is None:
             self._is_expected = True
             # The task starts in the loop's next iteration. If none does, the ref was only inspected.
-            loop.call_soon(loop.call_soon, self._expect_no_more)
+            loop.call_soon(loop.call_soon, self._stop_expecting)
 
     def wait(self) -> Generator[Any, None, bool]:
         """Await the call's completion, as the body of a ref's ``__await__``.
@@ -136,9 +136,9 @@ class AwaitedResult:
         loop = asyncio.get_running_loop()
         ended = loop.create_future()
         wake = partial(waker_of(loop).wake, ended)
-        self._wakers.append(wake)  # Before reading ``ending``, for the same reason as in ``follow``.
+        self._wakers.append(wake)  # Before reading ``outcome``, for the same reason as in ``subscribe``.
         try:
-            if call.ending is None:
+            if call.outcome is None:
                 yield from ended.__await__()
             elif self._is_new:
                 # ``.remote()`` may have blocked the loop. Yield once, so that a pending cancellation is delivered while
@@ -146,21 +146,21 @@ class AwaitedResult:
                 yield
         except asyncio.CancelledError:
             # Decide before unregistering the waker. Otherwise a reply that arrived in between would be published.
-            if call.flags & TAKES:
+            if call.flags & ACQUIRES:
                 self._is_published.propose(answer=False)
             self._wakers.remove(wake)
             raise
         except BaseException:  # The coroutine was closed, and leaves the result to the ref's other readers.
             self._wakers.remove(wake)
-            self._look_again()
+            self._retry_publish()
             raise
         self._wakers.remove(wake)
-        if not is_result(call.ending) or not call.flags & TAKES:
-            return is_result(call.ending)
+        if not is_result(call.outcome) or not call.flags & ACQUIRES:
+            return is_result(call.outcome)
         if not self._is_published.propose(answer=True):
             return False
-        self._look_again()
-        return self._is_taken.propose(answer=True)
+        self._retry_publish()
+        return self._is_consumed.propose(answer=True)
 
     def share(self) -> bool:
         """Commit to publishing, since a reader is about to see the result. Return False if already cancelled."""
@@ -175,21 +175,21 @@ class AwaitedResult:
         # Imported lazily, to keep a process's first call fast.
         from concoord_ray.runtime.pickling.values.exceptions import encode_exception  # noqa: PLC0415
 
-        if not self.call.flags & TAKES:
+        if not self.call.flags & ACQUIRES:
             return False
         if not self._is_published.propose(answer=False):
             self._client.cancel(self.call)
             error = encode_exception(ray.exceptions.TaskCancelledError(None, _CANCELLED))
             self._client.on_loop(self.published.end, Reply(0, 0, Outcome.RAISED, error))
             return True
-        if is_result(self.call.ending) and not self._is_taken.is_made:
+        if is_result(self.call.outcome) and not self._is_consumed.is_made:
             logger.warning(_TOO_LATE_TO_UNDO, self._method)
         return False
 
     def resolved(self) -> None:
         """Handle the ref's resolution. If it resolved to a Ray error and no await got the result, cancel the call."""
-        if self.published.is_taken or self._is_taken.propose(answer=False):
-            self.call.is_taken = True
+        if self.published.is_received or self._is_consumed.propose(answer=False):
+            self.call.is_received = True
         else:
             self._client.cancel(self.call)
 
@@ -206,19 +206,19 @@ class AwaitedResult:
         """Read this after ``_is_new``: another thread moves the ref from new to expected to awaited, in that order."""
         return self._is_expected or bool(self._wakers)
 
-    def _expect_no_more(self) -> None:
+    def _stop_expecting(self) -> None:
         self._is_expected = False
-        self._look_again()
+        self._retry_publish()
 
-    def _look_again(self) -> None:
+    def _retry_publish(self) -> None:
         """Retry a deferred publication, because one of the reasons to defer it no longer applies."""
-        if self.call.ending is not None and self.published.ending is None:
+        if self.call.outcome is not None and self.published.outcome is None:
             self._client.on_loop_unordered(self._publish_unless_awaited)
 
     def _ended(self, call: PendingCall) -> None:
         for wake in tuple(self._wakers):
             wake(call)
-        if call.flags & TAKES and is_result(call.ending) and (self._is_new or self._is_awaited):
+        if call.flags & ACQUIRES and is_result(call.outcome) and (self._is_new or self._is_awaited):
             self._client.on_loop_unordered(self._publish_unless_awaited)
         else:
             self._publish()
@@ -236,13 +236,13 @@ class AwaitedResult:
 
     def _warn_if_held(self) -> None:
         if not self._is_published.is_made:
-            logger.warning(_NOT_TAKEN, self._method, _WARN_AFTER_S)
+            logger.warning(_NOT_CONSUMED, self._method, _WARN_AFTER_S)
 
     def _publish(self) -> None:
         self._stop_timer()
         if self._is_published.propose(answer=True):
-            assert self.call.ending is not None
-            self.published.end(self.call.ending)
+            assert self.call.outcome is not None
+            self.published.end(self.call.outcome)
 
     def _stop_timer(self) -> None:
         if self._timer is not None:
@@ -250,7 +250,7 @@ class AwaitedResult:
             self._timer = None
 
 
-class NoticesCancellation:
+class CancellableAwait:
     """A mixin for refs that report every cancelled await to their ``AwaitedResult``.
 
     ``asyncio.gather`` and ``asyncio.wait_for`` wrap a ref in a new task, which may be cancelled before it starts. So
@@ -264,9 +264,9 @@ class NoticesCancellation:
     #: The running ``__await__`` generator of each task that uses this ref as its coroutine.
     _awaits: dict[object, Generator[Any, None, Any]]
 
-    def hand_out(self) -> None:
+    def mark_returned(self) -> None:
         """Record that ``.remote()`` is about to return this ref."""
-        self._result.hand_out()
+        self._result.mark_returned()
 
     @abstractmethod
     def _await_result(self) -> Generator[Any, None, Any]:
@@ -308,7 +308,7 @@ class NoticesCancellation:
         """Do nothing: other tasks may still await the ref."""
 
 
-class AwaitedRef(NoticesCancellation, RefAlias):
+class AwaitedRef(CancellableAwait, RefAlias):
     """The ref of an acquire or a release. It differs from the original ref only in its await."""
 
     __slots__ = ("_awaits", "_result")
@@ -320,8 +320,8 @@ class AwaitedRef(NoticesCancellation, RefAlias):
 
     @override
     def _await_result(self) -> Generator[Any, None, Any]:
-        may_take = yield from self._result.wait()
-        return self._result.call.result() if may_take else (yield from self.original.__await__())
+        may_consume = yield from self._result.wait()
+        return self._result.call.result() if may_consume else (yield from self.original.__await__())
 
     @override
     def _cancel_await(self) -> None:
@@ -368,53 +368,53 @@ class GrantRef(AwaitedRef):
     grant stays if a later call got its reply before the drop, since the caller may then rely on the grant.
     """
 
-    __slots__ = ("__weakref__", "_answer", "_own_refs")
+    __slots__ = ("__weakref__", "_status_reply", "_taskless_refs")
 
-    def __init__(self, client: Client, call: PendingCall, own_refs: OwnRefs, value: Any) -> None:
+    def __init__(self, client: Client, call: PendingCall, taskless_refs: TasklessRefs, value: Any) -> None:
         """Create an empty ref that gets ``value`` when it is published. If it was dropped by then, undo the grant."""
         result = AwaitedResult(client, call)
-        super().__init__(own_refs.empty(), result)
-        self._own_refs = own_refs
-        self._answer = answer = own_refs.answer_with(value)
+        super().__init__(taskless_refs.empty(), result)
+        self._taskless_refs = taskless_refs
+        self._status_reply = status_reply = taskless_refs.status_reply_with(value)
         key = self.binary()
         answer_count = client.tracker.answer_count
-        is_known = False
+        may_be_relied_on = False
 
         def dropped() -> None:
             # A later call's reply may have shown the caller that it holds the grant. The grant must then stay.
-            nonlocal is_known
-            is_known = client.tracker.answer_count != answer_count
+            nonlocal may_be_relied_on
+            may_be_relied_on = client.tracker.answer_count != answer_count
 
         def publish(published: PendingCall) -> None:
-            if published.ending is not call.ending or call.is_taken:
+            if published.outcome is not call.outcome or call.is_received:
                 return
-            with own_refs.in_use() as is_open:
-                if is_open and own_refs.is_referenced(key):  # Also by a task that has the ref as an argument.
-                    own_refs.fill(key, answer)
-                    call.is_taken = True
-            if is_known:
-                call.is_taken = True
-            elif not call.is_taken:
+            with taskless_refs.in_use() as is_open:
+                if is_open and taskless_refs.is_referenced(key):  # Also by a task that has the ref as an argument.
+                    taskless_refs.fill(key, status_reply)
+                    call.is_received = True
+            if may_be_relied_on:
+                call.is_received = True
+            elif not call.is_received:
                 client.cancel(call)
 
         weakref.finalize(self, dropped)
         result.published.on_end = publish
-        result.follow()
+        result.subscribe()
 
     @override
     def shared(self) -> ray.ObjectRef[Any]:
         if not self._result.share():
             failure = ray.exceptions.RayTaskError("", _CANCELLED, ray.exceptions.TaskCancelledError(None, _CANCELLED))
-            return self._own_refs.fill(self.binary(), self._own_refs.answer_with(failure))
-        ready = self._own_refs.fill(self.binary(), self._answer)
-        self._result.call.is_taken = True
+            return self._taskless_refs.fill(self.binary(), self._taskless_refs.status_reply_with(failure))
+        ready = self._taskless_refs.fill(self.binary(), self._status_reply)
+        self._result.call.is_received = True
         return ready
 
     @override
     def _await_result(self) -> Generator[Any, None, Any]:
-        may_take = yield from self._result.wait()
+        may_consume = yield from self._result.wait()
         ready = self.shared()
-        return self._result.call.result() if may_take else (yield from ready.__await__())
+        return self._result.call.result() if may_consume else (yield from ready.__await__())
 
     @override
     def _cancel_await(self) -> None:

@@ -60,19 +60,19 @@ from concoord_ray.on_ray.cluster.discovery import RayDiscovery
 from concoord_ray.on_ray.cluster.member_requests import describe
 from concoord_ray.on_ray.cluster.named_actors import find_actor
 from concoord_ray.on_ray.cluster.records import gcs
-from concoord_ray.on_ray.cluster.records.gcs_notes import explain_waiting_start, find_saved_in, set_saved_in
+from concoord_ray.on_ray.cluster.records.gcs_entries import explain_waiting_start, find_saved_in, set_saved_in
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.ray_private.local_processes import is_client_server
-from concoord_ray.on_ray.ray_private.refs_without_tasks import OwnRefs, own_refs
+from concoord_ray.on_ray.ray_private.refs_without_tasks import TasklessRefs, taskless_refs
 from concoord_ray.on_ray.ray_private.running_task import TASKS
 from concoord_ray.on_ray.ray_private.worker import (
     actor_class,
     after_init,
     connection_check,
+    current_job,
     is_forked,
     is_ray_client,
     is_worker,
-    own_job,
 )
 from concoord_ray.on_ray.ray_private.worker import connection_id as ray_connection_id
 from concoord_ray.paxos.messages import Member, Role
@@ -129,7 +129,7 @@ class EnsembleConnection:
         boot = plan.boot(Role.CLIENT, 0)
         self._is_inherited = bool(inherited_node_id)
         name_callers()
-        discovery = None if self._is_inherited else _OwnDiscovery(boot, connection_id, known)
+        discovery = None if self._is_inherited else _ConnectionDiscovery(boot, connection_id, known)
         description = _describe_process(plan)
         node_id = inherited_node_id or _node_id()
         self.node_id = node_id
@@ -198,9 +198,9 @@ class EnsembleConnection:
         return not unready
 
     @functools.cached_property
-    def own_refs(self) -> OwnRefs | None:
+    def taskless_refs(self) -> TasklessRefs | None:
         """The factory of ObjectRefs that this process resolves itself, or None if Ray does not allow that."""
-        return own_refs() if self.relay is None else None
+        return taskless_refs() if self.relay is None else None
 
     def gateway(self) -> Any:
         """Return the actor handle of this node's gateway, to get an ObjectRef for a call that has already started.
@@ -257,7 +257,7 @@ class EnsembleConnection:
         return in_cluster(start_gateway, plan, self.node_id)
 
 
-class _OwnDiscovery(RayDiscovery):
+class _ConnectionDiscovery(RayDiscovery):
     """Discovery that stops asking Ray after ``ray.shutdown``, when any request would start a new Ray instance."""
 
     def __init__(self, boot: Boot, connection_id: bytes, known: Directory) -> None:
@@ -283,7 +283,7 @@ class _OwnDiscovery(RayDiscovery):
         return described.reports.get((Role.REGISTRY, index))
 
 
-class _Whereabouts(NamedTuple):
+class _ConnectionInfo(NamedTuple):
     """Everything that a process needs to connect to an ensemble."""
 
     plan: Plan
@@ -297,11 +297,11 @@ _connections: dict[str, EnsembleConnection] = {}
 #: By name, the id of the last ensemble that this process has used and then stopped itself.
 _stopped_here: dict[str, str] = {}
 #: The names of the ensembles to which this process has had a handle. It attaches to them before a fork.
-handled: set[str] = set()
+ensembles_with_handles: set[str] = set()
 #: By name, ``Plan.saved_in`` of the last run that this process knows of. It outlasts ``ray.shutdown``.
 last_saved_in: dict[str, dict[str, str]] = {}
 #: In a forked child: the ensembles to which the parent was connected, by name.
-_inherited: dict[str, _Whereabouts] = {}
+_inherited: dict[str, _ConnectionInfo] = {}
 #: In a forked child: the parent's connections, referenced here so that they are never finalized.
 _parents: list[EnsembleConnection] = []
 #: Reentrant, since a finalizer may make a call while its thread attaches.
@@ -420,10 +420,10 @@ def _attach(name: str, ensemble: str | None, clients_id: str | None, connection_
     is_usable = known is not None and known.is_usable()
     if known is not None and is_usable and _serves(known, ensemble, clients_id):
         return known  # Another thread has attached while this one waited for the lock.
-    whereabouts = _inherited.get(name) or _look_up(name)
-    if whereabouts is None:
+    info = _inherited.get(name) or _look_up(name)
+    if info is None:
         return None
-    plan = whereabouts.plan
+    plan = info.plan
     if known is not None and is_usable and plan.shares_clients(known.plan):
         known.plan = plan
         known.adopt(ensemble)  # The caller's ids are out of date.
@@ -432,7 +432,7 @@ def _attach(name: str, ensemble: str | None, clients_id: str | None, connection_
         known.client.on_loop(known.client.tracker.gone, plan.ensemble)
     elif known is not None:
         known.client.close()
-    connection = EnsembleConnection(plan, connection_id, whereabouts.directory, whereabouts.inherited_node_id)
+    connection = EnsembleConnection(plan, connection_id, info.directory, info.inherited_node_id)
     if known is not None:
         old = known.client.tracker
         # If this process closed the old client itself, it ended the session deliberately, so no loss is reported.
@@ -452,12 +452,12 @@ def _publish_saved_in() -> None:
             set_saved_in(name, saved_in)
 
 
-def _look_up(name: str) -> _Whereabouts | None:
+def _look_up(name: str) -> _ConnectionInfo | None:
     """Ask the GCS for the ensemble that has a name. Return None if there is none, or if it is being stopped."""
     record = gcs.find_record(name)
     if record.run is None or record.is_ending:
         return None
-    return _Whereabouts(record.run.plan, record.run.directory)
+    return _ConnectionInfo(record.run.plan, record.run.directory)
 
 
 def _serves(connection: EnsembleConnection, ensemble: str | None, clients_id: str | None) -> bool:
@@ -480,7 +480,7 @@ def cluster_label(plan: Plan) -> str:
 
 def _describe_process(plan: Plan) -> str:
     """Return the description of this process's sessions, which ``concoord ps`` shows."""
-    job = f"job {job_id_of(own_job())}, " if own_job() else ""
+    job = f"job {job_id_of(current_job())}, " if current_job() else ""
     cluster = cluster_label(plan) if plan.config.archive else ""
     return f"{_program()}{job}pid {os.getpid()} on {socket.gethostname()}{cluster}"
 
@@ -614,7 +614,7 @@ def _attach_for_child() -> None:
     runs_program = sys._getframe(1).f_globals.get("__name__") == "subprocess"  # A ``preexec_fn`` triggers this hook.
     if runs_program or _stand_ins or is_forked() or not ray_connection_id():
         return
-    for name in handled.copy():
+    for name in ensembles_with_handles.copy():
         try:
             connection = find_connection(name)
             if connection is not None and not connection.directory.members:
@@ -623,14 +623,14 @@ def _attach_for_child() -> None:
             logger.warning("a forked child will not reach %r: %s", name, error)
 
 
-def _forget_in_child() -> None:
+def _reset_in_child() -> None:
     """In a forked child, discard the parent's connections, whose threads are gone, but save their addresses."""
     global _lock  # noqa: PLW0603  # Another thread may have held it at the fork.
     _lock = threading.RLock()
     for name, connection in _connections.items():
         if connection.relay is None:
             plan = Plan.of(connection.client.tracker.messenger.boot)
-            _inherited[name] = _Whereabouts(plan, connection.directory, connection.node_id)
+            _inherited[name] = _ConnectionInfo(plan, connection.directory, connection.node_id)
         _parents.append(connection)
         for descriptor in connection.client.descriptors():
             with contextlib.suppress(OSError):
@@ -653,4 +653,4 @@ at_exit[ExitStep.CLOSE_SESSIONS] = _detach_all
 pass_address_to_children()
 after_init(_publish_saved_in)
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_attach_for_child, after_in_child=_forget_in_child)
+    os.register_at_fork(before=_attach_for_child, after_in_child=_reset_in_child)

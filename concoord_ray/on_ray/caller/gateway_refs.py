@@ -26,7 +26,7 @@ _NOT_PRINTED = (NoSuchObject, CallCancelled)
 
 #: The refs of calls that continue after this process has closed its session. Ray would print each ref's error when it
 #: is freed. They are retained rather than read, since Ray may be shutting down.
-_left_behind: list[ray.ObjectRef[Any]] = []
+_retained_refs: list[ray.ObjectRef[Any]] = []
 
 #: A callback that receives the error to which a ref has resolved, or None if the ref has a value.
 Ended = Callable[[BaseException | None], None]
@@ -40,7 +40,7 @@ class Resolved(Protocol):
 
 
 def new_ref(
-    gateway: Any, dropped: Callable[[], None] | None, is_left_behind: Callable[[], bool] = lambda: False
+    gateway: Any, dropped: Callable[[], None] | None, outlives_session: Callable[[], bool] = lambda: False
 ) -> tuple[ray.ObjectRef[Any], Callable[[Ended], None]]:
     """Start a ``collect`` task on a gateway. Return its ref, and a function that registers a callback for resolution.
 
@@ -57,12 +57,13 @@ def new_ref(
 
     def on_end(ended: Ended) -> None:
         """Call ``ended`` when the receipt resolves. Keep Ray from printing an unread cancellation or deletion error."""
+
         def resolved(future: Future[None]) -> None:
             error = future.exception()
             if held and isinstance(error, _NOT_PRINTED):
                 held[0].future()  # Mark the error as read.
-            elif is_left_behind():
-                _left_behind.extend(held)
+            elif outlives_session():
+                _retained_refs.extend(held)
             held.clear()
             ended(error)
 

@@ -31,29 +31,29 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from concoord_ray.client import calls
-from concoord_ray.client.call_sites import SourceLine, calling_line, own_site, warn_if_awaited
+from concoord_ray.client.call_sites import SourceLine, calling_line, current_site, warn_if_awaited
 from concoord_ray.client.caller_names import current_owner
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.context_managers import MakeCall
 from concoord_ray.client.current_grant import job_of, origin_of
 from concoord_ray.client.handle_base import HandleBase
 from concoord_ray.client.pending_call import (
-    GIVES_BACK,
+    ACQUIRES,
     HAS_SITE,
     NO_RESULT,
     PARKS,
     REGAINS_LOCK,
-    TAKES,
+    RELEASES,
     PendingCall,
-    own_reply,
+    local_reply,
 )
-from concoord_ray.client.request_retries import Ending
+from concoord_ray.client.request_retries import CallOutcome
 from concoord_ray.client.sharded_families import in_each
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.executor.outgoing.call_arguments import call_key, check_key, sent_arguments
 from concoord_ray.on_ray.caller.actor_compatibility import (
     HANDLE_ATTRIBUTES,
-    LIKE_RAYS,
+    RAY_ERROR_SUBCLASSES,
     ObjectDeleted,
     check_options,
     with_num_returns,
@@ -62,8 +62,8 @@ from concoord_ray.on_ray.caller.ensemble_connection import (
     EnsembleConnection,
     connection_to,
     connections,
+    ensembles_with_handles,
     find_connection,
-    handled,
     stand_in,
 )
 from concoord_ray.on_ray.caller.object_refs import start_for_ref
@@ -71,7 +71,7 @@ from concoord_ray.on_ray.caller.reference_counting import CountedReference
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.ray_private import remote_functions
 from concoord_ray.on_ray.ray_private.actor_handles import failed_call, fields_of, handle_of
-from concoord_ray.on_ray.ray_private.worker import own_job
+from concoord_ray.on_ray.ray_private.worker import current_job
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
@@ -89,20 +89,20 @@ from concoord_ray.protocol.commands import (
     any_has,
     queues_in_order,
 )
-from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, home_of, key_of, keyed_name, text_of_key
+from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, key_of, keyed_name, shard_of, text_of_key
 from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.protocol.version_compatibility import addition_in
 from concoord_ray.runtime.accepted_calls import (
     OPERATORS,
+    check_bool_allowed,
     check_constructor_arguments,
-    check_has_truth,
     no_method,
     warn_of_hidden_name,
 )
 from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
 from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray_tasks
 from concoord_ray.runtime.pickling.references import Placeholder, Reference, check_ensemble, family_keys
-from concoord_ray.runtime.wait_limits import checked_timeout, longest_wait_s
+from concoord_ray.runtime.wait_limits import checked_timeout, max_wait_s
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -124,7 +124,7 @@ _MAY_MEAN_GRANT = 1 << 29
 _NO_TOKEN: object = True
 
 #: The names of a handle's internal attributes. ``Handle.__setattr__`` refuses all others.
-_OWN_ATTRIBUTES = frozenset({"_blocks", "_ensemble", "_ensemble_name", "_info", "_counted_ref"})
+_INTERNAL_ATTRIBUTES = frozenset({"_blocks", "_ensemble", "_ensemble_name", "_info", "_counted_ref"})
 
 
 class _Coroutines(threading.local):
@@ -319,13 +319,13 @@ class Method(Generic[P, R]):
             A coroutine that returns the method's result, or raises its exception.
         """
         owner = current_owner()
-        if self._flags & TAKES:  # Number the caller's job (``client.current_grant``) here, not in the awaiting task.
+        if self._flags & ACQUIRES:  # Number the caller's job (``client.current_grant``) here, not in the awaiting task.
             job_of(owner, is_acquire=True)
         line = calling_line() if self._flags & HAS_SITE else None
         loop = asyncio._get_running_loop()
         _coroutines.last_made = number = _coroutines.last_made + 1
-        making_task = loop and asyncio.current_task(loop)
-        return self._aio(args, kwargs, owner, line, making_task, number)
+        creating_task = loop and asyncio.current_task(loop)
+        return self._aio(args, kwargs, owner, line, creating_task, number)
 
     async def _aio(
         self,
@@ -333,7 +333,7 @@ class Method(Generic[P, R]):
         kwargs: dict[str, Any],
         owner: str,
         line: SourceLine | None,
-        making_task: object,
+        creating_task: object,
         number: int,
     ) -> R:
         """The coroutine that ``aio`` returns: apply backpressure, send the call, and await its result.
@@ -341,19 +341,19 @@ class Method(Generic[P, R]):
         ``creating_task`` is the task that called ``aio``. ``number`` is the coroutine's position in this thread's
         creation order.
         """
-        is_blocked = making_task is asyncio.current_task()  # Otherwise this is a new task, and the caller continues.
+        is_blocked = creating_task is asyncio.current_task()  # Otherwise this is a new task, and the caller continues.
         # Preserve call order: the previous call may be in a task that has not started yet. A release does not yield,
         # because it could then be cancelled before it is sent.
-        if is_blocked and _coroutines.last_started != number - 1 and not self._flags & GIVES_BACK:
+        if is_blocked and _coroutines.last_started != number - 1 and not self._flags & RELEASES:
             await asyncio.sleep(0)
         _coroutines.last_started = number
         connection = self._handle.concoord_connection()
         window = connection.client.windows[self._flags & PARKS]
         # A release bypasses the in-flight limit: the calls that fill the window may be waiting for that release.
-        if (window.is_full or window.line.callers) and not self._flags & GIVES_BACK:
+        if (window.is_full or window.admission_queue.callers) and not self._flags & RELEASES:
             # The arguments are pickled only after admission, so their size is not known yet.
-            is_small = bool(self._flags & TAKES) or not (args or kwargs)
-            await window.turn(owner, is_small=is_small, timeout_s=self._timeout_s)
+            is_small = bool(self._flags & ACQUIRES) or not (args or kwargs)
+            await window.wait_async(owner, is_small=is_small, timeout_s=self._timeout_s)
         call, refs = self._pending_call(connection, args, kwargs, [], owner, line, is_blocked=is_blocked)
         result: R = await (connection.client.run_async(call) if refs is None else refs.run_async(call))
         return result
@@ -421,7 +421,7 @@ class Method(Generic[P, R]):
             # The other arguments are pickled now, since the caller may change them before the refs are ready.
             refs = list(dict.fromkeys(refs))
             args, kwargs = _with_refs_replaced(
-                {ref: Placeholder(place) for place, ref in enumerate(refs)}, args, kwargs
+                {ref: Placeholder(position) for position, ref in enumerate(refs)}, args, kwargs
             )
             arguments = RefArguments(connection, refs, used, functools.partial(self._with_values, args, kwargs))
         call = PendingCall(
@@ -458,7 +458,7 @@ class Method(Generic[P, R]):
         return call_key(self._key or "", self._handle.concoord_info(), self._name, tuple(map(fill, args)), named)
 
     def _wait_s(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> float | None:
-        return longest_wait_s(self._handle.concoord_info(), self._name, args, kwargs)
+        return max_wait_s(self._handle.concoord_info(), self._name, args, kwargs)
 
     def _command(
         self,
@@ -480,7 +480,7 @@ class Method(Generic[P, R]):
         if self._flags & _MAY_MEAN_GRANT:
             block = origin_of(client, self._handle.concoord_info(), owner, self._flags)
         if IN_TASK in owner and not self._is_readonly:  # Any grant must be released when this Ray task ends.
-            client.tracker.tasks.note_caller(owner)
+            client.tracker.tasks.watch_caller(owner)
         used = [] if used is None else used
         encoded = sent_arguments(self._flags, self._stored, args, kwargs, used)
         key = None if self._key is None else call_key(self._key, self._handle.concoord_info(), self._name, args, kwargs)
@@ -502,7 +502,7 @@ class Method(Generic[P, R]):
         )
 
 
-class _GivingBack(Method[P, R]):
+class _ReleaseMethod(Method[P, R]):
     """A method that releases a grant, such as ``release``. The call is sent even if its caller is interrupted."""
 
     __slots__ = ()
@@ -522,7 +522,7 @@ class _GivingBack(Method[P, R]):
             client.run(call)
             result: R = call.result()
         except BaseException:
-            if call is None or call.ending is None:  # Otherwise the call is over, and nothing is left to send.
+            if call is None or call.outcome is None:  # Otherwise the call is over, and nothing is left to send.
                 self._finish_in_background(call, args, kwargs)
             raise
         if asyncio._get_running_loop() is not None:
@@ -569,8 +569,8 @@ class _WithSeveralRefs(Method[..., Any]):
 def _class_of_method(name: str, flags: int) -> type[Method[Any, Any]]:
     if flags >= FURTHER_REF:
         return _WithSeveralRefs
-    if flags & GIVES_BACK:
-        return _GivingBack
+    if flags & RELEASES:
+        return _ReleaseMethod
     return _Iter if name == "__iter__" else Method
 
 
@@ -578,7 +578,7 @@ def _make_method(handle: Handle[Any], name: str, flags: int) -> Method[..., Any]
     """Return the ``Method``, of the right subclass, for one of an object's methods."""
     kind = _class_of_method(name, flags)
     info = handle.concoord_info()
-    marks = GIVES_BACK | TAKES if info.about.help else GIVES_BACK  # A user's class may use only one decorator.
+    marks = RELEASES | ACQUIRES if info.about.help else RELEASES  # A user's class may use only one decorator.
     has_grants = any(method_flags & marks for method_flags in info.methods.values())
     if name == "wait" and isinstance(info.about.in_caller.get("wait_for"), WaitLoop):  # ``Condition.wait``.
         flags |= REGAINS_LOCK
@@ -589,9 +589,9 @@ class _ReadyCall(PendingCall):
     """The ``Lookup`` behind ``__ray_ready__``. Its result is replaced by True."""
 
     @override
-    def end(self, ending: Ending) -> None:
-        is_found = isinstance(ending, Reply) and ending.outcome is not Outcome.REFUSED
-        super().end(own_reply(result=True) if is_found else ending)
+    def end(self, outcome: CallOutcome) -> None:
+        is_found = isinstance(outcome, Reply) and outcome.outcome is not Outcome.REFUSED
+        super().end(local_reply(result=True) if is_found else outcome)
 
 
 def _queued_ready_call(handle: Handle[Any], **options: Any) -> PendingCall:
@@ -603,17 +603,17 @@ class _TerminateCall(PendingCall):
     """A ``Delete`` that succeeds even if the object is already gone."""
 
     @override
-    def end(self, ending: Ending) -> None:
-        super().end(NO_RESULT if calls.is_refused_as(ending, NoSuchObject) else ending)
+    def end(self, outcome: CallOutcome) -> None:
+        super().end(NO_RESULT if calls.is_refused_as(outcome, NoSuchObject) else outcome)
 
 
 class _LastCall(_TerminateCall):
     """A ``Delete`` that is sent only after its caller's earlier calls have completed."""
 
-    is_last = True
+    is_terminate = True
 
 
-class _RaysMethod(NamedTuple):
+class _RayActorMethod(NamedTuple):
     """A method that every Ray actor has, such as ``__ray_ready__``. It runs after its caller's earlier calls."""
 
     handle: Handle[Any]
@@ -663,7 +663,7 @@ class Handle(HandleBase, Reference, Generic[T]):
         #: The counted reference keeps an unnamed object alive. It is None if the object exists until it is deleted.
         self._counted_ref = counted_ref
         pin(info.about.module)
-        handled.update(info.ensembles, (ensemble_name,))
+        ensembles_with_handles.update(info.ensembles, (ensemble_name,))
         super().__init__()
 
     @property
@@ -674,18 +674,18 @@ class Handle(HandleBase, Reference, Generic[T]):
         return self._info.name
 
     @property
-    def __ray_ready__(self) -> _RaysMethod:
+    def __ray_ready__(self) -> _RayActorMethod:
         """As with an actor, ``.remote()`` returns a ref that is True if the object exists.
 
         With ``max_concurrency=1`` it is queued like a plain method, and so waits for the calls before it.
         """
         if queues_in_order(self._info.methods) and not self._info.is_family:
-            return _RaysMethod(self, functools.partial(_queued_ready_call, self))
+            return _RayActorMethod(self, functools.partial(_queued_ready_call, self))
         lookup = Lookup("", self._info.family or self._info.object_id)
-        return _RaysMethod(self, functools.partial(_ReadyCall, lookup, readonly=True))
+        return _RayActorMethod(self, functools.partial(_ReadyCall, lookup, readonly=True))
 
     @property
-    def __ray_terminate__(self) -> _RaysMethod:
+    def __ray_terminate__(self) -> _RayActorMethod:
         """As with an actor, ``.remote()`` deletes the object. For families and keys, use ``concoord.delete``.
 
         If the class is your own, this first waits until its caller's earlier calls have ended.
@@ -693,11 +693,11 @@ class Handle(HandleBase, Reference, Generic[T]):
         if self._info.family:
             raise AttributeError  # ``__getattr__`` supplies the message.
         info = self._info
-        deletion = Delete(info.object_id, site=own_site())
+        deletion = Delete(info.object_id, site=current_site())
         may_overtake = any_has(info.methods, MethodFlag.PARKS | MethodFlag.OUT_OF_ORDER)
         if may_overtake and info.about.module:  # Built-in classes have no ``module``.
-            return _RaysMethod(self, functools.partial(_LastCall, deletion, flags=PARKS))
-        return _RaysMethod(self, functools.partial(_TerminateCall, deletion))
+            return _RayActorMethod(self, functools.partial(_LastCall, deletion, flags=PARKS))
+        return _RayActorMethod(self, functools.partial(_TerminateCall, deletion))
 
     def __repr__(self) -> str:
         name = f"{self._info.name!r}" if self._info.name is not None else f"#{self._info.object_id}"
@@ -720,7 +720,7 @@ class Handle(HandleBase, Reference, Generic[T]):
         return hash((lineage_of(self._ensemble), self.concoord_reference()[1]))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        sent = None if self._counted_ref is None else self._counted_ref.passed_on(self.concoord_connection)
+        sent = None if self._counted_ref is None else self._counted_ref.prepare_pickle(self.concoord_connection)
         if sent is None:  # The receiver has no reference to count.
             return Handle, (self._ensemble_name, self._ensemble, self._info, None)
         return received, (self._ensemble, self._info, (self._ensemble_name, *sent))
@@ -764,7 +764,7 @@ class Handle(HandleBase, Reference, Generic[T]):
 
     def __setattr__(self, name: str, value: object) -> None:
         """Raise AttributeError: an assignment would change only this handle, not the replicated object."""
-        if name not in _OWN_ATTRIBUTES:
+        if name not in _INTERNAL_ATTRIBUTES:
             raise AttributeError(
                 f"cannot set {name!r} of {self!r}: the state of a replicated object changes only through its methods"
             )
@@ -866,7 +866,7 @@ class Handle(HandleBase, Reference, Generic[T]):
                 f"another. Get the object again with concoord.get(...)."
             )
         if self._counted_ref is not None:
-            self._counted_ref.hold(connection.client)
+            self._counted_ref.register(connection.client)
         return connection
 
 
@@ -948,7 +948,7 @@ class SpreadHandle(_FamilyHandle):
         return _SpreadConfigure(self, {})
 
     def _shard_with(self, key: str | int) -> _FamilyHandle:
-        return self._shard(home_of(text_of_key(key), self._info.ensembles))
+        return self._shard(shard_of(text_of_key(key), self._info.ensembles))
 
     def _shard(self, name: str) -> _FamilyHandle:
         """Return the handle of the shard in the ensemble ``name``, which acts as an unsharded family."""
@@ -1057,27 +1057,27 @@ def received(ensemble: str, info: ObjectInfo | int | FamilyKey, token: object = 
         senders_job = None
     if info.name is not None:  # Its name keeps the object alive, so its handles are not counted.
         return Handle(name, ensemble, info)
-    if senders_job is not None and senders_job == own_job():
-        keeping_job = senders_job if token is None else ""
-        return Handle(name, ensemble, info, CountedReference(info.object_id, token, keeping_job))
+    if senders_job is not None and senders_job == current_job():
+        referring_job = senders_job if token is None else ""
+        return Handle(name, ensemble, info, CountedReference(info.object_id, token, referring_job))
     # The sender's job may end before this process makes its first call, and the object would end with it.
     counted_ref = CountedReference(info.object_id, _NO_TOKEN if token is None else token)
-    _hold_at_once(counted_ref, name, ensemble)
+    _register_at_once(counted_ref, name, ensemble)
     return Handle(name, ensemble, info, counted_ref)
 
 
-def _hold_at_once(counted_ref: CountedReference, name: str, ensemble: str) -> None:
+def _register_at_once(counted_ref: CountedReference, name: str, ensemble: str) -> None:
     """Register this process's reference to an unnamed object now, instead of at the first call."""
     for connection in connections():
         is_its_ensemble = connection.plan.name == name and are_related(connection.plan.ensemble, ensemble)
         if is_its_ensemble and not connection.client.is_closed:
-            counted_ref.hold(connection.client, at_once=True)
+            counted_ref.register(connection.client, at_once=True)
             return
     if name:  # Use a thread: connecting calls Ray, which may be unpickling this handle on its event loop.
-        threading.Thread(target=_attach_and_hold, args=(counted_ref, name, ensemble), daemon=True).start()
+        threading.Thread(target=_attach_and_register, args=(counted_ref, name, ensemble), daemon=True).start()
 
 
-def _of_stored_refs(name: str) -> Callable[..., Any]:
+def _lazy_stored_refs(name: str) -> Callable[..., Any]:
     """Return a wrapper that imports a function of ``caller.stored_refs`` lazily, to keep the first call fast."""
 
     def call(*args: Any) -> Any:
@@ -1088,10 +1088,10 @@ def _of_stored_refs(name: str) -> Callable[..., Any]:
 
 # Dependency injection: lower layers work without Ray, and cannot import this module.
 calls.make_handle = received
-calls.like_rays.update(LIKE_RAYS)
+calls.ray_equivalents.update(RAY_ERROR_SUBCLASSES)
 actor_handles.of_ray = actor_handles.RayFunctions(fields_of, handle_of, failed_call)
 ray_tasks.of_ray = ray_tasks.TaskFunctions(remote_functions.parts_of, remote_functions.dumps, remote_functions.loads)
-ray_refs.of_ray = ray_refs.RefFunctions(*map(_of_stored_refs, ray_refs.RefFunctions._fields))
+ray_refs.of_ray = ray_refs.RefFunctions(*map(_lazy_stored_refs, ray_refs.RefFunctions._fields))
 
 
 def _name_of_ensemble(ensemble: str) -> str:
@@ -1106,11 +1106,11 @@ def _name_of_ensemble(ensemble: str) -> str:
     return names.pop() if len(names) == 1 else ""
 
 
-def _attach_and_hold(counted_ref: CountedReference, name: str, ensemble: str) -> None:
+def _attach_and_register(counted_ref: CountedReference, name: str, ensemble: str) -> None:
     """Connect to the ensemble, unless it was shut down, and register this process's reference to the object."""
     connection = find_connection(name, ensemble)
     if connection is not None and are_related(connection.plan.ensemble, ensemble):
-        counted_ref.hold(connection.client, at_once=True)
+        counted_ref.register(connection.client, at_once=True)
 
 
 #: Operators that a handle forwards as calls. ``HandleBase`` provides ``with``, and ``_truth_of`` makes no call.
@@ -1118,7 +1118,7 @@ _OPERATORS = OPERATORS - {"__bool__", "__enter__", "__exit__"}
 
 
 def _truth_of(handle: Handle[Any]) -> bool:
-    check_has_truth(handle, handle.concoord_info(), "len(pending)")
+    check_bool_allowed(handle, handle.concoord_info(), "len(pending)")
     return True
 
 

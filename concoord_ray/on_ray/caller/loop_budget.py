@@ -14,13 +14,13 @@ import asyncio
 #: ref resolves. ``make bench ARGS=--loop`` shows the total, as the time per call with 100 tasks.
 _COST_FACTOR = 3.0
 #: The cap on each sample of that cost, since a sample may include a stall, or the start of the gateway itself.
-_MOST_COST_S = 0.0015
+_MAX_COST_S = 0.0015
 #: The weight of a new sample in the moving average.
 _SAMPLE_WEIGHT = 0.05
 #: The cap on the saved time that a method may spend on later waits. It covers a short run of late replies.
-_MOST_CREDIT_S = 0.03
+_MAX_CREDIT_S = 0.03
 #: The cap on a debt, so that the effect of one long stall soon wears off.
-_MOST_DEBT_S = 0.006
+_MAX_DEBT_S = 0.006
 #: The fraction of its cost that a call without a wait adds to the credit. This bounds the overhead of futile waits.
 _RETRY_SHARE = 0.02
 #: Hysteresis: a method gets this loan when it starts waiting, and repays it when it stops. A single wait would be an
@@ -52,7 +52,7 @@ class LoopBudget:
 
     def used_gateway(self, method: str, took_s: float) -> None:
         """Record how long it took to start a call with a gateway ref."""
-        self._cost_s += _SAMPLE_WEIGHT * (min(_COST_FACTOR * took_s, _MOST_COST_S) - self._cost_s)
+        self._cost_s += _SAMPLE_WEIGHT * (min(_COST_FACTOR * took_s, _MAX_COST_S) - self._cost_s)
         self._add(method, _RETRY_SHARE * self._cost_s)
 
     def _add(self, method: str, time_s: float) -> None:
@@ -60,4 +60,4 @@ class LoopBudget:
         credit_s = before_s + time_s
         if (credit_s > 0) != (before_s > 0):
             credit_s += _LOAN_S if credit_s > 0 else -_LOAN_S
-        self._credits_s[method] = max(-_MOST_DEBT_S, min(credit_s, _MOST_CREDIT_S))
+        self._credits_s[method] = max(-_MAX_DEBT_S, min(credit_s, _MAX_CREDIT_S))

@@ -137,17 +137,18 @@ def _proxy_class(cls: type, operators: frozenset[tuple[str, str]]) -> type:
     return _ProxyType(f"{cls.__name__}Proxy", (_ObjectProxy,), members | common)
 
 
-def _check_public(stand_in: _ObjectProxy, name: str) -> None:
+def _check_public(proxy_object: _ObjectProxy, name: str) -> None:
     if name.startswith("_"):
         raise AttributeError(
-            f"A proxy has only the public attributes of its {stand_in.__class__.__name__}, not {name!r}. Run the code "
-            f"that needs it in a method of a replicated subclass, or let that subclass offer it under a public name."
+            f"A proxy has only the public attributes of its {proxy_object.__class__.__name__}, not {name!r}. Run the "
+            f"code that needs it in a method of a replicated subclass, or let that subclass offer it under a public "
+            f"name."
         )
 
 
-def _method_for(stand_in: _ObjectProxy, name: str) -> Callable[..., Any]:
+def _method_for(proxy_object: _ObjectProxy, name: str) -> Callable[..., Any]:
     """Return the handle's ``Method`` for ``name``, or a new one for a generic proxy call. See ``_prepare``."""
-    handle = stand_in._concoord_handle
+    handle = proxy_object._concoord_handle
     methods = handle.concoord_info().methods
     if name in methods:  # ``getattr`` would find the handle's own ``name`` or ``__enter__``.
         return vars(handle)[name] if name in vars(handle) else handle.__getattr__(name)
@@ -155,13 +156,15 @@ def _method_for(stand_in: _ObjectProxy, name: str) -> Callable[..., Any]:
     return handle.concoord_proxy_method(name, int(MethodFlag.PARKS | MethodFlag.SUSPENDS) if may_wait else 0)
 
 
-def _prepare(stand_in: _ObjectProxy, name: str, args: Any, kwargs: dict[str, Any]) -> tuple[Any, Any, dict[str, Any]]:
+def _prepare(
+    proxy_object: _ObjectProxy, name: str, args: Any, kwargs: dict[str, Any]
+) -> tuple[Any, Any, dict[str, Any]]:
     """Return the ``Method`` and the arguments for a call of the object's attribute ``name``."""
     args = tuple(map(_sendable, args))
     kwargs = {keyword: _sendable(argument) for keyword, argument in kwargs.items()}
-    if name in stand_in._concoord_handle.concoord_info().methods:
-        return _method_for(stand_in, name), args, kwargs
-    return _method_for(stand_in, PROXY_CALL), (name, *args), kwargs
+    if name in proxy_object._concoord_handle.concoord_info().methods:
+        return _method_for(proxy_object, name), args, kwargs
+    return _method_for(proxy_object, PROXY_CALL), (name, *args), kwargs
 
 
 def _sendable(argument: Any) -> Any:
@@ -169,15 +172,15 @@ def _sendable(argument: Any) -> Any:
 
 
 @contextlib.contextmanager
-def _as_self(stand_in: _ObjectProxy) -> Iterator[None]:
+def _as_self(proxy_object: _ObjectProxy) -> Iterator[None]:
     """Within the block, decode the object's own handle as the proxy, since results such as views expect ``self``."""
     # The client's timers may inherit this context, and would then keep an unnamed object alive.
-    reference = weakref.ref(stand_in)
+    reference = weakref.ref(proxy_object)
 
     def make(ensemble: str, info: ObjectInfo) -> Any:
         handle = calls.make_handle(ensemble, info)
-        own = reference()
-        return own if own is not None and handle == own._concoord_handle else handle
+        proxy = reference()
+        return proxy if proxy is not None and handle == proxy._concoord_handle else handle
 
     token = calls.make_for_proxy.set(make)
     try:
@@ -186,19 +189,19 @@ def _as_self(stand_in: _ObjectProxy) -> Iterator[None]:
         calls.make_for_proxy.reset(token)
 
 
-def _call(stand_in: _ObjectProxy, name: str, /, *args: Any, **kwargs: Any) -> Any:
-    method, args, kwargs = _prepare(stand_in, name, args, kwargs)
-    with _as_self(stand_in):
-        return _with_own_sentinel(method(*args, **kwargs), args, kwargs)
+def _call(proxy_object: _ObjectProxy, name: str, /, *args: Any, **kwargs: Any) -> Any:
+    method, args, kwargs = _prepare(proxy_object, name, args, kwargs)
+    with _as_self(proxy_object):
+        return _restore_sentinel(method(*args, **kwargs), args, kwargs)
 
 
-async def _call_async(stand_in: _ObjectProxy, name: str, /, *args: Any, **kwargs: Any) -> Any:
-    method, args, kwargs = _prepare(stand_in, name, args, kwargs)
-    with _as_self(stand_in):
-        return _with_own_sentinel(await method.aio(*args, **kwargs), args, kwargs)
+async def _call_async(proxy_object: _ObjectProxy, name: str, /, *args: Any, **kwargs: Any) -> Any:
+    method, args, kwargs = _prepare(proxy_object, name, args, kwargs)
+    with _as_self(proxy_object):
+        return _restore_sentinel(await method.aio(*args, **kwargs), args, kwargs)
 
 
-def _with_own_sentinel(result: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+def _restore_sentinel(result: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     """Preserve ``cache.get(key, MISSING) is MISSING``. A pickled copy of the sentinel would look like a real value."""
     if type(result) is not object:
         return result
@@ -206,8 +209,8 @@ def _with_own_sentinel(result: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     return sentinels[0] if len(sentinels) == 1 else result
 
 
-async def _iterate_async(stand_in: _ObjectProxy, name: str, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-    for item in await _call_async(stand_in, name, *args, **kwargs):
+async def _iterate_async(proxy_object: _ObjectProxy, name: str, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+    for item in await _call_async(proxy_object, name, *args, **kwargs):
         yield item
 
 
@@ -215,15 +218,15 @@ async def _iterate_async(stand_in: _ObjectProxy, name: str, /, *args: Any, **kwa
 _CALLS: dict[str, Callable[..., Any]] = {"plain": _call, "async": _call_async, "async generator": _iterate_async}
 
 
-def _operate(stand_in: _ObjectProxy, name: str, kind: str, /, *args: Any, **kwargs: Any) -> Any:
+def _operate(proxy_object: _ObjectProxy, name: str, kind: str, /, *args: Any, **kwargs: Any) -> Any:
     """Forward an operator to the replicated object. If the other operand is a proxy too, send a copy of its object."""
     if name in _BINARY and isinstance(args[0], _ObjectProxy):
         other = args[0]._concoord_handle
-        if name in ("__eq__", "__ne__") and other == stand_in._concoord_handle:  # A copy might be stale already.
+        if name in ("__eq__", "__ne__") and other == proxy_object._concoord_handle:  # A copy might be stale already.
             return name == "__eq__"
         args = (other.concoord_proxy_method(PROXY_COPY, MethodFlag.READONLY)(), *args[1:])
     if name in ("__exit__", "__aexit__"):
         args = (*args[:2], None)  # A traceback cannot be pickled.
-    result = _CALLS[kind](stand_in, name, *args, **kwargs)
+    result = _CALLS[kind](proxy_object, name, *args, **kwargs)
     # For the operators that handles have, a replica sends None in place of ``self``.
-    return stand_in if result is None and name == "__enter__" else result
+    return proxy_object if result is None and name == "__enter__" else result

@@ -37,19 +37,19 @@ from concoord_ray.client.calls import (
     is_result,
     portable,
 )
-from concoord_ray.client.pending_call import GIVES_BACK, PARKS, PendingCall
+from concoord_ray.client.pending_call import PARKS, RELEASES, PendingCall
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown, ResultTooLarge
 from concoord_ray.on_ray.caller.awaited_refs import (
     AnsweredRef,
     AwaitedRef,
     AwaitedResult,
+    CancellableAwait,
     GrantRef,
-    NoticesCancellation,
 )
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
 from concoord_ray.on_ray.caller.gateway_refs import Resolved, new_ref
 from concoord_ray.on_ray.caller.reference_counting import token_for
-from concoord_ray.on_ray.ray_private.refs_without_tasks import OwnRefs
+from concoord_ray.on_ray.ray_private.refs_without_tasks import TasklessRefs
 from concoord_ray.on_ray.ray_private.worker import is_ray_client, is_worker
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import PLAIN, Call, MethodFlag
@@ -62,8 +62,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 #: Calls that ``ray.cancel``, or the loss of their last ref, must be able to undo.
-_TAKES = int(MethodFlag.TAKES)
-_CANCELLABLE = PARKS | _TAKES
+_ACQUIRES = int(MethodFlag.TAKES)
+_CANCELLABLE = PARKS | _ACQUIRES
 #: How long ``.remote()`` waits before it asks the gateway for a ref: a few times what Ray takes to submit a task.
 _WAIT_FOR_REPLY_S = 0.003
 #: An acquire waits longer, since its caller can do little without the grant. A gateway ref costs a tenth of this time.
@@ -73,7 +73,7 @@ _WAIT_FOR_SESSION_S = 0.04
 #: A result of this size or larger goes into the object store. The limit is Ray's own default for the results of tasks.
 _LARGE_BYTES = 100 << 10
 #: Arguments of this size fit into a socket's buffer, so sending them cannot block an event loop.
-_MOST_BYTES_ON_LOOP = 8 << 10
+_MAX_BYTES_ON_LOOP = 8 << 10
 
 #: If a ref resolves to one of these errors, its readers do not learn what the call was granted.
 _UNSEEN = (ray.exceptions.TaskCancelledError, OutcomeUnknown, FrameTooLarge, ResultTooLarge)
@@ -97,7 +97,7 @@ def start_for_ref(
         window.leave(call)
         handles.clear()
         if span is not None:
-            span.end(call.ending, client.off_loop)
+            span.end(call.outcome, client.off_loop)
 
     connection.check_has_ray()
     client.check_open()
@@ -105,15 +105,15 @@ def start_for_ref(
     span = call.start_span()
     try:
         window.enter(call)
-        if arguments is None and _suits_loop(connection, call):
+        if arguments is None and _may_wait_on_loop(connection, call):
             ref = _start_on_loop(connection, call, finished)
         else:
             ref = _start(connection, call, finished, arguments)
-        if isinstance(ref, NoticesCancellation):
-            ref.hand_out()
+        if isinstance(ref, CancellableAwait):
+            ref.mark_returned()
         return ref
     except BaseException:
-        if arguments is not None and call.flags & GIVES_BACK and not arguments.is_used:
+        if arguments is not None and call.flags & RELEASES and not arguments.is_used:
             arguments.begin_when_ready(call)  # A release is never cancelled.
         else:
             client.cancel(call)
@@ -141,13 +141,13 @@ def _start(
     return _start_with_cheapest_ref(connection, call, finished)
 
 
-def _suits_loop(connection: EnsembleConnection, call: PendingCall) -> bool:
+def _may_wait_on_loop(connection: EnsembleConnection, call: PendingCall) -> bool:
     """Return whether this is a call on an event loop that could get a taskless ref by briefly waiting for its reply."""
-    if asyncio._get_running_loop() is None or connection.make_ref is not None or connection.own_refs is None:
+    if asyncio._get_running_loop() is None or connection.make_ref is not None or connection.taskless_refs is None:
         return False
-    if type(call.command) is not Call or len(call.command.args) > _MOST_BYTES_ON_LOOP:
+    if type(call.command) is not Call or len(call.command.args) > _MAX_BYTES_ON_LOOP:
         return False
-    if call.flags & _TAKES:  # Before Python 3.11, a task does not show that it has been cancelled meanwhile.
+    if call.flags & _ACQUIRES:  # Before Python 3.11, a task does not show that it has been cancelled meanwhile.
         return sys.version_info >= (3, 11)
     # Any other call that parks ``needs_ref_first``. For the remainder, a driver gets a taskless ref without waiting.
     return is_worker() and not call.flags & PARKS
@@ -165,7 +165,7 @@ def _start_on_loop(
     method = _method_of(call)
     if budget.may_wait(method):
         began_s = time.perf_counter()
-        has_result = connection.client.attempt(call, _WAIT_FOR_REPLY_S) and _is_simple(call)
+        has_result = connection.client.try_fast_path(call, _WAIT_FOR_REPLY_S) and _is_simple(call)
         if call.entry is not None:  # Otherwise the fast path was busy, and nothing was sent.
             budget.waited(method, time.perf_counter() - began_s, has_result=has_result)
         if has_result:
@@ -176,20 +176,20 @@ def _start_on_loop(
     began_s = time.perf_counter()
     ref = _start(connection, call, finished, None)
     budget.used_gateway(method, time.perf_counter() - began_s)
-    if has_waited and call.flags & _TAKES and is_worker() and isinstance(ref, AwaitedRef):
+    if has_waited and call.flags & _ACQUIRES and is_worker() and isinstance(ref, AwaitedRef):
         ref.follow_pending_cancellation()
     return ref
 
 
 def _answered_ref(connection: EnsembleConnection, call: PendingCall) -> ray.ObjectRef[Any]:
     """Return a taskless ref for a completed call on an event loop. Awaiting it behaves like awaiting a gateway ref."""
-    own_refs = connection.own_refs
-    assert own_refs is not None
-    if call.flags & _TAKES and is_result(call.ending):
-        return GrantRef(connection.client, call, own_refs, _value_of(call))
-    ref = own_refs.ready(_value_of(call))
-    call.is_taken = True
-    if call.flags & (_TAKES | GIVES_BACK):
+    taskless_refs = connection.taskless_refs
+    assert taskless_refs is not None
+    if call.flags & _ACQUIRES and is_result(call.outcome):
+        return GrantRef(connection.client, call, taskless_refs, _value_of(call))
+    ref = taskless_refs.ready(_value_of(call))
+    call.is_received = True
+    if call.flags & (_ACQUIRES | RELEASES):
         return AwaitedRef(ref, AwaitedResult(connection.client, call))
     return AnsweredRef(ref, call)
 
@@ -216,44 +216,44 @@ def _start_with_cheapest_ref(
     client = connection.client
     # ``ray.cancel`` must be able to stop a call that is held back, and reaches only gateway refs.
     needs_gateway = _method_of(call) in connection.needs_gateway or client.tracker.is_held_back(call)
-    if not (call.flags & _CANCELLABLE or is_worker() or needs_gateway) and connection.own_refs is not None:
-        return _by_driver(connection, connection.own_refs, call, finished)
-    wait_s = _WAIT_FOR_GRANT_S if call.flags & _TAKES else _WAIT_FOR_REPLY_S
+    if not (call.flags & _CANCELLABLE or is_worker() or needs_gateway) and connection.taskless_refs is not None:
+        return _start_taskless(connection, connection.taskless_refs, call, finished)
+    wait_s = _WAIT_FOR_GRANT_S if call.flags & _ACQUIRES else _WAIT_FOR_REPLY_S
     if client.tracker.session_id is None:
         wait_s += _WAIT_FOR_SESSION_S
     has_ended = client.run_briefly(call, wait_s)
-    if has_ended and _is_simple(call) and connection.own_refs is not None:
-        ref = connection.own_refs.ready(_value_of(call))
+    if has_ended and _is_simple(call) and connection.taskless_refs is not None:
+        ref = connection.taskless_refs.ready(_value_of(call))
         finished()
-        call.is_taken = True
+        call.is_received = True
         return ref
     return by_gateway(connection, call, finished)
 
 
 def _is_simple(call: PendingCall) -> bool:
     """Return whether the result of a call that has ended may be copied freely: it is small, and has no handles."""
-    reply = call.ending
+    reply = call.outcome
     return not isinstance(reply, Reply) or (len(reply.payload) < _LARGE_BYTES and not has_handles(reply))
 
 
 def _handles_of(call: PendingCall) -> list[Any]:
     """Return handles for the unnamed objects in the result of a call that has ended, and a lease for its refs."""
-    reply = call.ending
+    reply = call.outcome
     if not isinstance(reply, Reply) or not has_handles(reply):
         return []
-    kept = handles_in(reply) if mentions_objects(reply.payload) else []
+    handles = handles_in(reply) if mentions_objects(reply.payload) else []
     if (keys := keys_in(reply.payload)) and not is_ray_client():
         from concoord_ray.on_ray.caller.stored_refs import RefLease  # noqa: PLC0415  # Lazy, for a fast first call.
 
-        kept.append(RefLease(keys))
-    return kept
+        handles.append(RefLease(keys))
+    return handles
 
 
 def _value_of(call: PendingCall) -> Any:
     """Return the result or the error of a call that has ended, as the value of a ref."""
-    assert call.ending is not None
+    assert call.outcome is not None
     try:
-        return for_reader(portable(call.ending))
+        return for_reader(portable(call.outcome))
     except EncodedError as error:
         return ray.exceptions.RayTaskError(_method_of(call), str(error), error.with_traceback(None))
 
@@ -262,15 +262,15 @@ def _method_of(call: PendingCall) -> str:
     return call.command.method if type(call.command) is Call else type(call.command).__name__
 
 
-def _by_driver(
-    connection: EnsembleConnection, own_refs: OwnRefs, call: PendingCall, finished: Callable[[], None]
+def _start_taskless(
+    connection: EnsembleConnection, taskless_refs: TasklessRefs, call: PendingCall, finished: Callable[[], None]
 ) -> ray.ObjectRef[Any]:
     """Send a driver's call that cannot park, and return a taskless ref that is resolved when the call completes.
 
     A result that turns out not to be simple is put into the object store through the gateway.
     """
     client = connection.client
-    ref = own_refs.new()
+    ref = taskless_refs.new()
     key = ref.binary()
 
     def store() -> None:
@@ -279,9 +279,9 @@ def _by_driver(
         except Exception as error:  # Includes any Ray error. The ref must resolve regardless.
             logger.info("a result of %s is not put into the object store: %s", _method_of(call), error)
             gateway = None
-        with own_refs.in_use() as is_open:
+        with taskless_refs.in_use() as is_open:
             if is_open:
-                own_refs.resolve(key, _value_of(call), gateway and gateway.store.remote, _handles_of(call))
+                taskless_refs.resolve(key, _value_of(call), gateway and gateway.store.remote, _handles_of(call))
         finished()
 
     def ended(call: PendingCall) -> None:
@@ -290,10 +290,10 @@ def _by_driver(
             client.off_loop(store)
             return
         finished()
-        if type(call.ending) is Reply and call.ending.outcome is PLAIN:
-            own_refs.resolve(key, _value_of(call))
+        if type(call.outcome) is Reply and call.outcome.outcome is PLAIN:
+            taskless_refs.resolve(key, _value_of(call))
         else:  # Ray's pickler may take locks, which must not block the client's event loop.
-            client.off_loop(lambda: own_refs.resolve(key, _value_of(call)))
+            client.off_loop(lambda: taskless_refs.resolve(key, _value_of(call)))
 
     call.on_end = ended
     client.begin(call)
@@ -303,22 +303,22 @@ def _by_driver(
 def by_gateway(connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None]) -> ray.ObjectRef[Any]:
     """Return a gateway ref for a call. For an acquire, dropping the ref or cancelling its await cancels the call."""
     client = connection.client
-    drop = partial(client.on_loop, client.tracker.drop, call) if call.flags & _TAKES else None
+    drop = partial(client.on_loop, client.tracker.drop, call) if call.flags & _ACQUIRES else None
     # ``AwaitedRef`` does not work with Ray Client, whose refs have another class and get their ids only later.
-    if not call.flags & (_TAKES | GIVES_BACK) or connection.relay is not None:
-        return _gateways_ref(connection, call, finished, drop)
+    if not call.flags & (_ACQUIRES | RELEASES) or connection.relay is not None:
+        return _plain_gateway_ref(connection, call, finished, drop)
     result = AwaitedResult(client, call)
 
     def resolved() -> None:
         result.resolved()
         finished()
 
-    ref = AwaitedRef(_gateways_ref(connection, result.published, resolved, drop), result)
-    result.follow()
+    ref = AwaitedRef(_plain_gateway_ref(connection, result.published, resolved, drop), result)
+    result.subscribe()
     return ref
 
 
-def _gateways_ref(
+def _plain_gateway_ref(
     connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None], drop: Callable[[], None] | None
 ) -> ray.ObjectRef[Any]:
     """Return a plain gateway ref for a call's outcome. ``drop`` is called when the last copy of the ref is gone.
@@ -334,7 +334,7 @@ def _gateways_ref(
         ref: ray.ObjectRef[Any] = relay.collect(gateway, _is_unseen)
         relay.follow(ref.hex(), deliver(ref), drop, client.off_loop)
         return ref
-    ref, on_end = new_ref(gateway, drop, partial(_is_left_behind, connection, call))
+    ref, on_end = new_ref(gateway, drop, partial(_outlives_session, connection, call))
 
     def follow() -> None:
         resolved = deliver(ref)
@@ -347,13 +347,13 @@ def _gateways_ref(
     return ref
 
 
-def _is_left_behind(connection: EnsembleConnection, call: PendingCall) -> bool:
+def _outlives_session(connection: EnsembleConnection, call: PendingCall) -> bool:
     """Return whether the call continues after this process has closed its session, like a detached actor's call."""
-    if not connection.client.is_closed or call.ending is None or call.about is None:
+    if not connection.client.is_closed or call.outcome is None or call.about is None:
         return False
     # An unnamed object is deleted with its job. And only a reply from the ensemble proves that the call has arrived.
-    is_lasting = call.about.name is not None and bool(call.flags & MethodFlag.ON_LOOP)
-    return is_lasting and is_refused_as(call.ending, OutcomeUnknown)
+    is_detached = call.about.name is not None and bool(call.flags & MethodFlag.ON_LOOP)
+    return is_detached and is_refused_as(call.outcome, OutcomeUnknown)
 
 
 def _deliver(
@@ -369,30 +369,30 @@ def _deliver(
     """
     client = connection.client
     tracker = connection.client.tracker
-    own_refs = connection.own_refs
+    taskless_refs = connection.taskless_refs
     relay = connection.relay
     key = ref.task_id().hex()
 
     def post() -> None:
         """Post a result that contains handles as a Ray call. The list keeps Ray from resolving the token."""
-        assert call.ending is not None
+        assert call.outcome is not None
         if relay is not None:
-            relay.kept += _handles_of(call)
-            gateway.post.remote(key, portable(call.ending), [None])
-        elif own_refs is not None:
-            with own_refs.in_use() as is_open:
+            relay.retained += _handles_of(call)
+            gateway.post.remote(key, portable(call.outcome), [None])
+        elif taskless_refs is not None:
+            with taskless_refs.in_use() as is_open:
                 if is_open:
-                    gateway.post.remote(key, portable(call.ending), [token_for(_handles_of(call))])
+                    gateway.post.remote(key, portable(call.outcome), [token_for(_handles_of(call))])
 
     def resolved(*, is_unseen: bool) -> None:
-        if is_unseen and not call.flags & GIVES_BACK:
+        if is_unseen and not call.flags & RELEASES:
             client.cancel(call)
         else:
-            call.is_taken = True
+            call.is_received = True
         tracker.gateway.resolved.append(key)
         finished()
 
-    client.on_loop(tracker.gateway.add, key, call, partial(client.off_loop, post) if own_refs or relay else None)
+    client.on_loop(tracker.gateway.add, key, call, partial(client.off_loop, post) if taskless_refs or relay else None)
     return resolved
 
 

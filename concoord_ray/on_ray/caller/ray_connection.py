@@ -13,7 +13,7 @@ import ray
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.cluster.records import run_plan
 from concoord_ray.on_ray.ray_private.cluster import cluster_address
-from concoord_ray.on_ray.ray_private.local_processes import own_clusters
+from concoord_ray.on_ray.ray_private.local_processes import user_clusters
 from concoord_ray.protocol.net.handshake import Address
 from concoord_ray.protocol.net.probe import check_tls
 
@@ -68,7 +68,7 @@ def find_cluster(address: str) -> str:
     """
     named = os.environ.get("RAY_ADDRESS", "") if address == "auto" else address
     if named.startswith(_RAY_CLIENT):
-        _check_that_somebody_listens(named.removeprefix(_RAY_CLIENT))
+        _check_reachable(named.removeprefix(_RAY_CLIENT))
         return named
     if "://" in named:
         raise ConfigurationError(
@@ -78,17 +78,17 @@ def find_cluster(address: str) -> str:
     if address != "auto" and not address.rpartition(":")[2].isdigit():
         raise ConfigurationError(f"--address {address}: give host:port, or auto.")
     # Ray's own record of the current cluster is a file that every user may replace, so this user's nodes come first.
-    own = [] if named else list(own_clusters())
+    local = [] if named else list(user_clusters())
     try:
-        gcs_address = own[0] if len(own) == 1 else cluster_address(address)
+        gcs_address = local[0] if len(local) == 1 else cluster_address(address)
     except (ConnectionError, ValueError, OSError) as error:
         raise ConfigurationError(
             f"No Ray cluster was found with --address {address} ({error}). Start one with: ray start --head"
         ) from error
-    if own and gcs_address not in own:
-        gcs_address = own[-1]
-    _check_that_somebody_listens(gcs_address)
-    if not named and not own:
+    if local and gcs_address not in local:
+        gcs_address = local[-1]
+    _check_reachable(gcs_address)
+    if not named and not local:
         raise ConfigurationError(
             f"The Ray cluster at {gcs_address} has no node of yours on this machine, and whoever runs it could run "
             f"code as you. If you trust it, name it: --address {gcs_address}"
@@ -96,7 +96,7 @@ def find_cluster(address: str) -> str:
     return gcs_address
 
 
-def _check_that_somebody_listens(address: str) -> None:
+def _check_reachable(address: str) -> None:
     host, _, port = address.rpartition(":")
     if not host:
         return  # ``ray.init`` itself finds the cluster.

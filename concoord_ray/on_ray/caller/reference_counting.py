@@ -20,15 +20,15 @@ from weakref import WeakSet
 
 from concoord_ray.client.client_thread import Client, Finalizer
 from concoord_ray.client.fast_path import in_background
-from concoord_ray.client.pending_call import GIVES_BACK, PendingCall
+from concoord_ray.client.pending_call import RELEASES, PendingCall
 from concoord_ray.client.sleep_and_wake import PausingTimeout
 from concoord_ray.errors import QuorumLost
 from concoord_ray.interpreter.exit_steps import ExitStep, at_exit
 from concoord_ray.interpreter.thread_pool import ThreadPool
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connections
-from concoord_ray.on_ray.cluster.records import gcs_notes
+from concoord_ray.on_ray.cluster.records import gcs_entries
 from concoord_ray.on_ray.ray_private.ref_counts import counts_references, new_token, stays_in_job
-from concoord_ray.on_ray.ray_private.worker import before_disconnect, own_job
+from concoord_ray.on_ray.ray_private.worker import before_disconnect, current_job
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import OWN, HandleRef, Keep, Keeping
 
@@ -67,15 +67,15 @@ class CountedReference:
         "_finalizer",
         "_handle_ref",
         "_is_permanent",
-        "_keeping_job",
         "_lock",
         "_pid",
         "_received_token",
+        "_referring_job",
         "_registration",
         "_sent_token",
     )
 
-    def __init__(self, object_id: int, token: Any = None, keeping_job: str = "") -> None:
+    def __init__(self, object_id: int, token: Any = None, referring_job: str = "") -> None:
         self._handle_ref = HandleRef(object_id, 0 if token is None else next(_numbers))
         #: The token that came with the handle. It is held until this process has registered.
         self._received_token = token
@@ -85,7 +85,7 @@ class CountedReference:
         self._sent_token: Any = None
         self._is_permanent = False
         #: The Ray job that is known to reference the object until the job ends.
-        self._keeping_job = keeping_job
+        self._referring_job = referring_job
         #: Unregisters when this instance is freed. Once a token has been sent, the token's callback does that instead.
         self._finalizer: Finalizer | None = None
         self._pid = os.getpid()
@@ -96,13 +96,13 @@ class CountedReference:
     def of_creator(cls, object_id: int, client: Client) -> CountedReference:
         """Return the reference to an object that this process has just created."""
         counted_ref = cls(object_id)
-        watch_end(client, own_job())
+        watch_end(client, current_job())
         counted_ref._finalizer = client.finalize(
             counted_ref, partial(client.tracker.unused.append, counted_ref._handle_ref)
         )
         return counted_ref
 
-    def hold(self, client: Client, *, at_once: bool = False) -> None:
+    def register(self, client: Client, *, at_once: bool = False) -> None:
         """Register this process's reference in the log, and drop the received token once that is confirmed.
 
         This runs before each call, and does not wait for the reply. Until the process has a session it does nothing, so
@@ -114,11 +114,11 @@ class CountedReference:
         with self._lock:
             if self._registration is None and (at_once or client.tracker.session_id):
                 self._finalizer = client.finalize(self, partial(client.tracker.unused.append, self._handle_ref))
-                self._registration = _keep(client, Keeping.KEEPS, (self._handle_ref,), own_job())
-            elif self._registration is not None and isinstance(self._registration.ending, Reply):
+                self._registration = _update_references(client, Keeping.KEEPS, (self._handle_ref,), current_job())
+            elif self._registration is not None and isinstance(self._registration.outcome, Reply):
                 self._received_token = None
 
-    def passed_on(self, connection: Callable[[], EnsembleConnection]) -> tuple[str, Any] | None:
+    def prepare_pickle(self, connection: Callable[[], EnsembleConnection]) -> tuple[str, Any] | None:
         """Make sure that the object survives while its handle is pickled for another process.
 
         Return (this Ray job, the token) for the pickle. The token is None if the job references the object instead.
@@ -128,22 +128,22 @@ class CountedReference:
         """
         if self._pid != os.getpid():  # A forked child must not touch the lock and the tokens that it has inherited.
             if not self._is_permanent:
-                CountedReference(self._handle_ref.object_id).passed_on(connection)
+                CountedReference(self._handle_ref.object_id).prepare_pickle(connection)
                 self._is_permanent = True
             return None
         is_counted = counts_references()
-        job = own_job() if is_counted or stays_in_job() else ""
+        job = current_job() if is_counted or stays_in_job() else ""
 
-        def is_kept() -> bool:
-            is_kept_by_job = job != "" and self._keeping_job == job
+        def is_referenced() -> bool:
+            is_referenced_by_job = job != "" and self._referring_job == job
             has_token = is_counted and self._sent_token is not None
-            return self._is_permanent or is_kept_by_job or has_token
+            return self._is_permanent or is_referenced_by_job or has_token
 
-        if not is_kept():
+        if not is_referenced():
             with ThreadPool(1) as other_thread:  # Attaching may pickle, and Ray's pickler is not reentrant.
                 client = other_thread.submit(connection).result().client
             with self._lock:
-                if not is_kept():
+                if not is_referenced():
                     self._prepare_to_send(client, job, is_counted=is_counted)
         return None if self._is_permanent else (job, self._sent_token)
 
@@ -153,11 +153,11 @@ class CountedReference:
         That is a token if Ray counts the refs in this pickle, else the Ray ``job``, and if that is empty, a permanent
         reference.
         """
-        token = new_token(partial(_let_go, client, self._handle_ref)) if is_counted else None
+        token = new_token(partial(_unregister, client, self._handle_ref)) if is_counted else None
         timeout_s = client.boot.config.quorum_timeout_s
         client.wait_until_open(timeout_s)  # References are registered per session, so one must be open.
-        keeping = Keeping.FOR_GOOD if token is None else Keeping.GIVES
-        if not _is_confirmed(client, _keep(client, keeping, (self._handle_ref,), job), timeout_s):
+        change = Keeping.FOR_GOOD if token is None else Keeping.GIVES
+        if not _is_confirmed(client, _update_references(client, change, (self._handle_ref,), job), timeout_s):
             raise QuorumLost(
                 f"There has been no leader in ensemble {client.boot.name!r} for {timeout_s:.1f} s. Until there is "
                 f"one, the handle of an unnamed object cannot be given to others, since nobody would keep the object "
@@ -169,7 +169,7 @@ class CountedReference:
             client.finalizers.discard(self._finalizer)
             self._finalizer = None
         else:
-            self._keeping_job = job
+            self._referring_job = job
             self._is_permanent = not job
         self._sent_token = token
         self._received_token = None
@@ -184,29 +184,31 @@ def token_for(handles: list[Any]) -> Any:
     return new_token(handles.clear) if handles else None
 
 
-def _keep(client: Client, keeping: Keeping, handle_refs: tuple[HandleRef, ...], job: str = "") -> PendingCall:
+def _update_references(
+    client: Client, change: Keeping, handle_refs: tuple[HandleRef, ...], job: str = ""
+) -> PendingCall:
     """Send a command that applies ``change`` to the references to these objects. Return the call without waiting."""
     watch_end(client, job)
-    call = PendingCall(Keep(OWN, keeping, handle_refs, job=job), flags=GIVES_BACK)
+    call = PendingCall(Keep(OWN, change, handle_refs, job=job), flags=RELEASES)
     client.begin(call)
     return call
 
 
-def watch_end(client: Client, keeper: str) -> None:
+def watch_end(client: Client, referrer: str) -> None:
     """Record a Ray job or process in the GCS, so that ``cluster.ended_jobs`` drops its references when it ends.
 
     An empty name has no effect. The write happens in the background, since calls must work while the GCS is down.
     """
-    if not keeper:
+    if not referrer:
         return
-    key = client.boot.name, keeper
+    key = client.boot.name, referrer
 
     def mark() -> None:
         try:
-            gcs_notes.mark_keeper(*key, is_keeper=True)
+            gcs_entries.mark_referrer(*key, is_referrer=True)
             _watched[key] = True
         except Exception as error:  # Any Ray error. The next use retries.
-            logger.info("the objects of %s may outlive it: %r", keeper, error)
+            logger.info("the objects of %s may outlive it: %r", referrer, error)
             _watched.pop(key, None)
 
     if key not in _watched:
@@ -217,22 +219,22 @@ def watch_end(client: Client, keeper: str) -> None:
 
 def _is_confirmed(client: Client, call: PendingCall, timeout_s: float) -> bool:
     """Wait for a call for ``timeout_s``, not counting time spent in a hand-over. Return whether it got a reply."""
-    patience = PausingTimeout(timeout_s, client.tracker.is_handing_over)
-    while not (call.wait(timeout_s / 10) or patience.is_over()):
+    timeout = PausingTimeout(timeout_s, client.tracker.is_handing_over)
+    while not (call.wait(timeout_s / 10) or timeout.is_over()):
         pass
-    return isinstance(call.ending, Reply)
+    return isinstance(call.outcome, Reply)
 
 
 _counted_refs: WeakSet[CountedReference] = WeakSet()
 
 
-def _let_go(client: Client, handle_ref: HandleRef) -> None:
+def _unregister(client: Client, handle_ref: HandleRef) -> None:
     """Unregister this process's reference to an unnamed object.
 
     Ray calls this when the last copy of the token that this process sent is gone. By then this process has no handle to
     the object, and every receiver that needs the object has registered.
     """
-    _keep(client, Keeping.LETS_GO, (handle_ref,))
+    _update_references(client, Keeping.LETS_GO, (handle_ref,))
     _tokens_out.discard(handle_ref)
 
 
@@ -249,19 +251,19 @@ def _drop_tokens() -> None:
     _tokens_out.clear()
 
 
-def _keep_for_child() -> None:
+def _reference_for_child() -> None:
     """After a fork, register the Ray job for all unnamed objects here, since the child's handles are not counted."""
     handle_refs = tuple(counted_ref._handle_ref for counted_ref in tuple(_counted_refs))
     if not handle_refs:
         return
     for connection in connections():
         client = connection.client
-        call = _keep(client, Keeping.FOR_GOOD, handle_refs, own_job())
+        call = _update_references(client, Keeping.FOR_GOOD, handle_refs, current_job())
         if not _is_confirmed(client, call, client.boot.config.cancel_timeout_s):
             logger.warning("a forked child may lose objects without a name: nobody leads %r", client.boot.name)
 
 
-def _forget_in_child() -> None:
+def _reset_in_child() -> None:
     """Discard all counted references in a forked child, which must not touch Ray's references."""
     _counted_refs.clear()
     _watched.clear()
@@ -270,4 +272,4 @@ def _forget_in_child() -> None:
 
 at_exit[ExitStep.DROP_TOKENS] = _drop_tokens
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_parent=_keep_for_child, after_in_child=_forget_in_child)
+    os.register_at_fork(after_in_parent=_reference_for_child, after_in_child=_reset_in_child)

@@ -145,7 +145,7 @@ class Relay:
             """Wait for the tunnel threads. A later call of the actor would break Ray Client's next connection."""
             leave()
             deadline_s = time.monotonic() + _CLOSE_TIMEOUT_S
-            while self._carried and not self.is_lost and time.monotonic() < deadline_s:
+            while self._tunnels and not self.is_lost and time.monotonic() < deadline_s:
                 time.sleep(0.005)
             self._is_closed = True
 
@@ -153,11 +153,11 @@ class Relay:
         self.is_lost: bool = False
         self._is_closed = False
         #: The keys of the connections whose threads still call the actor.
-        self._carried: set[str] = set()
+        self._tunnels: set[str] = set()
         before_client_closes(close)
         self.connection_id = connection_id()
         #: The handles in results of ``.remote()``. They are retained, since Ray Client does not report dropped refs.
-        self.kept: list[Any] = []
+        self.retained: list[Any] = []
         here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
         options = {"max_restarts": -1, "max_concurrency": _MAX_CONCURRENCY, "enable_task_events": False}
         remote: Any = ray.remote  # Its types do not know all options.
@@ -214,10 +214,10 @@ class Relay:
         near, far = socket.socketpair()
         near.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _PIECE_BYTES)
         far.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _PIECE_BYTES)  # On macOS, the receive buffer is the limit.
-        in_background(self._carry, far, address, secrets.token_hex(8))
+        in_background(self._tunnel, far, address, secrets.token_hex(8))
         return near
 
-    def _carry(self, far: socket.socket, address: Address, key: str) -> None:
+    def _tunnel(self, far: socket.socket, address: Address, key: str) -> None:
         """Open a connection on the relay, and copy bytes between it and the socket ``far`` until either side closes."""
 
         def download() -> None:
@@ -227,7 +227,7 @@ class Relay:
             _hang_up(far)
             has_ended.set()
 
-        self._carried.add(key)
+        self._tunnels.add(key)
         with far:
             if self._call_once("open", key, address):
                 has_ended = threading.Event()
@@ -236,7 +236,7 @@ class Relay:
                     pass
                 _hang_up(far)
                 has_ended.wait()
-        self._carried.discard(key)
+        self._tunnels.discard(key)
 
     def _call_once(self, method: str, *arguments: Any) -> Any:
         """Call a method once, since a retry could repeat bytes. Return None if the relay or Ray Client is gone."""

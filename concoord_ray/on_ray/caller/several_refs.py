@@ -80,15 +80,15 @@ class _SplitCall:
         ]
 
     def _ended(self, call: PendingCall) -> None:
-        ending = call.ending
-        assert ending is not None
+        outcome = call.outcome
+        assert outcome is not None
         if self._span is not None:
-            self._span.end(ending, self._client.off_loop)
-        if isinstance(ending, Reply) and ending.outcome in (PLAIN, Outcome.VALUE):
-            self._client.off_loop(partial(self._split, ending))  # Unpickling runs user code.
+            self._span.end(outcome, self._client.off_loop)
+        if isinstance(outcome, Reply) and outcome.outcome in (PLAIN, Outcome.VALUE):
+            self._client.off_loop(partial(self._split, outcome))  # Unpickling runs user code.
         else:
             for part in self._parts:
-                part.end(ending)
+                part.end(outcome)
 
     def _split(self, reply: Reply) -> None:
         if has_handles(reply):
@@ -102,16 +102,16 @@ class _SplitCall:
 
     def _resolved(self, part: PendingCall) -> None:
         call = self._call
-        if call.ending is None:  # The ref was cancelled.
+        if call.outcome is None:  # The ref was cancelled.
             self._client.on_loop(self._cancel)
         self._unresolved.discard(part)
         if not self._unresolved:
-            call.is_taken = True
+            call.is_received = True
             self._client.windows[call.flags & PARKS].leave(call)
             self._handles.clear()
 
     def _cancel(self) -> None:
-        if self._call.ending is None:  # Otherwise the other refs get their items, and any grant has to stay.
+        if self._call.outcome is None:  # Otherwise the other refs get their items, and any grant has to stay.
             self._client.tracker.cancel(self._call)
 
 
@@ -136,14 +136,14 @@ def _pickled_items(reply: Reply, count: int) -> list[bytes]:
     """
     stand_ins: dict[object, tuple[str, ObjectInfo]] = {}
 
-    def in_place_of_handle(ensemble: str, info: ObjectInfo) -> object:
+    def make_stand_in(ensemble: str, info: ObjectInfo) -> object:
         stand_ins[stand_in := object()] = ensemble, info
         return stand_in
 
     if reply.outcome is PLAIN:
         items = decode_plain(reply.payload)
     else:
-        items = decode_result(reply.payload, in_place_of_handle, _REFS_AS_SENT)
+        items = decode_result(reply.payload, make_stand_in, _REFS_AS_SENT)
     if len(items) != count:
         raise ValueError(f"The method has returned {len(items)} values, but num_returns is {count}.")
     objects = DescribedObjects({identity(stand_in): described for stand_in, described in stand_ins.items()})

@@ -33,11 +33,11 @@ from concoord_ray.errors import UnreadableValue
 from concoord_ray.interpreter.exit_steps import ExitStep, at_exit
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connection_to
 from concoord_ray.on_ray.cluster.dispatchers import find_dispatchers, start_dispatcher
-from concoord_ray.on_ray.ray_private.object_places import is_owned_here, place_of, ref_at
-from concoord_ray.on_ray.ray_private.worker import before_disconnect, is_ray_client, own_job
+from concoord_ray.on_ray.ray_private.object_locations import is_owned_here, location_of, ref_at
+from concoord_ray.on_ray.ray_private.worker import before_disconnect, current_job, is_ray_client
 from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.outgoing import ObjectPlace, RefKey, RefResult, ResultKind, SentRef, keys_in
-from concoord_ray.runtime.pickling.values.caller_classes import CalleesTypes
+from concoord_ray.runtime.pickling.values.caller_classes import CalleeTypes
 from concoord_ray.runtime.pickling.values.unpickling import why_unreadable
 
 logger = logging.getLogger(__name__)
@@ -45,22 +45,22 @@ logger = logging.getLogger(__name__)
 #: How often deposits and leases are renewed. The dispatcher's grace period is several times as long.
 _RENEW_S = 0.5
 #: How long a caller waits for a dispatcher that is starting, and how long a reader keeps trying to borrow.
-_PATIENCE_S = 60.0
+_DISPATCHER_TIMEOUT_S = 60.0
 
 
 def describe(ref: Any, job: str | None = None) -> SentRef:
     """Return a ref in the form that replicas store. The dispatcher of ``job``, by default this job, is to hold it."""
-    place = place_of(ref)
-    key = str(RefKey(own_job() if job is None else job, "", ref.hex()))
-    return SentRef(key, RefResult(ResultKind.STORED, encode_message(place), key))
+    location = location_of(ref)
+    key = str(RefKey(current_job() if job is None else job, "", ref.hex()))
+    return SentRef(key, RefResult(ResultKind.STORED, encode_message(location), key))
 
 
 def deposit(ensemble_name: str, refs: dict[str, Any]) -> None:
     """Have this job's dispatcher hold these refs, given by their keys, so that Ray does not free their values."""
     connection = connection_to(ensemble_name)
     if not all(map(is_owned_here, refs.values())):  # Wait, since such a value must survive if this process dies.
-        start_dispatcher(connection.plan, own_job()).keep.remote(refs).future().result(_PATIENCE_S)
-    _COURIER.add(_Deposit(connection, refs))
+        start_dispatcher(connection.plan, current_job()).keep.remote(refs).future().result(_DISPATCHER_TIMEOUT_S)
+    _RENEWER.add(_Deposit(connection, refs))
 
 
 def rebuild(sent: SentRef) -> Any:
@@ -81,14 +81,14 @@ def rebuild(sent: SentRef) -> Any:
     ref = ref_at(msgspec.msgpack.decode(sent.result.payload, type=ObjectPlace))
     if ref is None:
         return ray.put(lost_error(sent.key))
-    _COURIER.add(_Borrowing(sent.key, ref, time.monotonic() + _PATIENCE_S))
+    _RENEWER.add(_Borrowing(sent.key, ref, time.monotonic() + _DISPATCHER_TIMEOUT_S))
     return ref
 
 
 def value_of(result: RefResult) -> Any:
     """Unpickle a result from the log. An error is returned as a Ray error, which ``ray.get`` raises from a ref."""
     try:
-        value = CalleesTypes().load(result.payload, calls.make_handle)
+        value = CalleeTypes().load(result.payload, calls.make_handle)
     except Exception as error:  # User code may raise anything.
         return as_error_of_ray(UnreadableValue(f"This result cannot be unpickled: {why_unreadable(error)}"))
     return value if result.kind is ResultKind.VALUE else as_error_of_ray(value, result.text)
@@ -125,7 +125,7 @@ class RefLease:
 
     def __init__(self, keys: list[str]) -> None:
         self.keys = keys
-        _COURIER.add(weak_reference(self))
+        _RENEWER.add(weak_reference(self))
 
 
 @dataclass
@@ -143,7 +143,7 @@ class _Borrowing(NamedTuple):
     until_s: float
 
 
-class _Courier:
+class _RefRenewer:
     """Renews deposits and leases, and borrows refs, on a thread that runs only while there is such work."""
 
     def __init__(self) -> None:
@@ -155,12 +155,12 @@ class _Courier:
         self._borrowings: list[_Borrowing] = []
         self._leases: list[weak_reference[RefLease]] = []
         #: The calls in flight. Each dispatcher has at most one of each kind.
-        self._keeping: dict[EnsembleConnection, ray.ObjectRef[Any]] = {}
+        self._depositing: dict[EnsembleConnection, ray.ObjectRef[Any]] = {}
         self._lending: dict[Any, ray.ObjectRef[Any]] = {}
 
-    def add(self, errand: _Deposit | _Borrowing | weak_reference[RefLease]) -> None:
+    def add(self, item: _Deposit | _Borrowing | weak_reference[RefLease]) -> None:
         """Add a deposit, borrowing or lease, and start the thread if needed. This never blocks."""
-        self._added.append(errand)
+        self._added.append(item)
         if self._is_running.acquire(blocking=False):
             before_disconnect(self.drop_all)
             in_background(self._run)
@@ -168,8 +168,8 @@ class _Courier:
     def drop_all(self) -> None:
         """Discard all work, since this process is disconnecting from Ray."""
         if self._in_round.acquire(timeout=10 * _RENEW_S):
-            for errands in (self._added, self._deposits, self._borrowings, self._leases, self._keeping, self._lending):
-                errands.clear()
+            for items in (self._added, self._deposits, self._borrowings, self._leases, self._depositing, self._lending):
+                items.clear()
             self._in_round.release()
 
     def _run(self) -> None:
@@ -183,7 +183,7 @@ class _Courier:
                 except Exception as error:  # Ray raises various errors while its GCS is down.
                     logger.info("cannot reach the dispatcher that keeps the values of refs; trying again: %r", error)
             time.sleep(_RENEW_S)
-            if not (self._deposits or self._borrowings or self._leases or self._keeping or self._lending):
+            if not (self._deposits or self._borrowings or self._leases or self._depositing or self._lending):
                 self._is_running.release()
                 if not self._added or not self._is_running.acquire(blocking=False):
                     return
@@ -191,8 +191,8 @@ class _Courier:
     def _sort_added(self) -> None:
         by_kind: dict[type, list[Any]] = {_Deposit: self._deposits, _Borrowing: self._borrowings}
         while self._added:
-            errand = self._added.popleft()
-            by_kind.get(type(errand), self._leases).append(errand)
+            item = self._added.popleft()
+            by_kind.get(type(item), self._leases).append(item)
 
     def _renew_deposits(self) -> None:
         """Deposit all pending refs again, with at most one request in flight per connection.
@@ -200,25 +200,25 @@ class _Courier:
         A deposit is dropped after this renewal if no unfinished call contains its refs. It stays if its call may not
         have been sent yet: the deposit is new, or a window of in-flight calls is full.
         """
-        self._keeping = {connection: call for connection, call in self._keeping.items() if not _has_ended(call)}
+        self._depositing = {connection: call for connection, call in self._depositing.items() if not _has_ended(call)}
         by_connection = defaultdict(list)
-        for errand in self._deposits:
-            if errand.connection.is_usable():
-                by_connection[errand.connection].append(errand)
+        for item in self._deposits:
+            if item.connection.is_usable():
+                by_connection[item.connection].append(item)
         remaining = []
-        for connection, errands in by_connection.items():
-            if connection in self._keeping:
-                remaining += errands
+        for connection, items in by_connection.items():
+            if connection in self._depositing:
+                remaining += items
                 continue
             client = connection.client
             is_any_held_up = any(window.is_full for window in client.windows.values())
             in_calls = _keys_in_calls(client)
-            refs = {key: ref for errand in errands for key, ref in errand.refs.items()}
-            self._keeping[connection] = start_dispatcher(connection.plan, own_job()).keep.remote(refs)
-            for errand in errands:
-                if errand.is_new or is_any_held_up or not in_calls.isdisjoint(errand.refs):
-                    errand.is_new = False
-                    remaining.append(errand)
+            refs = {key: ref for item in items for key, ref in item.refs.items()}
+            self._depositing[connection] = start_dispatcher(connection.plan, current_job()).keep.remote(refs)
+            for item in items:
+                if item.is_new or is_any_held_up or not in_calls.isdisjoint(item.refs):
+                    item.is_new = False
+                    remaining.append(item)
         self._deposits = remaining
 
     def _borrow(self) -> None:
@@ -230,9 +230,9 @@ class _Courier:
                 if call.future().exception() is None:  # Otherwise that dispatcher is permanently dead.
                     lent.update(ray.get(call))
         now_s = time.monotonic()
-        self._borrowings = [errand for errand in self._borrowings if errand.key not in lent and now_s < errand.until_s]
+        self._borrowings = [item for item in self._borrowings if item.key not in lent and now_s < item.until_s]
         self._leases = [lease for lease in self._leases if lease() is not None]
-        wanted = _by_job(errand.key for errand in self._borrowings)
+        wanted = _by_job(item.key for item in self._borrowings)
         leased = _by_job(key for lease in self._leases for key in getattr(lease(), "keys", ()))
         for job in wanted.keys() | leased.keys():
             for dispatcher in find_dispatchers(job):
@@ -263,5 +263,5 @@ def _by_job(keys: Iterable[str]) -> dict[str, set[str]]:
     return by_job
 
 
-_COURIER = _Courier()
-at_exit[ExitStep.DROP_STORED_REFS] = _COURIER.drop_all
+_RENEWER = _RefRenewer()
+at_exit[ExitStep.DROP_STORED_REFS] = _RENEWER.drop_all

@@ -37,7 +37,7 @@ from concoord_ray.on_ray.cluster.placement.placement_groups import (
     ROLE_MEMORY_BYTES,
 )
 from concoord_ray.on_ray.cluster.placement.ray_nodes import look_for_autoscaler
-from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
+from concoord_ray.on_ray.cluster.records import gcs, gcs_entries
 from concoord_ray.on_ray.cluster.records.run_plan import NAMESPACE, Plan
 from concoord_ray.on_ray.ray_private.cluster import draining_nodes, session_directory, without_advice_on_groups
 from concoord_ray.on_ray.ray_private.local_processes import worker_ports
@@ -179,7 +179,7 @@ class RoleActor:
         from concoord_ray.storage.disk.console import CONSOLE  # noqa: PLC0415
 
         raise_priority()
-        CONSOLE.take_over()
+        CONSOLE.install()
         gc.freeze()  # Each full collection would spend 15 ms on Ray's modules, the first one during the role's start.
         config = decoded.config
         self._log = ProcessLog(
@@ -198,9 +198,9 @@ class RoleActor:
         loop = asyncio.get_running_loop()
         self._reporting = loop.create_task(report_starvation(decoded, self._process.node_id))
         if revive is not None:  # Only registries get it.
-            self._keeping = loop.create_task(_keep_reconciler(Plan.of(decoded), revive))
+            self._keeping = loop.create_task(_supervise_reconciler(Plan.of(decoded), revive))
             if not self._process.is_restarted:  # If the self-test crashes the process, it does so only once.
-                threading.Thread(target=_try_ray, name="concoord-trial", daemon=True).start()
+                threading.Thread(target=_self_test_ray, name="concoord-trial", daemon=True).start()
         with reservation:
             is_started = await self._start(decoded, self._process)
         if not is_started:
@@ -225,12 +225,12 @@ class RoleActor:
         self._role = role
         self._has_started.set()
         if boot.role is not Role.ACCEPTOR:
-            self._recording = asyncio.get_running_loop().create_task(report_start(boot, role.messenger.own_report()))
+            self._recording = asyncio.get_running_loop().create_task(report_start(boot, role.messenger.local_report()))
         if boot.role in (Role.ACCEPTOR, Role.REPLICA):
             exporter = Exporter(boot.name, f"{boot.role}-{ordinal_of(boot.index)}")
-            exporting = exporter.keep_exporting(lambda: with_limits(role.measure(), role.messenger.own_report()))
+            exporting = exporter.export_periodically(lambda: with_limits(role.measure(), role.messenger.local_report()))
             self._exporting = asyncio.get_running_loop().create_task(exporting)
-            self._trimming = asyncio.get_running_loop().create_task(_keep_trimming())
+            self._trimming = asyncio.get_running_loop().create_task(_trim_memory_periodically())
         return True
 
     async def _keep_starting(self, boot: Boot, process: ProcessInfo) -> None:
@@ -253,7 +253,7 @@ class RoleActor:
             return msgspec.msgpack.encode(self._fault)
         if self._role.messenger.fault is not None:
             return msgspec.msgpack.encode(str(self._role.messenger.fault))
-        return _encoded_report(self._role.messenger.own_report)
+        return _encoded_report(self._role.messenger.local_report)
 
     @ray.method(concurrency_group=_STATUS)
     async def log_to(self, where: str, level: str = "INFO") -> None:
@@ -294,8 +294,8 @@ class RoleActor:
             # Imported lazily, to keep a caller's first call fast.
             from concoord_ray.storage.disk.temp_storage import delete  # noqa: PLC0415
 
-            own = self._boot.data_directory(self._process.temp_dir)
-            await asyncio.to_thread(delete, own.parent if of_all else own, self._process.shared_memory)
+            directory = self._boot.data_directory(self._process.temp_dir)
+            await asyncio.to_thread(delete, directory.parent if of_all else directory, self._process.shared_memory)
 
     async def save(self, slot: int) -> None:
         """Persist all slots below ``slot`` on this acceptor's or replica's disk, for a graceful shutdown."""
@@ -323,23 +323,23 @@ class RoleActor:
             logger.warning("data of a former member of %r stay where they are: %s", boot.name, error)
 
 
-def _try_ray() -> None:
+def _self_test_ray() -> None:
     """Test the package's assumptions about Ray's internals, and record the failures for ``init`` and ``status``."""
     # Imported lazily, to keep a caller's first call fast.
-    from concoord_ray.on_ray.ray_private.self_test import find_losses  # noqa: PLC0415
+    from concoord_ray.on_ray.ray_private.self_test import run_self_test  # noqa: PLC0415
 
-    losses = find_losses(look_for_autoscaler)
-    for loss in losses:
-        if loss not in gcs_notes.find_losses():  # Otherwise another registry has logged it.
-            logger.warning("%s", loss)
-    gcs_notes.set_losses(losses)
+    failures = run_self_test(look_for_autoscaler)
+    for failure in failures:
+        if failure not in gcs_entries.find_ray_failures():  # Otherwise another registry has logged it.
+            logger.warning("%s", failure)
+    gcs_entries.set_ray_failures(failures)
 
 
-async def _keep_trimming() -> None:
+async def _trim_memory_periodically() -> None:
     """Let the allocator reuse the memory of freed slots and snapshots, and periodically return it to the system."""
     from concoord_ray.interpreter import allocator  # noqa: PLC0415  # Lazy, to keep the first call fast.
 
-    allocator.keep_until_trimmed()
+    allocator.retain_until_trimmed()
     trimmer = allocator.Trimmer()
     while True:
         await asyncio.sleep(_TRIM_INTERVAL_S)
@@ -348,7 +348,7 @@ async def _keep_trimming() -> None:
         await asyncio.to_thread(trimmer.trim)
 
 
-async def _keep_reconciler(plan: Plan, revive: Revive) -> None:
+async def _supervise_reconciler(plan: Plan, revive: Revive) -> None:
     """Recreate the reconciler's actor whenever Ray stops restarting it. The reconciler does the same for members."""
     while True:
         await asyncio.sleep(_RECONCILER_POLL_S)
@@ -371,7 +371,7 @@ class ReplicaActor(RoleActor):
 
     async def _keep_waking(self) -> None:
         """Wake the hand-over controller whenever clients contact this standby replica: the archive was released."""
-        is_called = (await self._replica()).seeding.is_called
+        is_called = (await self._replica()).bootstrap.is_called
         while await is_called.wait():
             is_called.clear()
             try:
@@ -411,7 +411,7 @@ class ReplicaActor(RoleActor):
 
     async def expect_seed(self, after_manifest: int) -> None:
         """Keep clients waiting: this run is being bootstrapped, and will claim the archive after this manifest."""
-        await (await self._replica()).seeding.expect(after_manifest)
+        await (await self._replica()).bootstrap.expect(after_manifest)
 
     async def stop_serving(self) -> int:
         """Stop serving clients permanently, and return the slot below which this replica may have answered calls."""
@@ -441,7 +441,7 @@ class GatewayActor(RoleActor):
         await super().__init__(boot)
         self._context = ray.get_runtime_context()
         self._retiring = asyncio.get_running_loop().create_task(self._retire())
-        start_rays_tasks_at_once()
+        start_ray_tasks_eagerly()
 
     async def collect(self) -> Any:
         """Wait until a caller posts the result of one replicated call, and return it as this task's value.
@@ -490,7 +490,7 @@ class GatewayActor(RoleActor):
         return cast("GatewayRole", self._role)
 
 
-def start_rays_tasks_at_once() -> None:
+def start_ray_tasks_eagerly() -> None:
     """Make Ray's method calls on the running loop start eagerly, before ``ray.cancel`` can reach them.
 
     Ray resolves a ref in a ``finally`` block of the method's task. Later patch releases of Python 3.13 and 3.14 can

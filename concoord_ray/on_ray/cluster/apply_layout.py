@@ -59,7 +59,7 @@ def find_unplaced(plan: Plan, layout: Layout) -> set[int]:
     return {index for index, group in _groups_of(plan, layout).items() if group.name in pending}
 
 
-def realize(plan: Plan, layout: Layout, revive: Revive) -> list[tuple[Role, int]] | None:
+def apply(plan: Plan, layout: Layout, revive: Revive) -> list[tuple[Role, int]] | None:
     """Start and stop placement groups and actors to match the layout. Return the members that were started.
 
     Return None, and change nothing, if the layout is no longer the recorded one.
@@ -101,19 +101,19 @@ def _start(plan: Plan, groups: Mapping[int, _WantedGroup], members: list[tuple[R
         create_member(plan, role, index, ray_groups[index], revive if role is Role.REGISTRY else None)
 
 
-def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], kept: Collection[Key]) -> None:
+def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], in_place: Collection[Key]) -> None:
     """Kill the ``running`` actors that are not in ``in_place``.
 
     Members that the layout no longer lists first close their connections and clean up their data. A killed process
     still responds for a moment, so the leader could otherwise add that member to a view just before it disappears.
     """
     members = layout.members(plan.config)
-    if former := [actor for member, actor in running.items() if member not in members]:
-        wait_for_all([actor.leave_for_good.remote() for actor in former], CLOSE_TIMEOUT_S)
+    if removed := [actor for member, actor in running.items() if member not in members]:
+        wait_for_all([actor.leave_for_good.remote() for actor in removed], CLOSE_TIMEOUT_S)
         if plan.config.storage:
             _retire_data(plan, running)
     for member, actor in running.items():
-        if member not in kept:
+        if member not in in_place:
             ray.kill(actor, no_restart=True)
 
 

@@ -25,11 +25,11 @@ from concoord_ray.storage.archive.manifest import Successor
 
 logger = logging.getLogger(__name__)
 
-_LOOK_AGAIN_S = 0.05
+_POLL_S = 0.05
 #: How long to wait for a leader that can write to the archive, before the reason is reported.
-_PATIENCE_S = 15.0
+_WRITER_TIMEOUT_S = 15.0
 #: A snapshot that is followed by this many manifests counts as stale, so that a long log is never downloaded.
-_MOST_MANIFESTS = 16
+_MAX_MANIFESTS = 16
 
 
 def chain_of(plan: Plan) -> Chain:
@@ -56,7 +56,7 @@ def find_report(plan: Plan) -> ArchiveReport | None:
     return best_report(member_requests.describe(plan, _replicas(plan)).reports.values())
 
 
-def tell_replicas(plan: Plan, method: str, *arguments: Any) -> int:
+def notify_replicas(plan: Plan, method: str, *arguments: Any) -> int:
     """Call a method of every replica without waiting for it, and return the number of replicas."""
     actors = named_actors.find_members(plan, _replicas(plan)).values()
     for actor in actors:
@@ -77,18 +77,18 @@ def await_writer(plan: Plan, until_s: float, outcome: str) -> ArchiveReport:
 
     Raises QuorumLost or ArchiveUnavailable otherwise, with ``outcome`` appended to the error's text.
     """
-    patient_until_s = time.monotonic() + _PATIENCE_S
+    stuck_at_s = time.monotonic() + _WRITER_TIMEOUT_S
     while True:
         report = find_report(plan)
         if report is not None and (report.is_over or report.is_working):
             return report
         is_stuck = report is None or bool(report.error)  # A leader that is only slow gets until ``until_s``.
-        if (is_stuck and time.monotonic() > patient_until_s) or time.monotonic() > until_s:
+        if (is_stuck and time.monotonic() > stuck_at_s) or time.monotonic() > until_s:
             raise lag_error(plan, report, outcome)
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_POLL_S)
 
 
-def checkpoint(plan: Plan, until_s: float, most_bytes: int) -> None:
+def checkpoint(plan: Plan, until_s: float, max_bytes: int) -> None:
     """Wait until the archive has every slot that has been executed so far, and a snapshot that covers those slots.
 
     No new snapshot is requested if the previous one is larger than ``max_bytes``, or if the state cannot be saved.
@@ -99,15 +99,15 @@ def checkpoint(plan: Plan, until_s: float, most_bytes: int) -> None:
         if (report := best_report(reports)) is not None:
             if slot is None:
                 slot = max(replica.applied_slot for replica in reports)
-            can_save = report.snapshot_bytes <= most_bytes and not any(replica.unsaved for replica in reports)
-            lacks_snapshot = can_save and report.snapshot_slot < slot
-            if report.is_over or (report.next_slot >= slot and not lacks_snapshot):
+            can_save = report.snapshot_bytes <= max_bytes and not any(replica.unsaved for replica in reports)
+            needs_snapshot = can_save and report.snapshot_slot < slot
+            if report.is_over or (report.next_slot >= slot and not needs_snapshot):
                 return
             if can_save:
-                tell_replicas(plan, "archive_snapshot", slot)
+                notify_replicas(plan, "archive_snapshot", slot)
         if time.monotonic() > until_s:
             raise lag_error(plan, report, "If the cluster is deleted before that is repaired, those calls are lost.")
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_POLL_S)
 
 
 def has_current_snapshot(plan: Plan) -> bool:
@@ -115,7 +115,7 @@ def has_current_snapshot(plan: Plan) -> bool:
     chain = chain_of(plan)
     with contextlib.suppress(ConcoordError):
         last = chain.last()
-        if last and last.snapshot and last.number < last.first_manifest + _MOST_MANIFESTS:
+        if last and last.snapshot and last.number < last.first_manifest + _MAX_MANIFESTS:
             log = OlderLog()
             for number in range(last.first_manifest, last.number + 1):
                 for segment in chain.read(number).segments(str(chain)):
@@ -127,7 +127,7 @@ def has_current_snapshot(plan: Plan) -> bool:
 
 def end_run(plan: Plan, successor: Successor | None = None) -> bool:
     """Tell the replicas to stop serving, and to release the archive (Rule A4). Return whether any replica exists."""
-    return bool(tell_replicas(plan, "end_run", successor))
+    return bool(notify_replicas(plan, "end_run", successor))
 
 
 def release(plan: Plan, until_s: float) -> None:
@@ -138,4 +138,4 @@ def release(plan: Plan, until_s: float) -> None:
         if time.monotonic() > until_s:
             logger.warning("%r stops without releasing its archive, which may lack the last calls", plan.name)
             return
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_POLL_S)

@@ -29,26 +29,26 @@ from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.ray_private.actor_handles import fields_of, handle_of, is_actor_alive
 from concoord_ray.on_ray.ray_private.cluster import ended_among
 from concoord_ray.on_ray.ray_private.key_value_store import records
-from concoord_ray.on_ray.ray_private.worker import connection_id, own_job
-from concoord_ray.protocol.callers import JobEnvironment, cluster_of, without_further
+from concoord_ray.on_ray.ray_private.worker import connection_id, current_job
+from concoord_ray.protocol.callers import JobEnvironment, base_job_name, cluster_of
 from concoord_ray.protocol.tags import PACKAGE
 
 logger = logging.getLogger(__name__)
 
 #: How long the reconciler waits for a job to start its dispatcher, or for a dispatcher without a session to answer a
 #: ping. This backs off exponentially, since an environment may take minutes to install.
-_PATIENCE_S = 4.0
-_MOST_PATIENCE_S = 300.0
+_BACKOFF_S = 4.0
+_MAX_BACKOFF_S = 300.0
 _LEAVE_TIMEOUT_S = 5.0
 #: The parts of a ``runtime_env`` that Ray deletes when their job and its detached actors have ended.
 _FILES_OF_JOB = ("working_dir", "py_modules", "py_executable")
 #: The parts of a ``runtime_env`` that make no difference to a task.
 _WITHOUT_EFFECT = ("config", "excludes")
 #: The actor's ``max_concurrency``. Each reader occupies one slot while it waits for a result.
-_MOST_READERS = 1_000_000
+_MAX_READERS = 1_000_000
 
 
-class _DispatcherNote(msgspec.Struct):
+class _DispatcherRecord(msgspec.Struct):
     """The GCS's record of a dispatcher."""
 
     #: The arguments of ``handle_of``. ``ray.get_actor`` would hang on the thread where Ray unpickles for an ``await``.
@@ -59,16 +59,16 @@ class _DispatcherNote(msgspec.Struct):
     ray_job: str = ""
 
 
-def _note_key(job: str, ensemble: str) -> str:
+def _record_key(job: str, ensemble: str) -> str:
     return f"dispatcher:{job}|{ensemble}"
 
 
-def _read_note(key: str) -> _DispatcherNote | None:
+def _read_record(key: str) -> _DispatcherRecord | None:
     encoded = records().get(key)
-    return None if encoded is None else msgspec.msgpack.decode(encoded, type=_DispatcherNote)
+    return None if encoded is None else msgspec.msgpack.decode(encoded, type=_DispatcherRecord)
 
 
-def _own_runtime_env() -> dict[str, Any]:
+def _current_runtime_env() -> dict[str, Any]:
     return {key: value for key, value in ray.get_runtime_context().runtime_env.items() if value}
 
 
@@ -80,19 +80,19 @@ def _describe(runtime_env: dict[str, Any], cluster: str) -> JobEnvironment:
 
 def own_environment() -> JobEnvironment:
     """Return the environment that a dispatcher would inherit from this process. Ray Client's relay calls it by name."""
-    return _describe(_own_runtime_env(), cluster_of(own_job()))
+    return _describe(_current_runtime_env(), cluster_of(current_job()))
 
 
 def environment_of_dispatcher(job: str, ensemble: str) -> JobEnvironment | None:
     """Return the environment that a job's dispatcher was given in this cluster. None if it was not started here."""
-    note = _read_note(_note_key(job, ensemble))
-    return None if note is None else _describe(note.runtime_env, note.cluster)
+    record = _read_record(_record_key(job, ensemble))
+    return None if record is None else _describe(record.runtime_env, record.cluster)
 
 
 def ray_job_of_dispatcher(job: str, ensemble: str) -> str:
     """Return the Ray job in which a job's dispatcher runs its calls. Empty if it was not started in this cluster."""
-    note = _read_note(_note_key(job, ensemble))
-    return "" if note is None else note.ray_job
+    record = _read_record(_record_key(job, ensemble))
+    return "" if record is None else record.ray_job
 
 
 def start_dispatcher(plan: Plan, job: str, runtime_env: dict[str, Any] | None = None) -> Any:
@@ -101,7 +101,7 @@ def start_dispatcher(plan: Plan, job: str, runtime_env: dict[str, Any] | None = 
     A new dispatcher inherits this process's environment, and also gets ``runtime_env`` if that is given.
     """
     actor = named_actors.find_actor(plan.dispatcher_name(job))
-    key = _note_key(job, plan.ensemble)
+    key = _record_key(job, plan.ensemble)
     if actor is not None and records().get(key) is not None:
         return actor
     options = {
@@ -110,15 +110,17 @@ def start_dispatcher(plan: Plan, job: str, runtime_env: dict[str, Any] | None = 
         "resources": ray_nodes.on_head(),
         "scheduling_strategy": "DEFAULT",  # Not in the placement group of the task that starts it.
         "max_task_retries": -1,
-        "max_concurrency": _MOST_READERS,
+        "max_concurrency": _MAX_READERS,
         "runtime_env": runtime_env,
     }
     # A dispatcher is itself a caller, so its module imports this one.
     cls = importlib.import_module(f"{PACKAGE}.on_ray.dispatcher.actor").DispatcherActor
     actor = actors.actor_class(cls).options(**options).remote(plan.name, plan.ensemble, job)
     _, _, cluster, handle = fields_of(actor)
-    note = _DispatcherNote(cluster, handle, _own_runtime_env() if runtime_env is None else runtime_env, own_job())
-    records().put(key, msgspec.msgpack.encode(note), overwrite=True)
+    record = _DispatcherRecord(
+        cluster, handle, _current_runtime_env() if runtime_env is None else runtime_env, current_job()
+    )
+    records().put(key, msgspec.msgpack.encode(record), overwrite=True)
     return actor
 
 
@@ -130,9 +132,9 @@ def start_dispatchers(plan: Plan, jobs: Iterable[str]) -> None:
 
 def find_dispatchers(job: str, ensemble: str = "") -> list[Any]:
     """Return the actors of a job's dispatchers, for one ensemble or for all. Any thread may call this."""
-    keys = [_note_key(job, ensemble)] if ensemble else records().keys(_note_key(job, ""))
-    notes = filter(None, map(_read_note, keys))
-    return list(filter(None, (_handle_in(connection_id(), note.cluster, note.handle) for note in notes)))
+    keys = [_record_key(job, ensemble)] if ensemble else records().keys(_record_key(job, ""))
+    found = filter(None, map(_read_record, keys))
+    return list(filter(None, (_handle_in(connection_id(), record.cluster, record.handle) for record in found)))
 
 
 @functools.lru_cache(maxsize=64)
@@ -148,9 +150,9 @@ def jobs_with_dispatchers(plan: Plan) -> list[str]:
 
 def find_ended(jobs: list[str]) -> list[str]:
     """Return the dispatcher jobs in ``jobs`` that have ended, or that belong to an earlier cluster."""
-    running = {without_further(job) for job in jobs if cluster_of(job) == cluster_of(own_job())}
+    running = {base_job_name(job) for job in jobs if cluster_of(job) == cluster_of(current_job())}
     running.difference_update(ended_among(list(running)))
-    return [job for job in jobs if without_further(job) not in running]
+    return [job for job in jobs if base_job_name(job) not in running]
 
 
 def _crashes_key(job: str, ensemble: str) -> str:
@@ -170,13 +172,13 @@ def save_crashes(job: str, ensemble: str, counts: bytes) -> None:
         logger.info("the dispatcher of job %s cannot note which call it unpickles: %r", job, error)
 
 
-def forget_dispatcher(job: str, ensemble: str) -> None:
+def delete_dispatcher_records(job: str, ensemble: str) -> None:
     """Delete the GCS records of a dispatcher that is about to exit permanently."""
     records().delete(_crashes_key(job, ensemble))
-    records().delete(_note_key(job, ensemble))
+    records().delete(_record_key(job, ensemble))
 
 
-def dismiss_dispatchers(plan: Plan) -> None:
+def stop_dispatchers(plan: Plan) -> None:
     """Before a shutdown, let the dispatchers log their last results and stop gracefully. Delete their records."""
     jobs = jobs_with_dispatchers(plan)
     # Once the archive is released, no leader would reply to a dispatcher's last exchange.
@@ -185,13 +187,13 @@ def dismiss_dispatchers(plan: Plan) -> None:
         found = filter(None, (named_actors.find_actor(plan.dispatcher_name(job)) for job in jobs))
         member_requests.wait_for_all([actor.leave.remote() for actor in found], _LEAVE_TIMEOUT_S)
     for job in jobs:
-        forget_dispatcher(job, plan.ensemble)
+        delete_dispatcher_records(job, plan.ensemble)
     records().delete(f"starter:{plan.name}")
 
 
-def note_starter(name: str) -> None:
+def record_starter(name: str) -> None:
     """Record this job's ``runtime_env`` as that of the job which has started an ensemble in this cluster."""
-    records().put(f"starter:{name}", msgspec.msgpack.encode(_own_runtime_env()), overwrite=True)
+    records().put(f"starter:{name}", msgspec.msgpack.encode(_current_runtime_env()), overwrite=True)
 
 
 def has_starter(name: str) -> bool:
@@ -204,7 +206,7 @@ class _Revival:
     """The reconciler's progress in reviving the dispatcher of one job, which has no dispatcher with a session."""
 
     due_s: float
-    patience_s: float = _PATIENCE_S
+    backoff_s: float = _BACKOFF_S
     #: The call that shows whether the actor runs.
     ping: ray.ObjectRef[Any] | None = None
     has_started_one: bool = False
@@ -219,11 +221,11 @@ class DispatcherReviver:
 
     def update(self, unserved_jobs: Iterable[str], now_s: float) -> None:
         """Take the next revival step, with backoff, for each job that the leader reports as lacking a dispatcher."""
-        self._revivals = {job: self._revivals.get(job) or _Revival(now_s + _PATIENCE_S) for job in unserved_jobs}
+        self._revivals = {job: self._revivals.get(job) or _Revival(now_s + _BACKOFF_S) for job in unserved_jobs}
         for job, revival in self._revivals.items():
             if now_s >= revival.due_s:
-                revival.due_s = now_s + revival.patience_s
-                revival.patience_s = min(2 * revival.patience_s, _MOST_PATIENCE_S)
+                revival.due_s = now_s + revival.backoff_s
+                revival.backoff_s = min(2 * revival.backoff_s, _MAX_BACKOFF_S)
                 self._revive(job, revival)
 
     def _revive(self, job: str, revival: _Revival) -> None:
@@ -246,7 +248,7 @@ class DispatcherReviver:
             ray.kill(actor, no_restart=False)
 
     def _runtime_env_for(self, job: str) -> dict[str, Any]:
-        if (note := _read_note(_note_key(job, self._plan.ensemble))) is not None:
-            return note.runtime_env
+        if (record := _read_record(_record_key(job, self._plan.ensemble))) is not None:
+            return record.runtime_env
         encoded = records().get(f"starter:{self._plan.name}")
         return {} if encoded is None else msgspec.msgpack.decode(encoded, type=dict[str, Any])

@@ -23,10 +23,10 @@ import msgspec
 
 from concoord_ray.client.client_thread import Client
 from concoord_ray.on_ray.cluster import discovery, dispatchers
-from concoord_ray.on_ray.cluster.records import gcs_notes
+from concoord_ray.on_ray.cluster.records import gcs_entries
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.ray_private.cluster import ended_among
-from concoord_ray.on_ray.ray_private.worker import own_job
+from concoord_ray.on_ray.ray_private.worker import current_job
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.callers import cluster_of, driver_of
 from concoord_ray.protocol.commands import DescribeOutgoing, Ended
@@ -35,41 +35,41 @@ from concoord_ray.protocol.outgoing import OutgoingSummary
 logger = logging.getLogger(__name__)
 
 #: The poll interval. Ray lists every job that it has ever run, so the interval grows with the duration of a poll.
-_LEAST_PAUSE_S = 2.0
-_MOST_PAUSE_S = 30.0
+_MIN_PAUSE_S = 2.0
+_MAX_PAUSE_S = 30.0
 _PAUSE_FACTOR = 20
 #: The grace period, under a single leader, in which other jobs' processes can register the handles that they received.
 #: It is at least the session lease, since a pause that loses no lock must not lose an object.
 _HANDOVER_S = 5.0
 
 
-def keep_reporting(plan: Plan) -> None:
+def report_ended_loop(plan: Plan) -> None:
     """Poll Ray for referrers that have ended, and report them to the ensemble, until this process is killed."""
-    pause_s = _LEAST_PAUSE_S
+    pause_s = _MIN_PAUSE_S
     # When to check each working job again. A job may keep working for months, and each check loads the leader.
     due_s: dict[str, float] = {}
     while True:
         time.sleep(pause_s)
         try:
             began_s = time.monotonic()
-            keepers = gcs_notes.find_keepers(plan.name)
-            due_s = {job: due_s[job] for job in keepers if job in due_s}
-            ended = ended_among([name for name in keepers if due_s.get(name, began_s) <= began_s])
-            pause_s = min(max(_LEAST_PAUSE_S, _PAUSE_FACTOR * (time.monotonic() - began_s)), _MOST_PAUSE_S)
+            referrers = gcs_entries.find_referrers(plan.name)
+            due_s = {job: due_s[job] for job in referrers if job in due_s}
+            ended = ended_among([name for name in referrers if due_s.get(name, began_s) <= began_s])
+            pause_s = min(max(_MIN_PAUSE_S, _PAUSE_FACTOR * (time.monotonic() - began_s)), _MAX_PAUSE_S)
             if ended:
                 working = _report(plan, ended, known=set(due_s))
-                due_s |= dict.fromkeys(working.intersection(ended), began_s + _MOST_PAUSE_S)
+                due_s |= dict.fromkeys(working.intersection(ended), began_s + _MAX_PAUSE_S)
         except Exception as error:  # Ray raises various errors while its GCS is down, and there may be no leader.
             logger.info("%r: cannot report the jobs that have ended, and tries again: %r", plan.name, error)
 
 
-def report_former_clusters(plan: Plan) -> None:
+def report_previous_clusters(plan: Plan) -> None:
     """Log the end of all jobs of other Ray sessions, for an ensemble that has started from its disks."""
     boot = plan.boot(Role.CLIENT, 0)
     # Use a separate client: this process's shared client may still have to report an expired session to its next call.
     with contextlib.closing(Client(boot, discovery.RayDiscovery(boot), "init")) as client:
         client.start()
-        client.call(Ended((), only_cluster=cluster_of(own_job())))
+        client.call(Ended((), only_cluster=cluster_of(current_job())))
 
 
 def _report(plan: Plan, ended: list[str], known: set[str]) -> set[str]:
@@ -93,7 +93,7 @@ def _report(plan: Plan, ended: list[str], known: set[str]) -> set[str]:
         names = tuple(driver_of(name) if name in working else name for name in ended)
         client.call(Ended(names), timeout_s=plan.config.quorum_timeout_s)
         for name in set(ended) - working:
-            gcs_notes.mark_keeper(plan.name, name, is_keeper=False)
+            gcs_entries.mark_referrer(plan.name, name, is_referrer=False)
         return working
 
 

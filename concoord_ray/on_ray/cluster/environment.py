@@ -29,7 +29,7 @@ from concoord_ray.errors.advice import advise_new_start
 from concoord_ray.on_ray.cluster import actors, named_actors
 from concoord_ray.on_ray.cluster.placement import ray_nodes
 from concoord_ray.on_ray.cluster.reconciler import create_reconciler, versions_of
-from concoord_ray.on_ray.cluster.records.gcs import check_own_release, find_current, find_run
+from concoord_ray.on_ray.cluster.records.gcs import check_same_release, find_current, find_run
 from concoord_ray.on_ray.cluster.records.run_plan import NAMESPACE, Plan
 from concoord_ray.on_ray.ray_private.cluster import INSTALLERS, variables_of_new_job
 from concoord_ray.on_ray.ray_private.worker import connection_id, is_ray_client, is_worker
@@ -39,8 +39,8 @@ from concoord_ray.runtime.pickling.class_versions.code_versions import required_
 _PACKAGE = Path(__file__).parents[2]
 #: How long a process waits for the reconciler, which may be starting.
 _RECONCILER_TIMEOUT_S = 120.0
-_LEAST_LAUNCH_S = 10.0
-_LOOK_AGAIN_S = 0.1
+_MIN_LAUNCH_S = 10.0
+_POLL_S = 0.1
 
 
 def _job_environment() -> dict[str, Any]:
@@ -54,20 +54,20 @@ def _has_members_environment(plan: Plan) -> bool:
 
 def is_inheritable(plan: Plan) -> bool:
     """Return whether actors that this process creates have the right environment and release for members."""
-    if not _has_members_environment(plan) or not _is_own_release(plan):
+    if not _has_members_environment(plan) or not _is_same_release(plan):
         return False
     try:  # A driver may have another package than the nodes.
-        return is_worker() or not _lack_of_release(connection_id(), _RECONCILER_TIMEOUT_S)
+        return is_worker() or not _release_import_error(connection_id(), _RECONCILER_TIMEOUT_S)
     except ray.exceptions.RayError as error:
         raise ConfigurationError(f"The head node cannot run a task, so {plan.name!r} cannot start: {error}") from error
 
 
-def _is_own_release(plan: Plan) -> bool:
+def _is_same_release(plan: Plan) -> bool:
     return (run := find_run(plan) or find_current(plan)) is None or run.release == RELEASE
 
 
 @functools.lru_cache(maxsize=1)
-def _lack_of_release(_: bytes, timeout_s: float | None = None) -> str:
+def _release_import_error(_: bytes, timeout_s: float | None = None) -> str:
     """Return why this job's tasks cannot import this release, or "" if they can. ``_`` is only the cache key."""
 
     def try_import() -> str:  # A local function is sent by value.
@@ -78,22 +78,22 @@ def _lack_of_release(_: bytes, timeout_s: float | None = None) -> str:
             return str(error)
         return "" if release == RELEASE else f"the nodes have release {release}"
 
-    trial = ray.remote(try_import).options(num_cpus=0, resources=ray_nodes.on_head()).remote()
-    return str(ray.get(trial, timeout=timeout_s))
+    probe = ray.remote(try_import).options(num_cpus=0, resources=ray_nodes.on_head()).remote()
+    return str(ray.get(probe, timeout=timeout_s))
 
 
 def reconciler_of(plan: Plan, until_s: float) -> Any:
     """Get or create the reconciler's actor, in the members' environment. Raises ConfigurationError."""
     # This process must not start the reconciler for another release. That release's registries do so within seconds.
-    while (reconciler := named_actors.find_actor(plan.reconciler_name)) is None and not _is_own_release(plan):
+    while (reconciler := named_actors.find_actor(plan.reconciler_name)) is None and not _is_same_release(plan):
         if time.monotonic() > until_s:
-            check_own_release(plan.name, "Starting the reconciler")
-        time.sleep(_LOOK_AGAIN_S)
+            check_same_release(plan.name, "Starting the reconciler")
+        time.sleep(_POLL_S)
     if reconciler is not None:
         return reconciler
     if is_inheritable(plan):
         return create_reconciler(plan)
-    _run_launcher(plan, max(_LEAST_LAUNCH_S, until_s - time.monotonic()))
+    _run_launcher(plan, max(_MIN_LAUNCH_S, until_s - time.monotonic()))
     if (reconciler := named_actors.find_actor(plan.reconciler_name)) is None:
         raise ConfigurationError(f"The ensemble {plan.name!r} was stopped just now. {advise_new_start(plan.name)}")
     return reconciler
@@ -140,12 +140,12 @@ def _ask_reconciler(plan: Plan, method: str, *arguments: Any) -> Any:
 def _run_launcher(plan: Plan, timeout_s: float) -> None:
     """Run ``launch`` as a new driver, which inherits nothing from this job. Raises ConfigurationError."""
     variables = variables_of_new_job() | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
-    orders = msgspec.msgpack.encode((plan, ray.get_runtime_context().gcs_address, list(_runtime_envs_to_try(plan))))
+    request = msgspec.msgpack.encode((plan, ray.get_runtime_context().gcs_address, list(_runtime_envs_to_try(plan))))
     command = [sys.executable, "-c", f"from {__name__} import launch; launch()"]
     text = f"The environment for the members of {plan.name!r} could not be set up"
     try:  # Ray puts a driver's directory on the path of its workers.
         ended = subprocess.run(
-            command, input=orders, env=variables, cwd="/", capture_output=True, timeout=timeout_s, check=False
+            command, input=request, env=variables, cwd="/", capture_output=True, timeout=timeout_s, check=False
         )
     except subprocess.TimeoutExpired as error:
         raise ConfigurationError(f"{text} within {timeout_s:.0f} s. Give a larger timeout_s (--timeout).") from error
@@ -155,25 +155,27 @@ def _run_launcher(plan: Plan, timeout_s: float) -> None:
 
 def _runtime_envs_to_try(plan: Plan) -> Iterator[dict[str, Any]]:
     """Yield the ``runtime_env``s to try for the members. Each copies more of the calling job's than the last."""
-    own = plan.config.runtime_env
+    configured = plan.config.runtime_env
     job = _job_environment()
-    yield own
+    yield configured
 
     # The nodes may lack this package.
-    modules = own.get("py_modules", [])
+    modules = configured.get("py_modules", [])
     package = {"py_modules": [*modules, str(_PACKAGE)]} if _PACKAGE.is_dir() else {}
-    yield own | package
+    yield configured | package
 
     # They may also lack its dependencies, which the job installs by ``pip`` or the like.
-    installers = {key: job[key] for key in INSTALLERS if key in job and own.keys().isdisjoint(INSTALLERS)}
+    installers = {key: job[key] for key in INSTALLERS if key in job and configured.keys().isdisjoint(INSTALLERS)}
     if installers and "py_executable" not in installers:  # ``uv run`` needs the job's working directory.
-        yield installers | own | package
+        yield installers | configured | package
 
     # The dependencies may be among the job's own files.
     files = {key: job[key] for key in ("working_dir",) if key in job}
     path = {name: value for name, value in job.get("env_vars", {}).items() if name == "PYTHONPATH"}
-    merged = {"py_modules": [*modules, *job.get("py_modules", [])], "env_vars": path | own.get("env_vars", {})}
-    yield installers | files | own | {key: value for key, value in merged.items() if value}  # Ray fails on empty ones.
+    merged = {"py_modules": [*modules, *job.get("py_modules", [])], "env_vars": path | configured.get("env_vars", {})}
+    yield (
+        installers | files | configured | {key: value for key, value in merged.items() if value}
+    )  # Ray fails on empty ones.
 
 
 def launch() -> None:
@@ -186,7 +188,7 @@ def launch() -> None:
     for choice in choices:
         try:
             ray.init(address, namespace=NAMESPACE, runtime_env=choice, log_to_driver=False, logging_level=logging.ERROR)
-            if not (failure := _lack_of_release(connection_id())):
+            if not (failure := _release_import_error(connection_id())):
                 ray.get(create_reconciler(plan).wake.remote())
                 return
         except (ray.exceptions.RayError, ValueError) as error:
@@ -199,7 +201,7 @@ def launch() -> None:
 # Libraries.
 
 
-def differing_libraries(plan: Plan, cls: type) -> list[str]:
+def mismatched_libraries(plan: Plan, cls: type) -> list[str]:
     """Return a message for each library that the replicated class ``cls`` uses and that differs on the members.
 
     The class's code runs in the members' environment, where a library may be missing or have another version.

@@ -33,14 +33,14 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_LOOK_AGAIN_S = 0.2
+_POLL_S = 0.2
 
 
 class Restored(NamedTuple):
     """The state from which a run starts: one snapshot, into which any saved log has been replayed."""
 
     #: A snapshot of the ensemble that is to start, without view and size.
-    seed: bytes
+    snapshot: bytes
     #: The first slot that the state does not include.
     next_slot: int
     #: The wall time of the state's last slot, 0 if there is no such slot.
@@ -70,8 +70,8 @@ def restore_state(plan: Plan, saved: SavedState, until_s: float, progress: OnPro
     machine = open_snapshot(saved)
     for quarantine in machine.quarantined:
         logger.warning("in the restored state of %r, %s", plan.name, quarantine)
-    seed = machine.moved_to(plan.ensemble, plan.generation, plan.first_run_id, is_copy=is_copy)
-    return Restored(seed, machine.next_slot, machine.state.clock.wall_ns, bool(machine.quarantined))
+    bootstrap = machine.moved_to(plan.ensemble, plan.generation, plan.first_run_id, is_copy=is_copy)
+    return Restored(bootstrap, machine.next_slot, machine.state.clock.wall_ns, bool(machine.quarantined))
 
 
 def _continue_unopened(plan: Plan, saved: SavedState) -> Restored | None:
@@ -134,7 +134,7 @@ def open_snapshot(saved: SavedState) -> StateMachine:
     return machine
 
 
-def check_kept_calls(saved: SavedState, origin: str) -> None:
+def check_retained_calls(saved: SavedState, origin: str) -> None:
     """Raise OtherVersion if an earlier release's snapshot has retained calls, which only that release can replay."""
     if not saved.snapshot or format_of(saved.snapshot) == STATE_FORMAT:
         return
@@ -163,10 +163,10 @@ def replay_log(
     key = secrets.token_hex(8)
     result = actor.replay.remote(key, saved, max(1.0, until_s - time.monotonic()))
     try:
-        while not member_requests.wait_for_all([result], _LOOK_AGAIN_S):
+        while not member_requests.wait_for_all([result], _POLL_S):
             if time.monotonic() > until_s:
                 raise CallTimeout(f"{text} in time. Try again with a larger timeout_s (--timeout).")
-            for count in member_requests.wait_for_all([actor.replayed_slots.remote(key)], _LOOK_AGAIN_S):
+            for count in member_requests.wait_for_all([actor.replayed_slots.remote(key)], _POLL_S):
                 progress("Replaying the log", ray.get(count), total)
         snapshot: bytes = ray.get(result)
     except ray.exceptions.RayError as error:

@@ -91,7 +91,7 @@ def announce_view(plan: Plan, members: Sequence[Key]) -> None:
     wait_for_all([actor.announce_view.remote() for actor in find_members(plan, members).values()], DESCRIBE_TIMEOUT_S)
 
 
-def seed(plan: Plan, size: Size, snapshot: bytes, timeout_s: float) -> None:
+def bootstrap(plan: Plan, size: Size, snapshot: bytes, timeout_s: float) -> None:
     """Load the bootstrap snapshot into every replica, before the first view is decided. Raises ConfigurationError."""
     snapshot_ref = ray.put(snapshot)
     names = [plan.actor_name(Role.REPLICA, index) for index in range(size.replicas)]

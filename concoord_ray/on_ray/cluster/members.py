@@ -21,12 +21,12 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.errors.advice import advise, advise_new_start
 from concoord_ray.on_ray.cluster import apply_layout, archive_requests, environment, member_requests, named_actors
-from concoord_ray.on_ray.cluster.dispatchers import dismiss_dispatchers
+from concoord_ray.on_ray.cluster.dispatchers import stop_dispatchers
 from concoord_ray.on_ray.cluster.initial_snapshot import Restored, restore_state
 from concoord_ray.on_ray.cluster.placement import placement, placement_groups, ray_nodes
 from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress
 from concoord_ray.on_ray.cluster.reconciler import create_reconciler
-from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
+from concoord_ray.on_ray.cluster.records import gcs, gcs_entries
 from concoord_ray.on_ray.cluster.records.gcs import Phase, Run
 from concoord_ray.on_ray.cluster.records.layout import Layout
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
@@ -39,9 +39,9 @@ from concoord_ray.roles.messaging.member_directory import MemberReport
 
 logger = logging.getLogger(__name__)
 
-_LOOK_AGAIN_S = 0.1
+_POLL_S = 0.1
 #: How long a start waits for resources on a node, before it tries another node.
-_ROOM_TIMEOUT_S = 10.0
+_PLACEMENT_TIMEOUT_S = 10.0
 #: How long a shutdown waits for the gateways to notify all waiting callers.
 _LEAVE_TIMEOUT_S = 10.0
 _RELEASE_ATTEMPT_S = 5.0
@@ -64,7 +64,7 @@ def await_nodes(name: str, config: Config, size: Size, until_s: float) -> None:
             while missing_nodes(config, size):
                 if time.monotonic() > until_s:
                     raise _unplaced_error(name, config)
-                time.sleep(_LOOK_AGAIN_S)
+                time.sleep(_POLL_S)
         finally:
             ray.util.remove_placement_group(request)
 
@@ -76,14 +76,14 @@ def start_members(plan: Plan, full: set[str], until_s: float) -> Layout:
     """
     old = gcs.find_layout(plan)
     nodes = ray_nodes.find_nodes(full)
-    homeless = {index for index, node in old.nodes.items() if node not in nodes}
+    unassigned = {index for index, node in old.nodes.items() if node not in nodes}
     if full:
-        homeless.update(index for index in apply_layout.find_unplaced(plan, old) if old.nodes[index] in full)
-    new = placement.assign_nodes(old.at(dict.fromkeys(homeless, "")), nodes, plan.config)
+        unassigned.update(index for index in apply_layout.find_unplaced(plan, old) if old.nodes[index] in full)
+    new = placement.assign_nodes(old.at(dict.fromkeys(unassigned, "")), nodes, plan.config)
     gcs.change_layout(plan, old, new)  # If another process wins this compare-and-set, its layout is used.
     layout = gcs.find_layout(plan)
     if environment.is_inheritable(plan):
-        apply_layout.realize(plan, layout, create_reconciler)
+        apply_layout.apply(plan, layout, create_reconciler)
     else:
         environment.reconciler_of(plan, until_s)
     return layout
@@ -162,7 +162,7 @@ def _start_and_decide_view(
     first_slot = 0 if state is None else state.next_slot
     if view is None:
         if state is not None:
-            member_requests.seed(plan, size, state.seed, max(1.0, until_s - time.monotonic()))
+            member_requests.bootstrap(plan, size, state.snapshot, max(1.0, until_s - time.monotonic()))
         claim(state, reports.values())
         acceptors = tuple(reports[role, index].member for role, index in members if role is Role.ACCEPTOR)
         view = gcs.propose_view(
@@ -184,7 +184,7 @@ def _await_recovery(plan: Plan, until_s: float) -> None:
             return
         if time.monotonic() > until_s:
             raise unfinished_recovery(plan)
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_POLL_S)
 
 
 def unfinished_recovery(plan: Plan) -> ConfigurationError:
@@ -212,7 +212,7 @@ def destroy(plan: Plan, following: Run | None = None) -> None:
         return
     named_actors.kill(plan.controller_name)
     named_actors.kill(plan.reconciler_name)
-    dismiss_dispatchers(plan)
+    stop_dispatchers(plan)
     gateways = _announce_shutdown(plan, None if following is None else following.plan)
     if plan.config.archive and following is None:
         archive_requests.release(plan, time.monotonic() + _RELEASE_ATTEMPT_S)
@@ -228,12 +228,12 @@ def destroy(plan: Plan, following: Run | None = None) -> None:
     member_requests.wait_for_all([gateway.alone.remote() for gateway in gateways], CLOSE_TIMEOUT_S)
     for actor_name in named_actors.actor_names(plan):
         named_actors.kill(actor_name)
-    gcs_notes.set_saved_in(plan.name, plan.saved_in)  # Before the name is freed, so that the next start sees this.
+    gcs_entries.set_saved_in(plan.name, plan.saved_in)  # Before the name is freed, so that the next start sees this.
     gcs.erase(plan, following)
     sweep(plan.name)
 
 
-def remove_succeeded(old: Plan, new: Plan) -> None:
+def remove_replaced(old: Plan, new: Plan) -> None:
     """Remove the actors of a run whose name has passed to the run ``new``. Shared gateways keep running."""
     named_actors.kill(old.reconciler_name)
     gateways = [] if old.shares_clients(new) else _announce_shutdown(old, new)
@@ -253,17 +253,17 @@ def sweep(name: str) -> None:
     """
     actor_names = named_actors.all_names(name)
     groups = placement_groups.group_names(name)
-    beside = gcs.find_beside(name)
+    secondary = gcs.find_secondary(name)
     current = gcs.find_plan(name)
-    kept = [] if current is None else [current]
-    if beside is not None and current is not None and beside.plan.shares_clients(current):
-        kept.append(beside.plan)
-    elif beside is not None:  # The ensemble was stopped during a restart.
-        gcs.replace_beside(name, beside, None)
+    live = [] if current is None else [current]
+    if secondary is not None and current is not None and secondary.plan.shares_clients(current):
+        live.append(secondary.plan)
+    elif secondary is not None:  # The ensemble was stopped during a restart.
+        gcs.replace_secondary(name, secondary, None)
     for actor_name in actor_names:
-        if not any(plan.has_actor(actor_name) for plan in kept):
+        if not any(plan.has_actor(actor_name) for plan in live):
             named_actors.kill(actor_name)
-    stale_names = [group_name for group_name in groups if not any(plan.has_group(group_name) for plan in kept)]
+    stale_names = [group_name for group_name in groups if not any(plan.has_group(group_name) for plan in live)]
     for group in placement_groups.find_groups(stale_names):
         ray.util.remove_placement_group(group)
 
@@ -312,7 +312,7 @@ def _await_first_reports(plan: Plan, until_s: float) -> dict[named_actors.Key, M
     leave too few members, or on timeout.
     """
     full: set[str] = set()
-    patient_until_s = time.monotonic() + _ROOM_TIMEOUT_S
+    reassign_at_s = time.monotonic() + _PLACEMENT_TIMEOUT_S
     while True:
         layout = start_members(plan, full, until_s)
         members = layout.members(plan.config)
@@ -331,12 +331,12 @@ def _await_first_reports(plan: Plan, until_s: float) -> dict[named_actors.Key, M
             check_disks(plan, members, faults)
             logger.warning("%r starts without %s", plan.name, text)
             return reports
-        if time.monotonic() > patient_until_s:
+        if time.monotonic() > reassign_at_s:
             full.update(layout.nodes[index] for index in apply_layout.find_unplaced(plan, layout))
-            patient_until_s = time.monotonic() + _ROOM_TIMEOUT_S
+            reassign_at_s = time.monotonic() + _PLACEMENT_TIMEOUT_S
         if time.monotonic() > until_s:
             raise _timeout_error(plan, layout, missing)
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_POLL_S)
 
 
 def _timeout_error(plan: Plan, layout: Layout, missing: Sequence[named_actors.Key]) -> ConfigurationError:
@@ -351,10 +351,10 @@ def _timeout_error(plan: Plan, layout: Layout, missing: Sequence[named_actors.Ke
 
 def check_disks(plan: Plan, members: Sequence[named_actors.Key], faults: Mapping[named_actors.Key, str]) -> None:
     """Raise ConfigurationError if the members without ``faults`` include no replica, or no majority of acceptors."""
-    sound = Counter(role for role, index in members if (role, index) not in faults)
+    healthy = Counter(role for role, index in members if (role, index) not in faults)
     faulty = Counter(role for role, index in members if (role, index) in faults)
-    lacks_majority = faulty[Role.ACCEPTOR] > 0 and faulty[Role.ACCEPTOR] >= sound[Role.ACCEPTOR]
-    lacks_replica = faulty[Role.REPLICA] > 0 and sound[Role.REPLICA] == 0
+    lacks_majority = faulty[Role.ACCEPTOR] > 0 and faulty[Role.ACCEPTOR] >= healthy[Role.ACCEPTOR]
+    lacks_replica = faulty[Role.REPLICA] > 0 and healthy[Role.REPLICA] == 0
     if lacks_majority or lacks_replica:
         raise ConfigurationError(f"The ensemble {plan.name!r} cannot start without {_with_reasons(faults)}")
 
@@ -367,10 +367,10 @@ def _with_reasons(faults: Mapping[named_actors.Key, str]) -> str:
     return f"{', '.join(f'{role} {index}' for role, index in faults)}: {' '.join(alike.values())}"
 
 
-def is_cluster_ending(config: Config) -> bool:
+def is_cluster_shutting_down(config: Config) -> bool:
     """Return whether node drains are about to end the cluster, so that a run must release its archive now."""
     if not config.archive:
         return False
     nodes = ray_nodes.find_nodes()
-    is_head_going = any(nodes[node_id].is_head for node_id in draining_nodes() & nodes.keys())
-    return placement.is_last_drain(nodes, config) or (is_head_going and is_gcs_in_memory())
+    is_head_draining = any(nodes[node_id].is_head for node_id in draining_nodes() & nodes.keys())
+    return placement.is_last_drain(nodes, config) or (is_head_draining and is_gcs_in_memory())

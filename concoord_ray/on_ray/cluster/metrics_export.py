@@ -32,7 +32,7 @@ class Exporter:
         self._series: dict[tuple[Metric, str], Any] = {}
         self._rng = random.Random()
 
-    async def keep_exporting(self, measure: Callable[[], Meter]) -> None:
+    async def export_periodically(self, measure: Callable[[], Meter]) -> None:
         """Export the metrics every second. After an error, log it and stop exporting; the member keeps running."""
         try:
             while True:

@@ -69,17 +69,17 @@ def _names_in_namespace() -> list[str]:
 
 
 #: The names of the actors that ``kill`` skips in this process.
-_spared: set[str] = set()
+_protected: set[str] = set()
 
 
-def spare(actor_name: str) -> None:
+def protect(actor_name: str) -> None:
     """Make this process's calls of ``kill`` skip an actor, so that the actor can stop its own run and survive."""
-    _spared.add(actor_name)
+    _protected.add(actor_name)
 
 
 def kill(actor_name: str) -> None:
     """Kill an actor permanently, if it exists."""
-    if actor_name in _spared:
+    if actor_name in _protected:
         return
     with contextlib.suppress(ValueError):  # It is gone.
         ray.kill(get_actor(actor_name), no_restart=True)

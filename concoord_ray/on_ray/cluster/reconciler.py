@@ -32,9 +32,9 @@ from concoord_ray.logs import ProcessLog
 from concoord_ray.on_ray.cluster import actors, apply_layout, discovery, member_requests, named_actors
 from concoord_ray.on_ray.cluster.directory_watch import DirectoryWatch
 from concoord_ray.on_ray.cluster.dispatchers import DispatcherReviver
-from concoord_ray.on_ray.cluster.ended_jobs import keep_reporting
+from concoord_ray.on_ray.cluster.ended_jobs import report_ended_loop
 from concoord_ray.on_ray.cluster.metrics_export import Exporter
-from concoord_ray.on_ray.cluster.node_disks.return_to_data import find_homes
+from concoord_ray.on_ray.cluster.node_disks.return_to_data import find_data_nodes
 from concoord_ray.on_ray.cluster.placement import placement, placement_groups, ray_nodes
 from concoord_ray.on_ray.cluster.placement.placement import HandOver, NewLayout, Observed, Step
 from concoord_ray.on_ray.cluster.records import gcs
@@ -98,7 +98,7 @@ class Failures:
         Return the indices that have been silent for longer than ``_FAILING_AFTER_S``. Their nodes are avoided, with
         exponential backoff if members fail there again.
         """
-        self._silent_since_s = {place: self._silent_since_s.get(place, now_s) for place in silent}
+        self._silent_since_s = {key: self._silent_since_s.get(key, now_s) for key in silent}
         failing = {
             index: node for (index, node), since_s in self._silent_since_s.items() if now_s - since_s > _FAILING_AFTER_S
         }
@@ -135,8 +135,8 @@ class Reconciler:
         self._plan = plan
         self._exporter = Exporter(plan.name, "reconciler")
         #: The layout that was last applied to the actors, and when.
-        self._realized: Layout | None = None
-        self._realized_at_s = 0.0
+        self._applied: Layout | None = None
+        self._applied_at_s = 0.0
         self._busy_until_s = 0.0
         #: When to scan the nodes' disks, if there is still no leader then.
         self._scan_at_s = time.monotonic() + _SCAN_AFTER_S
@@ -176,16 +176,16 @@ class Reconciler:
             return
         layout = run.layout or Layout.first(plan.config)
         if run.phase is Phase.STARTING:  # Until the run has started, the starting process chooses the layout.
-            self._realize(layout)
+            self._apply(layout)
             return
-        if layout != self._realized and self._realize(layout) is None:  # The layout has changed again.
+        if layout != self._applied and self._apply(layout) is None:  # The layout has changed again.
             return
 
-        seen = self._observe_if_well(layout) or self._observe(layout)
+        seen = self._observe_if_healthy(layout) or self._observe(layout)
         self._exporter.export(_measure(seen))
         step = placement.next_step(seen)
         if step is not None:
-            self._take(step, layout)
+            self._take_step(step, layout)
         if isinstance(step, NewLayout):  # The next round follows at once, and applies the new layout.
             return
         self._request_nodes(seen)
@@ -196,18 +196,18 @@ class Reconciler:
     def _revive_members(self, seen: Observed) -> None:
         """If members do not respond, recreate the actors that Ray has stopped restarting."""
         is_any_silent = len(seen.reports) < len(seen.layout.members(seen.config))
-        if is_any_silent and time.monotonic() > self._realized_at_s + _REVIVE_S:
-            for role, index in self._realize(seen.layout) or ():
+        if is_any_silent and time.monotonic() > self._applied_at_s + _REVIVE_S:
+            for role, index in self._apply(seen.layout) or ():
                 logger.warning("%r: starting %s %d again: Ray has given it up", self._plan.name, role, index)
 
-    def _realize(self, layout: Layout) -> list[tuple[Role, int]] | None:
-        started = apply_layout.realize(self._plan, layout, create_reconciler)
+    def _apply(self, layout: Layout) -> list[tuple[Role, int]] | None:
+        started = apply_layout.apply(self._plan, layout, create_reconciler)
         if started is not None:
-            self._realized = layout
-            self._realized_at_s = time.monotonic()
+            self._applied = layout
+            self._applied_at_s = time.monotonic()
         return started
 
-    def _observe_if_well(self, layout: Layout) -> Observed | None:
+    def _observe_if_healthy(self, layout: Layout) -> Observed | None:
         """Observe the ensemble through the directory, without polling the members.
 
         Return None if a report is missing, no replica leads, a step is needed, or a step was taken recently. The caller
@@ -239,12 +239,12 @@ class Reconciler:
         if has_leader:
             self._scan_at_s = now_s + _SCAN_AFTER_S
         elif plan.config.storage and now_s > self._scan_at_s:
-            homes = find_homes(plan, layout)
+            data_nodes = find_data_nodes(plan, layout)
             self._scan_at_s = time.monotonic() + _SCAN_AFTER_S
-            return dataclasses.replace(seen, homes=homes)
+            return dataclasses.replace(seen, data_nodes=data_nodes)
         return seen
 
-    def _take(self, step: Step, layout: Layout) -> None:
+    def _take_step(self, step: Step, layout: Layout) -> None:
         """Carry out a placement step: record a new layout, transfer the leadership, or log a resize."""
         plan = self._plan
         if isinstance(step, NewLayout):
@@ -296,7 +296,7 @@ class ReconcilerActor:
         EventRecorder(plan).start()
         self._reconciler = Reconciler(plan)
         threading.Thread(target=self._reconciler.run, name="concoord-reconciler", daemon=True).start()
-        threading.Thread(target=keep_reporting, args=(plan,), name="concoord-jobs", daemon=True).start()
+        threading.Thread(target=report_ended_loop, args=(plan,), name="concoord-jobs", daemon=True).start()
 
     def wake(self) -> None:
         """Make the reconciler begin its next round now."""

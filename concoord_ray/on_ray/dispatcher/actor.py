@@ -31,20 +31,20 @@ from concoord_ray.errors import ConcoordError, NoSuchObject, SessionExpired
 from concoord_ray.on_ray.caller import stored_refs
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connection_to
 from concoord_ray.on_ray.cluster.dispatchers import (
+    delete_dispatcher_records,
     environment_of_dispatcher,
     find_ended,
-    forget_dispatcher,
     own_environment,
     read_crashes,
     save_crashes,
 )
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.dispatcher.loop import RETRY_S, Dispatcher
-from concoord_ray.on_ray.dispatcher.shelf import Shelf
-from concoord_ray.on_ray.dispatcher.suspects import CrashCounts
+from concoord_ray.on_ray.dispatcher.poison_calls import CrashCounts
+from concoord_ray.on_ray.dispatcher.ref_store import RefStore
 from concoord_ray.on_ray.ray_private import remote_functions
 from concoord_ray.on_ray.ray_private.actor_handles import handle_of, is_actor_dead
-from concoord_ray.on_ray.ray_private.object_places import sizes_of
+from concoord_ray.on_ray.ray_private.object_locations import sizes_of
 from concoord_ray.protocol.callers import JobEnvironment
 from concoord_ray.protocol.commands import AwaitOrders, Command, Exchange
 from concoord_ray.protocol.outgoing import RefKey, ResultKind, SentRef
@@ -60,7 +60,7 @@ _MEASURE_S_PER_REF = 2e-5
 #: A dispatcher restarts if one result takes this long to unpickle. Unpickling may have to import a large library.
 _UNPICKLING_S = 60
 #: How often a dispatcher checks whether it is still needed, and whether unpickling is stuck.
-_CHECK_UP_S = 10.0
+_HEALTH_CHECK_S = 10.0
 
 
 class _RayBackend:
@@ -70,10 +70,10 @@ class _RayBackend:
     load_actor = staticmethod(handle_of)
     is_dead = staticmethod(is_actor_dead)
 
-    def __init__(self, job: str, ensemble: str, shelf: Shelf) -> None:
+    def __init__(self, job: str, ensemble: str, ref_store: RefStore) -> None:
         self.crashes = CrashCounts(read_crashes(job, ensemble), functools.partial(save_crashes, job, ensemble))
         self._job = job
-        self._shelf = shelf
+        self._ref_store = ref_store
         self._to_measure: queue.SimpleQueue[tuple[Any, Callable[[int], None]]] = queue.SimpleQueue()
         self._measuring: dict[Any, list[Callable[[int], None]]] = {}
         #: A marker. A future of this ref passes through Ray's submission queue, and then through its unpickling queue.
@@ -117,7 +117,7 @@ class _RayBackend:
     def rebuild(self, sent: SentRef) -> Any:
         # A result in the log takes precedence, even if a later execution of its call has produced another.
         is_in_log = sent.result is not None and sent.result.kind is not ResultKind.STORED
-        ref = None if is_in_log else self._shelf.get(sent.key)
+        ref = None if is_in_log else self._ref_store.get(sent.key)
         is_stored_result = bool(sent.result_id) and sent.result is not None and not is_in_log
         if ref is None and is_stored_result and RefKey.parse(sent.key).job == self._job:
             return ray.put(stored_refs.lost_error(sent.key))  # Ray's own error would not explain the remedy.
@@ -208,24 +208,24 @@ class DispatcherActor:
         gc.freeze()
         self._job = job
         self._link = _RayLink(name, ensemble)
-        self._shelf = Shelf()
-        self._backend = backend = _RayBackend(job, ensemble, self._shelf)
+        self._ref_store = RefStore()
+        self._backend = backend = _RayBackend(job, ensemble, self._ref_store)
         ray_refs.of_ray = ray_refs.RefFunctions(backend.describe, backend.rebuild, stored_refs.deposit)
-        self._dispatcher = Dispatcher(job, self._link, self._shelf, backend)
+        self._dispatcher = Dispatcher(job, self._link, self._ref_store, backend)
         #: The number of running ``result_of`` calls. Their results may come from another job's dispatcher.
         self._n_readers = 0
-        self._own_actor = ray.get_runtime_context().current_actor
-        for step in (self._dispatcher.turn, self._await_orders, backend.measure_some, self._check_up):
+        self._self_handle = ray.get_runtime_context().current_actor
+        for step in (self._dispatcher.run_once, self._await_orders, backend.measure_some, self._check_up):
             threading.Thread(target=_repeat, args=(step,), name="concoord-dispatcher", daemon=True).start()
 
     async def keep(self, refs: dict[str, Any]) -> None:
         """Hold these refs, given by their keys, while the replicated state contains them."""
-        self._shelf.keep(refs)
+        self._ref_store.add(refs)
 
     async def lend(self, wanted: set[str], leased: set[str]) -> dict[str, Any]:
         """Renew the refs with any of these keys, and return the ``wanted`` refs that this dispatcher holds."""
-        self._shelf.renew(wanted | leased)
-        return {key: ref for key in wanted if (ref := self._shelf.get(key)) is not None}
+        self._ref_store.renew(wanted | leased)
+        return {key: ref for key in wanted if (ref := self._ref_store.get(key)) is not None}
 
     async def result_of(self, key: str) -> Any:
         """Return the result of an outgoing call, or raise its error. This backs a stored ref of an unfinished call."""
@@ -263,7 +263,7 @@ class DispatcherActor:
         time.sleep(RETRY_S)
 
     def _check_up(self) -> None:
-        time.sleep(_CHECK_UP_S)
+        time.sleep(_HEALTH_CHECK_S)
         self._backend.flush()
         self._retire_if_unused()
 
@@ -276,8 +276,8 @@ class DispatcherActor:
                     return
                 if self._dispatcher.has_objects():  # The job may have created one just before its end.
                     return
-            forget_dispatcher(self._job, self._link.ensemble)
-            ray.kill(self._own_actor, no_restart=True)
+            delete_dispatcher_records(self._job, self._link.ensemble)
+            ray.kill(self._self_handle, no_restart=True)
         except Exception as error:  # Ray raises various errors while its GCS is down.
             logger.info("the dispatcher of job %s cannot tell whether it is needed: %r", self._job, error)
 

@@ -21,9 +21,9 @@ from typing import Any, Protocol
 import ray
 
 from concoord_ray.on_ray.caller.stored_refs import as_error_of_ray, value_of
-from concoord_ray.on_ray.dispatcher.ledger import Ledger
+from concoord_ray.on_ray.dispatcher.exchange_buffer import ExchangeBuffer
+from concoord_ray.on_ray.dispatcher.ref_store import RefStore
 from concoord_ray.on_ray.dispatcher.results import encode_error
-from concoord_ray.on_ray.dispatcher.shelf import Shelf
 from concoord_ray.protocol.outgoing import CallSpec, Order, RefKey, RefResult, ResultKind, SentRef, key_of_result
 from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle, AwaitedActor
 from concoord_ray.runtime.pickling.values.values import encode
@@ -90,10 +90,10 @@ def limit_restarts(call: CallSpec, defaults: dict[str, Any], options: dict[str, 
 class CreatedActors:
     """The actors of one term, by the key of their handle's result. All methods run on the dispatcher's thread."""
 
-    def __init__(self, ensemble: str, ledger: Ledger, shelf: Shelf, backend: ActorBackend) -> None:
+    def __init__(self, ensemble: str, exchanges: ExchangeBuffer, ref_store: RefStore, backend: ActorBackend) -> None:
         self._ensemble = ensemble
-        self._ledger = ledger
-        self._shelf = shelf
+        self._exchanges = exchanges
+        self._ref_store = ref_store
         self._backend = backend
         #: A dead actor stays until the state has dropped it, since calls for it may still arrive.
         self._actors: dict[str, _Actor] = {}
@@ -103,25 +103,27 @@ class CreatedActors:
         """The keys of all tracked actors, for asking the ensemble which of them are still referenced."""
         return list(self._actors)
 
-    def _key_of(self, order: Order) -> str:
-        return key_of_result(self._ledger.job, self._ensemble, order.object_id, f"{order.call_id}.0")
+    def _key_of(self, request: Order) -> str:
+        return key_of_result(self._exchanges.job, self._ensemble, request.object_id, f"{request.call_id}.0")
 
-    def create(self, order: Order, call: CallSpec, submit: Callable[[], Any]) -> None:
+    def create(self, request: Order, call: CallSpec, submit: Callable[[], Any]) -> None:
         """Create an actor by calling ``submit``, and queue its handle or the error as the call's result for the log."""
         try:
-            if order.cancel is not None:
+            if request.cancel is not None:
                 raise died(f"The actor {call.name} was killed by ray.kill.")  # noqa: TRY301
             outcome = submit()
             result = RefResult(ResultKind.VALUE, encode(outcome))
         except BaseException as error:  # Unpickling runs user code, which may raise anything.
-            if order.cancel is None:
+            if request.cancel is None:
                 logger.warning("the actor %s of a replicated object is not created: %s", call.name, error)
             outcome = as_error_of_ray(error)
             result = encode_error(outcome)
-        key = self._key_of(order)
-        self._actors[key] = _Actor(order.object_id, order.call_id, outcome)
-        self._shelf.pin(key, self._backend.put(outcome))  # For callers that were given the handle before it existed.
-        self._ledger.add_result(order.object_id, order.call_id, 0, result)
+        key = self._key_of(request)
+        self._actors[key] = _Actor(request.object_id, request.call_id, outcome)
+        self._ref_store.pin(
+            key, self._backend.put(outcome)
+        )  # For callers that were given the handle before it existed.
+        self._exchanges.add_result(request.object_id, request.call_id, 0, result)
         if result.kind is not ResultKind.VALUE:
             self._end(key)
 
@@ -135,7 +137,7 @@ class CreatedActors:
             found = self._actors[sent.key].outcome
         elif sent.result is not None:
             found = value_of(sent.result)
-        elif RefKey.parse(sent.key).job != self._ledger.job:
+        elif RefKey.parse(sent.key).job != self._exchanges.job:
             found = AwaitedActor("Actor", self._backend.rebuild(sent))
         else:  # Waiting would block the only thread that could create the actor.
             found = died("The actor is not created yet, since it is another object's. Await one of its calls first.")
@@ -145,9 +147,9 @@ class CreatedActors:
             raise found.with_traceback(None)
         return found
 
-    def cancel(self, order: Order) -> None:
+    def cancel(self, request: Order) -> None:
         """Kill the actor that a cancelled call has created, if it has created one."""
-        if self._actors and (key := self._key_of(order)) in self._actors:
+        if self._actors and (key := self._key_of(request)) in self._actors:
             self._end(key)
 
     def end_all(self, object_ids: Container[int] | None = None) -> None:
@@ -181,5 +183,5 @@ class CreatedActors:
         actor.has_ended = True
         if not issubclass(type(actor.outcome), BaseException):
             self._backend.kill(actor.outcome, no_restart=True)
-        self._shelf.keep({key: self._shelf.get(key)})
-        self._ledger.add_result(actor.object_id, actor.call_id, 1, _ENDED)
+        self._ref_store.add({key: self._ref_store.get(key)})
+        self._exchanges.add_result(actor.object_id, actor.call_id, 1, _ENDED)

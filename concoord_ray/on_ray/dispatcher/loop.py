@@ -19,8 +19,8 @@ import msgspec
 
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError
-from concoord_ray.on_ray.dispatcher.ledger import Ledger
-from concoord_ray.on_ray.dispatcher.shelf import Shelf
+from concoord_ray.on_ray.dispatcher.exchange_buffer import ExchangeBuffer
+from concoord_ray.on_ray.dispatcher.ref_store import RefStore
 from concoord_ray.on_ray.dispatcher.submitter import Backend, Submitter
 from concoord_ray.protocol.callers import JobEnvironment
 from concoord_ray.protocol.commands import Attach, Command, FindRefs
@@ -31,16 +31,16 @@ logger = logging.getLogger(__name__)
 #: The pause after a command has failed, and between two attempts to attach.
 RETRY_S = 0.5
 #: The interval between two scans: while there is anything that a scan could release, and otherwise.
-_SURVEY_S = 1.0
-_IDLE_SURVEY_S = 15.0
+_SCAN_S = 1.0
+_IDLE_SCAN_S = 15.0
 #: The minimum interval between scans that collect garbage. That finds refs in cycles, but stalls the leader's executor.
 _COLLECT_S = 5.0
 #: The pause after a scan, and after a collection, is at least this many times its duration.
-_SURVEY_PAUSE_FACTOR = 10
+_SCAN_PAUSE_FACTOR = 10
 _COLLECT_PAUSE_FACTOR = 100
-_LONGEST_PAUSE_S = 60.0
+_MAX_PAUSE_S = 60.0
 #: How many keys of the results that readers have requested are remembered.
-_HANDED_OUT = 100_000
+_MAX_HANDED_OUT = 100_000
 
 
 class EnsembleLink(Protocol):
@@ -62,17 +62,17 @@ class EnsembleLink(Protocol):
         """Return a command's result. Raises ConcoordError, also if this process may have been replaced meanwhile."""
 
 
-def _most_result_bytes(config: Config) -> int:
+def _max_result_bytes(config: Config) -> int:
     return config.max_payload_bytes // 2
 
 
 class Dispatcher:
     """Serves one job. One thread calls ``run_once`` in a loop, and any thread may call the other methods."""
 
-    def __init__(self, job: str, link: EnsembleLink, shelf: Shelf, backend: Backend) -> None:
+    def __init__(self, job: str, link: EnsembleLink, ref_store: RefStore, backend: Backend) -> None:
         self._job = job
         self._link = link
-        self._shelf = shelf
+        self._ref_store = ref_store
         self._backend = backend
         # Not a SimpleQueue: before Python 3.13, its ``get`` can miss a short timeout, and then waits for ever.
         self._steps: queue.Queue[Callable[[], None]] = queue.Queue()
@@ -81,13 +81,13 @@ class Dispatcher:
         self._has_left = False
         self._has_running_calls = False
         #: The events from ``wake`` that are not set yet.
-        self._wakings: set[threading.Event] = set()
+        self._wake_events: set[threading.Event] = set()
         #: The events to set after the next exchange.
         self._after_exchange: list[threading.Event] = []
-        self._surveyed_s = monotonic()
-        self._survey_pause_s = _SURVEY_S
+        self._scanned_s = monotonic()
+        self._scan_pause_s = _SCAN_S
         self._collect_at_s = 0.0
-        self._last_survey = RefsInUse(set(), [], has_objects=True)
+        self._last_scan = RefsInUse(set(), [], has_objects=True)
         #: By key, the callbacks of the readers that wait for a result whose call has not been submitted yet.
         self._readers: dict[str, list[Callable[[Any], object]]] = {}
         self._handed_out: dict[str, None] = {}
@@ -96,12 +96,12 @@ class Dispatcher:
     def term(self) -> int:
         """The current term, or 0 if the dispatcher is not attached."""
         submitter = self._submitter
-        return 0 if submitter is None else submitter.ledger.term
+        return 0 if submitter is None else submitter.exchanges.term
 
     @property
     def is_needed(self) -> bool:
         """Whether the job has objects that may call Ray, or refs in the state, as far as is known."""
-        return self._last_survey.has_objects or self._shelf.needs_sweep
+        return self._last_scan.has_objects or self._ref_store.needs_sweep
 
     def has_objects(self) -> bool:
         """Ask the ensemble whether the job has objects that may call Ray."""
@@ -110,7 +110,7 @@ class Dispatcher:
     @property
     def is_busy(self) -> bool:
         """Whether a call is running, or its result is not in the log yet."""
-        return bool(self._wakings) or self._has_running_calls
+        return bool(self._wake_events) or self._has_running_calls
 
     def wake(self) -> threading.Event:
         """Make the dispatcher's thread send an exchange, to fetch new requests. Any thread may call this.
@@ -118,24 +118,24 @@ class Dispatcher:
         The returned event is set once the first batch of requests has been executed.
         """
         is_done = threading.Event()
-        self._wakings.add(is_done)
+        self._wake_events.add(is_done)
 
-        def call_for_exchange() -> None:
+        def request_exchange() -> None:
             self._after_exchange.append(is_done)
             if self._submitter is not None:
-                self._submitter.ledger.call_for_exchange()
+                self._submitter.exchanges.request_exchange()
 
-        self._steps.put(call_for_exchange)
+        self._steps.put(request_exchange)
         return is_done
 
-    def hand_out(self, key: str, tell: Callable[[Any], object]) -> None:
+    def hand_out(self, key: str, callback: Callable[[Any], object]) -> None:
         """Call ``callback`` with a result's ref once its call is submitted, or with None if it never will be."""
 
         def add_reader() -> None:
-            self._readers.setdefault(key, []).append(tell)
+            self._readers.setdefault(key, []).append(callback)
             self._handed_out[key] = None
-            if len(self._handed_out) > _HANDED_OUT:
-                self._handed_out = dict.fromkeys(list(self._handed_out)[_HANDED_OUT // 2 :])
+            if len(self._handed_out) > _MAX_HANDED_OUT:
+                self._handed_out = dict.fromkeys(list(self._handed_out)[_MAX_HANDED_OUT // 2 :])
 
         self._steps.put(add_reader)
 
@@ -145,40 +145,40 @@ class Dispatcher:
         def end_term() -> None:
             self._has_left = True
             if self._submitter is not None:
-                self._link.call(msgspec.structs.replace(self._submitter.ledger.next_exchange(), is_last=True))
+                self._link.call(msgspec.structs.replace(self._submitter.exchanges.next_exchange(), is_last=True))
                 self._end_term()
             done()
 
         self._steps.put(end_term)
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         """Run one iteration: attach if needed, run queued steps, exchange results for requests, and scan when due."""
         try:
             if self._submitter is None and not self._has_left:
                 self._attach()
-            self._take_steps(0.0 if self._is_due else RETRY_S)
+            self._run_steps(0.0 if self._is_due else RETRY_S)
             # Fetch one batch of requests per iteration, so that results are still handled while 100,000 calls start.
             if self._is_due:
                 self._exchange()
-            while self._submitter is not None and self._submitter.ledger.has_untold:
+            while self._submitter is not None and self._submitter.exchanges.has_unreported:
                 self._exchange()
             self._has_running_calls = self._submitter is not None and (self._is_due or not self._submitter.is_idle)
             while self._after_exchange:
-                self._wakings.discard(self._after_exchange[-1])
+                self._wake_events.discard(self._after_exchange[-1])
                 self._after_exchange.pop().set()
-            self._tell_readers([key for key in self._readers if self._shelf.get(key) is not None])
+            self._notify_readers([key for key in self._readers if self._ref_store.get(key) is not None])
             # All results are in the log now, so the scan cannot miss a ref that one of them is about to add.
-            if monotonic() >= self._surveyed_s + self._pause_before_survey_s():
-                self._survey()
+            if monotonic() >= self._scanned_s + self._pause_before_scan_s():
+                self._scan_refs()
         except ConcoordError as error:  # Every command here is idempotent.
             logger.info("the dispatcher of job %s tries again: %s", self._job, error)
             threading.Event().wait(RETRY_S)
 
     @property
     def _is_due(self) -> bool:
-        return self._submitter is not None and self._submitter.ledger.is_due
+        return self._submitter is not None and self._submitter.exchanges.is_due
 
-    def _take_steps(self, wait_s: float) -> None:
+    def _run_steps(self, wait_s: float) -> None:
         try:
             step = self._steps.get(timeout=wait_s)
         except queue.Empty:
@@ -193,66 +193,71 @@ class Dispatcher:
         if site is None:
             return
         if term := self._link.call(Attach(self._job, site, self._link.find_environment(self._job))):
-            ledger = Ledger(self._job, term, config)
+            exchanges = ExchangeBuffer(self._job, term, config)
             self._submitter = Submitter(
-                self._link.ensemble, ledger, self._shelf, self._backend, self._steps.put, _most_result_bytes(config)
+                self._link.ensemble,
+                exchanges,
+                self._ref_store,
+                self._backend,
+                self._steps.put,
+                _max_result_bytes(config),
             )
 
     def _exchange(self) -> None:
         submitter = self._submitter
         assert submitter is not None
-        answer = self._link.call(submitter.ledger.next_exchange())
+        answer = self._link.call(submitter.exchanges.next_exchange())
         if answer is None:
             self._end_term()
         else:
-            submitter.carry_out(submitter.ledger.take_answer(answer))
+            submitter.execute(submitter.exchanges.apply_reply(answer))
             # A term outlasts a restart, which may have raised the limit.
-            submitter.most_bytes = _most_result_bytes(self._link.config)
+            submitter.max_bytes = _max_result_bytes(self._link.config)
 
     def _end_term(self) -> None:
         assert self._submitter is not None
         self._submitter.cancel_all()
         self._submitter = None
 
-    def _tell_readers(self, keys: list[str]) -> None:
+    def _notify_readers(self, keys: list[str]) -> None:
         for key in keys:
-            for tell in self._readers.pop(key):
-                tell(self._shelf.get(key))
+            for callback in self._readers.pop(key):
+                callback(self._ref_store.get(key))
 
-    def _pause_before_survey_s(self) -> float:
-        has_questions = self._shelf.needs_sweep or self._readers or self._last_survey.unread or self._actor_keys
-        return self._survey_pause_s if has_questions else max(_IDLE_SURVEY_S, self._survey_pause_s)
+    def _pause_before_scan_s(self) -> float:
+        has_questions = self._ref_store.needs_sweep or self._readers or self._last_scan.unread or self._actor_keys
+        return self._scan_pause_s if has_questions else max(_IDLE_SCAN_S, self._scan_pause_s)
 
     @property
     def _actor_keys(self) -> list[str]:
         return [] if self._submitter is None else self._submitter.actors.keys
 
-    def _survey(self) -> None:
+    def _scan_refs(self) -> None:
         """Ask the ensemble which refs and actors its state still references, and release all others.
 
         Also resolve the readers whose calls have moved to another job or will never be submitted here, and report each
         failed call whose ref is gone, so that its unread error is logged. The interval adapts to the scan's duration.
         """
         began_s = monotonic()
-        collects = began_s >= self._collect_at_s and bool(self._last_survey.keys or self._last_survey.unread)
+        collects = began_s >= self._collect_at_s and bool(self._last_scan.keys or self._last_scan.unread)
         answer = self._link.call(FindRefs(self._job, (*self._readers, *self._actor_keys), collects), readonly=True)
-        in_use = self._last_survey = msgspec.msgpack.decode(answer, type=RefsInUse)
-        self._shelf.sweep(in_use.keys, monotonic())
+        in_use = self._last_scan = msgspec.msgpack.decode(answer, type=RefsInUse)
+        self._ref_store.sweep(in_use.keys, monotonic())
         if self._submitter is not None:
             self._submitter.actors.sweep(in_use.keys, monotonic())
-        self._surveyed_s = monotonic()
-        took_s = self._surveyed_s - began_s
+        self._scanned_s = monotonic()
+        took_s = self._scanned_s - began_s
         # At most double the interval: one slow reply, as in a failover, must not delay the next scan for long.
-        self._survey_pause_s = min(max(_SURVEY_S, _SURVEY_PAUSE_FACTOR * took_s), 2 * self._survey_pause_s)
+        self._scan_pause_s = min(max(_SCAN_S, _SCAN_PAUSE_FACTOR * took_s), 2 * self._scan_pause_s)
         if collects:
-            self._collect_at_s = began_s + min(max(_COLLECT_S, _COLLECT_PAUSE_FACTOR * took_s), _LONGEST_PAUSE_S)
+            self._collect_at_s = began_s + min(max(_COLLECT_S, _COLLECT_PAUSE_FACTOR * took_s), _MAX_PAUSE_S)
 
-        for key, present_key in in_use.moved.items():
-            for tell in self._readers.pop(key, ()):
-                tell(self._backend.rebuild(SentRef(present_key, None)))
+        for key, current_key in in_use.moved.items():
+            for callback in self._readers.pop(key, ()):
+                callback(self._backend.rebuild(SentRef(current_key, None)))
         # Without a term, another cluster makes the calls, so no reader's call will be submitted here.
-        self._tell_readers([key for key in self._readers if key not in in_use.keys or self._submitter is None])
+        self._notify_readers([key for key in self._readers if key not in in_use.keys or self._submitter is None])
         for object_id, ref_id, is_gone in in_use.unread:
             key = key_of_result(self._job, self._link.ensemble, object_id, ref_id)
-            if is_gone and self._shelf.get(key) is None and self._submitter is not None:
-                self._submitter.ledger.add_dropped(object_id, ref_id, was_handed_out=key in self._handed_out)
+            if is_gone and self._ref_store.get(key) is None and self._submitter is not None:
+                self._submitter.exchanges.add_dropped(object_id, ref_id, was_handed_out=key in self._handed_out)

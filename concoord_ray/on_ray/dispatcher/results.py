@@ -20,7 +20,7 @@ from concoord_ray.runtime.safe_repr import summary_of, text_of
 _TRACEBACK_CHARACTERS = 16_000
 
 
-def encode_outcome(outcome: Future[Any], referred: list[Reference], most_bytes: int) -> RefResult:
+def encode_outcome(outcome: Future[Any], referred: list[Reference], max_bytes: int) -> RefResult:
     """Encode the value or error in a ref's completed future, and append the refs nested in it to ``referred``.
 
     A value that cannot be pickled, or exceeds ``max_bytes``, is replaced by an error that says so.
@@ -37,10 +37,10 @@ def encode_outcome(outcome: Future[Any], referred: list[Reference], most_bytes: 
         payload = encode(value, referred)
     except BaseException as failure:  # User code may raise anything.
         return _failed(UnreadableValue(f"The result cannot be replicated: {summary_of(failure)}. {text}".rstrip()))
-    if len(payload) > most_bytes:
+    if len(payload) > max_bytes:
         return _failed(
             ResultTooLarge(
-                f"The result has {len(payload)} bytes, and at most {most_bytes} fit, so it is lost. For the next call, "
+                f"The result has {len(payload)} bytes, and at most {max_bytes} fit, so it is lost. For the next call, "
                 f"pass the ref on without awaiting it, or raise max_frame_bytes with concoord.restart(ENSEMBLE, ...)."
             )
         )

@@ -25,10 +25,10 @@ import ray
 from concoord_ray.client import calls
 from concoord_ray.on_ray.caller.stored_refs import as_error_of_ray
 from concoord_ray.on_ray.dispatcher.created_actors import ActorBackend, CreatedActors, died, limit_restarts
-from concoord_ray.on_ray.dispatcher.ledger import Ledger
+from concoord_ray.on_ray.dispatcher.exchange_buffer import ExchangeBuffer
+from concoord_ray.on_ray.dispatcher.poison_calls import CrashCounts, is_suspect
+from concoord_ray.on_ray.dispatcher.ref_store import RefStore
 from concoord_ray.on_ray.dispatcher.results import encode_outcome
-from concoord_ray.on_ray.dispatcher.shelf import Shelf
-from concoord_ray.on_ray.dispatcher.suspects import CrashCounts, is_suspect
 from concoord_ray.on_ray.ray_private.remote_functions import parts_of, retries_of
 from concoord_ray.protocol.outgoing import (
     ACTOR_ARGUMENT,
@@ -47,7 +47,7 @@ from concoord_ray.runtime.pickling.class_versions.code_versions import code_used
 from concoord_ray.runtime.pickling.ray_types.actor_handles import dead_actor
 from concoord_ray.runtime.pickling.ray_types.ray_refs import ref_for_caller, refs_among
 from concoord_ray.runtime.pickling.references import Reference
-from concoord_ray.runtime.pickling.values.caller_classes import CalleesTypes
+from concoord_ray.runtime.pickling.values.caller_classes import CalleeTypes
 
 logger = logging.getLogger(__name__)
 
@@ -109,46 +109,46 @@ class Submitter:
     def __init__(
         self,
         ensemble: str,
-        ledger: Ledger,
-        shelf: Shelf,
+        exchanges: ExchangeBuffer,
+        ref_store: RefStore,
         backend: Backend,
         post: Callable[[Callable[[], None]], None],
-        most_bytes: int,
+        max_bytes: int,
     ) -> None:
-        self.ledger = ledger
+        self.exchanges = exchanges
         self._ensemble = ensemble
-        self._shelf = shelf
+        self._ref_store = ref_store
         self._backend = backend
         self._post = post
         #: A larger result does not go into the log.
-        self.most_bytes = most_bytes
+        self.max_bytes = max_bytes
         #: By object and call, the refs that have no result yet, by their positions.
         self._running: dict[int, dict[str, dict[int, Any]]] = {}
         self._is_flushed = True
         self._task_of = functools.lru_cache(_CACHED)(self._load_task)
         self._actor_of = functools.lru_cache(_CACHED)(backend.load_actor)
-        self.actors = CreatedActors(ensemble, ledger, shelf, backend)
+        self.actors = CreatedActors(ensemble, exchanges, ref_store, backend)
 
     @property
     def is_idle(self) -> bool:
         """Whether no call is running."""
         return not self._running
 
-    def carry_out(self, orders: Orders) -> None:
+    def execute(self, requests: Orders) -> None:
         """Execute one exchange's requests in order: submit, cancel or fetch. Then clean up after deleted objects."""
-        for order in orders.orders:
-            if order.submission is not None:
-                self._start(order, order.submission, orders.code)
-            elif order.cancel is not None:
-                self.actors.cancel(order)
-                self._cancel(self._running.get(order.object_id, {}).get(order.call_id, {}), order.cancel)
-            for position, result in order.fetch.items():
+        for request in requests.orders:
+            if request.submission is not None:
+                self._start(request, request.submission, requests.code)
+            elif request.cancel is not None:
+                self.actors.cancel(request)
+                self._cancel(self._running.get(request.object_id, {}).get(request.call_id, {}), request.cancel)
+            for position, result in request.fetch.items():
                 ref = self._backend.rebuild(SentRef(result.text, result))
-                self._fetch(_Expected(order.object_id, order.call_id, position, ref, is_awaited=True))
-        for object_id in orders.deleted:
+                self._fetch(_Expected(request.object_id, request.call_id, position, ref, is_awaited=True))
+        for object_id in requests.deleted:
             self._cancel_calls_of(object_id, force=True)  # As when the owner of a task is killed.
-        if orders.deleted:
-            self.actors.end_all(set(orders.deleted))
+        if requests.deleted:
+            self.actors.end_all(set(requests.deleted))
 
     def cancel_all(self) -> None:
         """Cancel the running calls, since the term is over."""
@@ -180,49 +180,51 @@ class Submitter:
 
     # Submitting.
 
-    def _start(self, order: Order, call: CallSpec, code: dict[bytes, bytes]) -> None:
+    def _start(self, request: Order, call: CallSpec, code: dict[bytes, bytes]) -> None:
         """Submit a call or create an actor, pin the call's refs, and start watching for their results.
 
         A submission error becomes the call's result. An awaited result is fetched, and any other is measured first.
         """
         if call.creates_actor:
-            self.actors.create(order, call, lambda: self._checked(order, call, lambda: self._create_actor(call, code)))
+            self.actors.create(
+                request, call, lambda: self._checked(request, call, lambda: self._create_actor(call, code))
+            )
             return
         try:
-            refs = self._checked(order, call, lambda: self._submit(order, call, code))
+            refs = self._checked(request, call, lambda: self._submit(request, call, code))
         except BaseException as error:  # Unpickling runs user code, which may raise anything.
             refs = [self._backend.put(as_error_of_ray(error))] * len(call.awaited)
-        self._running.setdefault(order.object_id, {})[order.call_id] = dict(enumerate(refs))
+        self._running.setdefault(request.object_id, {})[request.call_id] = dict(enumerate(refs))
         for position, (ref, is_awaited) in enumerate(zip(refs, call.awaited, strict=True)):
-            expected = _Expected(order.object_id, order.call_id, position, ref, is_awaited, is_suspect(call))
-            self._shelf.pin(self._key_of(expected), ref)
+            expected = _Expected(request.object_id, request.call_id, position, ref, is_awaited, is_suspect(call))
+            self._ref_store.pin(self._key_of(expected), ref)
             if is_awaited and not expected.is_suspect:  # A suspect's result is fetched only once it is ready.
                 self._fetch(expected)
             else:
                 self._backend.measure(ref, functools.partial(self._measured, expected))
 
-    def _checked(self, order: Order, call: CallSpec, submit: Callable[[], Any]) -> Any:
+    def _checked(self, request: Order, call: CallSpec, submit: Callable[[], Any]) -> Any:
         """Return ``submit()``. For a suspect, raise if it is to be abandoned, and blame it for a crash meanwhile."""
         if not is_suspect(call):
             return submit()
-        self._backend.crashes.check(order.call_id, call)
-        with self._backend.crashes.blaming(order.call_id):
+        self._backend.crashes.check(request.call_id, call)
+        with self._backend.crashes.blaming(request.call_id):
             return submit()
 
-    def _submit(self, order: Order, call: CallSpec, code: dict[bytes, bytes]) -> list[Any]:
+    def _submit(self, request: Order, call: CallSpec, code: dict[bytes, bytes]) -> list[Any]:
         """Unpickle a task or actor call, submit it to Ray, and return its refs. Raises if it cannot or must not run."""
-        if order.cancel is not None:
+        if request.cancel is not None:
             raise ray.exceptions.TaskCancelledError(None, f"The call of {call.name} was cancelled.")
         resolve = functools.partial(self._resolve, call)
         # Unpickle the callee first, since it carries the classes that the arguments must be instances of.
         if isinstance(call.target, bytes):
             callee, used_code = self._task_of(code[call.target])
-            args, kwargs, options = CalleesTypes(used_code).load(call.arguments, resolve)
+            args, kwargs, options = CalleeTypes(used_code).load(call.arguments, resolve)
             _check_repeatable(callee, call, options)
         else:
             actor_id, class_name, cluster, data = call.target
             actor = self.actors.find(call.refs[-1]) if cluster == CREATED else self._actor_of(cluster, data)
-            args, kwargs, options = CalleesTypes().load(call.arguments, resolve)
+            args, kwargs, options = CalleeTypes().load(call.arguments, resolve)
             if call.name == KILL:
                 if actor is not None:
                     self._backend.kill(actor, **kwargs)
@@ -244,7 +246,7 @@ class Submitter:
         """Create an actor, and return its handle. Raises the error for its calls if it cannot or must not start."""
         assert isinstance(call.target, bytes)
         cls, used_code = self._task_of(code[call.target])
-        args, kwargs, options = CalleesTypes(used_code).load(call.arguments, functools.partial(self._resolve, call))
+        args, kwargs, options = CalleeTypes(used_code).load(call.arguments, functools.partial(self._resolve, call))
         limit_restarts(call, parts_of(cls)[1], options)
         return self._backend.submit(cls, args, kwargs, options)
 
@@ -292,7 +294,7 @@ class Submitter:
 
     def _key_of(self, expected: _Expected) -> str:
         ref_id = f"{expected.call_id}.{expected.position}"
-        return key_of_result(self.ledger.job, self._ensemble, expected.object_id, ref_id)
+        return key_of_result(self.exchanges.job, self._ensemble, expected.object_id, ref_id)
 
     def _measured(self, expected: _Expected, size_bytes: int) -> None:
         fetch = self._fetch_alone if expected.is_suspect else self._fetch
@@ -317,29 +319,29 @@ class Submitter:
     def _fetched(self, expected: _Expected, outcome: Future[Any]) -> None:
         """Encode a fetched result for the log. An unawaited value that is too large or unreadable stays in Ray."""
         referred: list[Reference] = []
-        result = encode_outcome(outcome, referred, self.most_bytes)
+        result = encode_outcome(outcome, referred, self.max_bytes)
         # Our pickle of a small result may be somewhat larger than Ray's.
-        is_unfit = result.kind is not ResultKind.VALUE or len(result.payload) >= 2 * LARGE_RESULT_BYTES
+        is_unloggable = result.kind is not ResultKind.VALUE or len(result.payload) >= 2 * LARGE_RESULT_BYTES
         # RaySystemError means that the value cannot be unpickled here. A task with other libraries or a GPU may
         # succeed.
         has_value = outcome.exception() is None or type(outcome.exception()) is ray.exceptions.RaySystemError
-        if is_unfit and has_value and not expected.is_awaited:
+        if is_unloggable and has_value and not expected.is_awaited:
             self._leave_stored(expected)
             return
         if referred:
-            self._shelf.keep(refs_among(referred))
+            self._ref_store.add(refs_among(referred))
         self._finish(expected, result)
 
     def _leave_stored(self, expected: _Expected) -> None:
         key, result, _ = self._backend.describe(expected.ref)
         assert result is not None
-        self._shelf.keep({key: expected.ref})
+        self._ref_store.add({key: expected.ref})
         self._finish(expected, result)
 
     def _finish(self, expected: _Expected, result: RefResult) -> None:
         """Queue a result for the log, remove it from the running calls, and unpin its ref."""
         object_id, call_id, position, ref, *_ = expected
-        self.ledger.add_result(object_id, call_id, position, result)
+        self.exchanges.add_result(object_id, call_id, position, result)
         of_object = self._running.get(object_id, {})
         if of_object.get(call_id, {}).pop(position, None) is None:  # This only fetched a finished call's value.
             return
@@ -348,8 +350,8 @@ class Submitter:
         if not of_object:
             del self._running[object_id]
         key = self._key_of(expected)
-        if self._shelf.get(key) is ref:  # Otherwise a later term has submitted the call again.
-            self._shelf.keep({key: ref})
+        if self._ref_store.get(key) is ref:  # Otherwise a later term has submitted the call again.
+            self._ref_store.add({key: ref})
 
 
 def _check_repeatable(task: Any, call: CallSpec, options: dict[str, Any]) -> None:

@@ -15,8 +15,8 @@ from concurrent.futures import as_completed
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.interpreter.thread_pool import ThreadPool
-from concoord_ray.on_ray.cluster.archive_requests import chain_of, tell_replicas
-from concoord_ray.on_ray.cluster.initial_snapshot import Restored, check_kept_calls
+from concoord_ray.on_ray.cluster.archive_requests import chain_of, notify_replicas
+from concoord_ray.on_ray.cluster.initial_snapshot import Restored, check_retained_calls
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.paxos.messages import Role
@@ -32,7 +32,7 @@ from concoord_ray.storage.archive.manifest import Contact, Manifest, ManifestKin
 logger = logging.getLogger(__name__)
 
 #: The name of the rollback backup: an earlier release's last snapshot.
-WAY_BACK = f"before-{RELEASE}.backup"
+ROLLBACK_BACKUP = f"before-{RELEASE}.backup"
 _PROGRESS_INTERVAL_S = 0.5
 _PROBE_TIMEOUT_S = 3.0
 _PROBES_AT_ONCE = 32
@@ -63,9 +63,9 @@ def download_state(plan: Plan, chain: Chain, last: Manifest) -> SavedState:
     """
     saved = chain.state(last).without_older_log(f"The state in the archive {chain}")
     if last.successor is None:  # A hand-over cannot be undone. ``resume`` refuses such calls later instead.
-        check_kept_calls(saved, f"the archive {chain}")
+        check_retained_calls(saved, f"the archive {chain}")
     if last.snapshot is not None and is_older(last.owner.release, RELEASE):
-        record_way_back(plan, chain.keep(last.snapshot, WAY_BACK))
+        record_rollback_backup(plan, chain.preserve(last.snapshot, ROLLBACK_BACKUP))
     return saved
 
 
@@ -88,13 +88,13 @@ def log_start(plan: Plan, last: Manifest, state: Restored) -> None:
         logger.warning(text, plan.config.storage, plan.name, ", ".join(others))
 
 
-def record_way_back(plan: Plan, place: str) -> None:
+def record_rollback_backup(plan: Plan, location: str) -> None:
     """Record and log how to roll back an update: where the earlier release's last snapshot is stored."""
     text = (
-        f"The last snapshot before {RELEASE} is kept in {place}. To go back, give it to the old release's recover(), "
-        f"which loses all calls since the update."
+        f"The last snapshot before {RELEASE} is kept in {location}. To go back, give it to the old release's "
+        f"recover(), which loses all calls since the update."
     )
-    gcs.set_way_back(plan, text)
+    gcs.set_rollback_notice(plan, text)
     logger.warning("%s", text)
 
 
@@ -103,11 +103,11 @@ def callers_waiting(plan: Plan, after_manifest: int) -> Iterator[None]:
     """While the block bootstraps the run, have its replicas tell clients to keep waiting instead of timing out."""
     is_done = threading.Event()
 
-    def keep_telling() -> None:
+    def notify_periodically() -> None:
         while not is_done.wait(_PROGRESS_INTERVAL_S):
-            tell_replicas(plan, "expect_seed", after_manifest)
+            notify_replicas(plan, "expect_seed", after_manifest)
 
-    threading.Thread(target=keep_telling, name="concoord-progress", daemon=True).start()
+    threading.Thread(target=notify_periodically, name="concoord-progress", daemon=True).start()
     try:
         yield
     finally:
@@ -124,7 +124,7 @@ def claim(plan: Plan, previous: Manifest | None, state: Restored | None, reports
     """
     chain = chain_of(plan)
     run = run_info(plan.boot(Role.REPLICA, 0))
-    seed = b"" if state is None else state.seed
+    snapshot = b"" if state is None else state.snapshot
     is_restart = state is None and gcs.find_view(plan) is not None
-    if not chain.claim(run, previous, contacts(reports), seed, is_restart=is_restart):
+    if not chain.claim(run, previous, contacts(reports), snapshot, is_restart=is_restart):
         raise ClaimLost(f"Another cluster has written to {chain} while {plan.name!r} was starting here. Try again.")

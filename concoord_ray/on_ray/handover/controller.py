@@ -34,7 +34,7 @@ from concoord_ray.on_ray.cluster import archive_requests, environment, members, 
 from concoord_ray.on_ray.cluster.initial_snapshot import Restored, retry_missing_code
 from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress
 from concoord_ray.on_ray.cluster.reconciler import create_on_head
-from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
+from concoord_ray.on_ray.cluster.records import gcs, gcs_entries
 from concoord_ray.on_ray.cluster.records.gcs import Phase, Run
 from concoord_ray.on_ray.cluster.records.gcs_reports import EventRecorder
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
@@ -66,8 +66,8 @@ logger = logging.getLogger(__name__)
 
 #: The time between two steps: normally; during a hand-over; and while no change is expected, or after an error.
 _ROUND_S = 0.5
-_HURRIED_S = 0.2
-_RESTING_S = 2.0
+_BUSY_S = 0.2
+_IDLE_S = 2.0
 #: The timeouts for starting members, and for downloading and restoring the state. The controller then retries.
 _START_TIMEOUT_S = 30.0
 _CLAIM_TIMEOUT_S = 3600.0
@@ -101,7 +101,7 @@ class Controller:
         self._start_timeout_s = _START_TIMEOUT_S
         while True:
             run = None
-            pause_s = _RESTING_S
+            pause_s = _IDLE_S
             try:
                 if (run := gcs.find_current(self._plan)) is None:
                     return
@@ -116,7 +116,7 @@ class Controller:
                 logger.log(level, "the controller of %r tries again: %s", self._plan.name, error)
                 last_error = str(error)
                 with contextlib.suppress(Exception):  # The error has been logged already.
-                    _record_obstacle(run, "", last_error)
+                    _record_blocker(run, "", last_error)
             self.woken.wait(pause_s)
             self.woken.clear()
 
@@ -145,7 +145,7 @@ class Controller:
         if isinstance(step, AskForHandOver):
             if self._outbox.is_request_due():
                 self._outbox.ask_for_hand_over(seen.owner_run_id, run.plan)
-            return _HURRIED_S
+            return _BUSY_S
         if owner_run_id := ownership.owner_to_join(record, step, seen):
             self._outbox.announce(owner_run_id, self._plan.first_run_id)
         if isinstance(step, Begin):
@@ -165,7 +165,7 @@ class Controller:
         """
         if isinstance(step, ClaimAfter):
             self._attempts += 1
-            self._outbox.forget_request()
+            self._outbox.clear_request()
             with contextlib.ExitStack() as stack:
                 if self._attempts <= _AWAITED_CLAIMS:
                     stack.enter_context(claiming.callers_waiting(run.plan, step.after_manifest))
@@ -175,32 +175,32 @@ class Controller:
             if run.is_owner:
                 to = f" to the cluster {step.successor.cluster[:8]}" if step.successor else ""
                 log_event(EventKind.ARCHIVE, run.plan.name, f"this cluster releases {self._observer.chain}{to}")
-            return _HURRIED_S
+            return _BUSY_S
         return 0.0
 
     def _wait(self, run: Run, step: Wait, seen: Observation) -> float:
         """Record why the cluster waits, renew a guest's join request, and return the seconds until the next step."""
         assert run.ownership is not None
         reason = step.reason
-        obstacle = seen.explain(step.reason, run.ownership.desired)
+        blocker = seen.explain(step.reason, run.ownership.desired)
         if step.offers:
             try:
-                self._outbox.offer_members(seen.owner_run_id, run.plan)
+                self._outbox.publish_members(seen.owner_run_id, run.plan)
             except ConfigurationError as error:  # The owner still serves this cluster's clients.
-                obstacle = f"This cluster is not ready to take over. {error}"
-        _record_obstacle(run, reason, obstacle)
+                blocker = f"This cluster is not ready to take over. {error}"
+        _record_blocker(run, reason, blocker)
         if reason is Reason.SUCCESSOR:
-            return _HURRIED_S
+            return _BUSY_S
         is_idle = reason is Reason.VACANCY or (run.is_owner and reason is Reason.SETTLED)
-        return _RESTING_S if is_idle else _ROUND_S
+        return _IDLE_S if is_idle else _ROUND_S
 
     def _begin(self, run: Run, step: Begin, seen: Observation) -> None:
         """Replace the cluster's run by a new one, unless the record has changed meanwhile."""
         until_s = time.monotonic() + _START_TIMEOUT_S
         new = following_run(run, step, seen.last if step.needs_manifest else None, until_s)
-        if new is not None and gcs.succeed(run, new):
+        if new is not None and gcs.replace_run(run, new):
             self._attempts = 0
-            members.remove_succeeded(run.plan, new.plan)
+            members.remove_replaced(run.plan, new.plan)
 
     def _end(self, run: Run, step: End, seen: Observation) -> None:
         """Stop the cluster's run. Raises ClaimLost if the reason is that a recovery can no longer claim the archive."""
@@ -214,7 +214,7 @@ class Controller:
             )
         if step.reason is EndReason.OTHER_OWNER:
             logger.warning("%s", seen.explain_other_owner())
-            gcs_notes.set_departure(run.plan.name, run.plan.config.archive)
+            gcs_entries.set_departure(run.plan.name, run.plan.config.archive)
         if gcs.change_ownership(run, ownership.record_before_step(run.ownership, step)):
             members.destroy(run.plan)
 
@@ -245,10 +245,10 @@ class Controller:
             claiming.log_start(plan, origin, self._restored)
 
 
-def _record_obstacle(run: Run | None, reason: str, obstacle: str) -> None:
+def _record_blocker(run: Run | None, reason: str, blocker: str) -> None:
     """Record what the controller waits for, unless the run's record has changed meanwhile."""
-    if run is not None and (run.waits_for, run.obstacle) != (reason, obstacle):
-        gcs.succeed(run, replace(run, waits_for=reason, obstacle=obstacle))
+    if run is not None and (run.waits_for, run.obstacle) != (reason, blocker):
+        gcs.replace_run(run, replace(run, waits_for=reason, obstacle=blocker))
 
 
 class ControllerActor:
@@ -259,10 +259,10 @@ class ControllerActor:
         plan = Plan.of(msgspec.msgpack.decode(boot, type=Boot))
         self._log = ProcessLog(f"controller of {plan.name}", level=plan.config.log_level, log_to=plan.config.log_to)
         EventRecorder(plan).start()
-        named_actors.spare(plan.controller_name)
+        named_actors.protect(plan.controller_name)
         self._controller = Controller(plan)
-        own = ray.get_runtime_context().current_actor
-        threading.Thread(target=self._run, args=(own,), name="concoord-controller", daemon=True).start()
+        actor = ray.get_runtime_context().current_actor
+        threading.Thread(target=self._run, args=(actor,), name="concoord-controller", daemon=True).start()
 
     def _run(self, own: Any) -> None:
         self._controller.run()

@@ -31,7 +31,7 @@ from concoord_ray.storage.archive.ownership import DesiredState, OwnershipRecord
 
 logger = logging.getLogger(__name__)
 
-_LOOK_AGAIN_S = 0.05
+_POLL_S = 0.05
 _LIST_AGAIN_S = 0.5
 
 
@@ -73,11 +73,11 @@ def settle(plan: Plan, desired: DesiredState | None, until_s: float, *, is_ours:
     """
     with _requesting(plan, desired):
         if is_ours:
-            _start_own(plan, until_s)
+            _start_first_run(plan, until_s)
         return _await_settled(plan, desired, until_s, is_ours=is_ours)
 
 
-def _start_own(plan: Plan, until_s: float) -> None:
+def _start_first_run(plan: Plan, until_s: float) -> None:
     """Start a cluster's first run from this process, so that the caller sees any error. Roll back a failed start."""
     try:
         controller.Controller(plan).claim(until_s)
@@ -87,7 +87,7 @@ def _start_own(plan: Plan, until_s: float) -> None:
     except BaseException as error:
         if isinstance(error, ConfigurationError) and gcs.find_run(plan) is None and gcs.find_current(plan):
             return  # The controller has replaced the run already.
-        if (gcs.is_guest(plan) or not _has_controller(plan)) and gcs.give_up(plan):
+        if (gcs.is_guest(plan) or not _has_controller(plan)) and gcs.abandon_start(plan):
             members.destroy(plan)
         raise
 
@@ -107,16 +107,16 @@ def _await_settled(plan: Plan, desired: DesiredState | None, until_s: float, *, 
             controller.wake_controller(run.plan)
             is_woken = True
         elif ownership.is_fulfilled(run.ownership, run.waits_for, desired):
-            is_ending = run.is_owner and not _goes_on_serving(run.plan, until_s, must_write=is_ours)
+            is_ending = run.is_owner and not _is_still_serving(run.plan, until_s, must_write=is_ours)
             if not is_ending:
                 return run.plan
         if time.monotonic() > until_s:
             raise _not_ready_error(run, must_own=desired is DesiredState.OWN)
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_POLL_S)
     return None
 
 
-def _goes_on_serving(plan: Plan, until_s: float, *, must_write: bool) -> bool:
+def _is_still_serving(plan: Plan, until_s: float, *, must_write: bool) -> bool:
     """Return False if an owner has stopped serving permanently. ``must_write`` first waits for its first manifest."""
     if must_write:
         outcome = "It runs, and goes on trying. Every node needs the package obstore, and access to the store."
@@ -210,7 +210,7 @@ def _await_stop(plan: Plan, until_s: float) -> Run | None:
     while (run := gcs.find_current(plan)) is not None and (run.is_leaving or run.phase is Phase.ENDING):
         if time.monotonic() > until_s:
             raise _not_stopped_error(run)
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_POLL_S)
     return run
 
 

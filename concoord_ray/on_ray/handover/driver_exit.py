@@ -212,13 +212,13 @@ def _is_still_saved(plan: Plan) -> bool:
     """Return whether the snapshot of ``save_archives`` still covers all calls, even those that exit hooks caused."""
     if _saved_id != connection_id() or not archive_requests.has_current_snapshot(plan):
         return False
-    _checkpoint(plan, most_bytes=-1)  # Wait for the remainder of the log, and take no snapshot.
+    _checkpoint(plan, max_bytes=-1)  # Wait for the remainder of the log, and take no snapshot.
     return archive_requests.has_current_snapshot(plan)
 
 
-def _checkpoint(plan: Plan, most_bytes: int = _SNAPSHOT_BYTES) -> None:
+def _checkpoint(plan: Plan, max_bytes: int = _SNAPSHOT_BYTES) -> None:
     if gcs.find_view(plan) is not None:
-        archive_requests.checkpoint(plan, time.monotonic() + _FLUSH_TIMEOUT_S, most_bytes)
+        archive_requests.checkpoint(plan, time.monotonic() + _FLUSH_TIMEOUT_S, max_bytes)
 
 
 @contextlib.contextmanager

@@ -13,7 +13,7 @@ from concoord_ray.errors.advice import advise_new_setting
 from concoord_ray.on_ray.cluster import archive_requests
 from concoord_ray.protocol.commands import Flush
 
-_LOOK_AGAIN_S = 0.02
+_POLL_S = 0.02
 _PROBE_INTERVAL_S = 0.5
 
 
@@ -70,4 +70,4 @@ def _await_flush(client: Client, call: PendingCall, timeout_s: float, is_gone: C
             if is_gone():
                 raise OutcomeUnknown(f"The ensemble {name!r} has ended during the flush.")
             probe_at_s = time.monotonic() + _PROBE_INTERVAL_S
-        sleeper.sleep(_LOOK_AGAIN_S)
+        sleeper.sleep(_POLL_S)

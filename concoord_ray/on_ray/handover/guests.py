@@ -40,7 +40,7 @@ _ANSWER_POLL_S = 0.25
 #: How often a cluster repeats a request, since another cluster's request may have replaced it.
 _ASK_AGAIN_S = 5.0
 #: How often a guest rewrites its join request, since its members' addresses may change.
-_OFFER_INTERVAL_S = 15.0
+_JOIN_INTERVAL_S = 15.0
 #: How long a join request waits for members that start for the first time, and for members that have run before.
 _START_TIMEOUT_S = 30.0
 _RESTART_TIMEOUT_S = 2.0
@@ -56,10 +56,10 @@ def ask_for_secret(chain: Chain, url: str, manifest: Manifest, step: Begin) -> b
 
     Return ``b""`` if the owner does not reply soon, or is no longer the owner. ``url`` is this cluster's ``archive=``.
     """
-    from concoord_ray.storage.archive.join_requests import JoinRequest  # noqa: PLC0415
+    from concoord_ray.storage.archive.join_requests import SecretRequest  # noqa: PLC0415
 
     owner = manifest.owner
-    request = JoinRequest(chain.bucket, owner.run_id)
+    request = SecretRequest(chain.bucket, owner.run_id)
     until_s = time.monotonic() + (_COPY_TIMEOUT_S if owner.has_other_url(url) else _ANSWER_TIMEOUT_S)
     has_asked = False
     ask_at_s = 0.0
@@ -84,7 +84,7 @@ def ask_for_secret(chain: Chain, url: str, manifest: Manifest, step: Begin) -> b
     return secret
 
 
-class _WrittenOffer(NamedTuple):
+class _SentJoinRequest(NamedTuple):
     """A join request that this cluster has written."""
 
     owner_run_id: str
@@ -97,7 +97,7 @@ class Outbox:
 
     def __init__(self, chain: Chain) -> None:
         self._bucket = chain.bucket
-        self._last_offer: _WrittenOffer | None = None
+        self._last_join: _SentJoinRequest | None = None
         #: When to repeat the request for a hand-over; None if there is no request.
         self._ask_at_s: float | None = None
 
@@ -108,16 +108,16 @@ class Outbox:
 
     def announce(self, owner_run_id: str, cluster: str) -> None:
         """Notify the owner that this cluster is about to start a guest, so that a shutdown there can wait for it."""
-        from concoord_ray.storage.archive.join_requests import offer  # noqa: PLC0415
+        from concoord_ray.storage.archive.join_requests import submit_join_request  # noqa: PLC0415
 
-        offer(self._bucket, owner_run_id, Successor(cluster))
+        submit_join_request(self._bucket, owner_run_id, Successor(cluster))
 
-    def offer_members(self, owner_run_id: str, plan: Plan) -> Successor:
+    def publish_members(self, owner_run_id: str, plan: Plan) -> Successor:
         """Start the guest's members, and publish their addresses in a join request, unless the last one is recent."""
-        from concoord_ray.storage.archive.join_requests import offer  # noqa: PLC0415
+        from concoord_ray.storage.archive.join_requests import submit_join_request  # noqa: PLC0415
 
         timeout_s = _START_TIMEOUT_S
-        last = self._last_offer
+        last = self._last_join
         if last is not None and last.guest.run_id == plan.run_id:
             if last.owner_run_id == owner_run_id and time.monotonic() < last.renew_at_s:
                 return last.guest
@@ -126,8 +126,8 @@ class Outbox:
         guest = Successor(plan.first_run_id, plan.run_id, tuple(sorted(contacts(reports))))
         # This imports the state machine. Callers would otherwise wait for that during the hand-over.
         open_snapshot(SavedState(plan.ensemble, b""))
-        offer(self._bucket, owner_run_id, guest)
-        self._last_offer = _WrittenOffer(owner_run_id, guest, renew_at_s=time.monotonic() + _OFFER_INTERVAL_S)
+        submit_join_request(self._bucket, owner_run_id, guest)
+        self._last_join = _SentJoinRequest(owner_run_id, guest, renew_at_s=time.monotonic() + _JOIN_INTERVAL_S)
         return guest
 
     def is_request_due(self) -> bool:
@@ -138,7 +138,7 @@ class Outbox:
         """Publish the guest's members, and ask the owner to release the archive to them."""
         from concoord_ray.storage.archive.join_requests import ask_for_hand_over  # noqa: PLC0415
 
-        guest = self.offer_members(owner_run_id, plan)
+        guest = self.publish_members(owner_run_id, plan)
         ask_for_hand_over(self._bucket, owner_run_id, guest)
         self._ask_at_s = time.monotonic() + _ASK_AGAIN_S
 
@@ -147,9 +147,9 @@ class Outbox:
         from concoord_ray.storage.archive.join_requests import withdraw_request  # noqa: PLC0415
 
         withdraw_request(self._bucket)
-        self.forget_request()
+        self.clear_request()
 
-    def forget_request(self) -> None:
+    def clear_request(self) -> None:
         """Treat the hand-over request as settled. It names the last owner's run, so no later run acts on it."""
         self._ask_at_s = None
 
@@ -189,18 +189,18 @@ class Inbox:
 
 def is_guest_starting(plan: Plan) -> bool:
     """Return whether a cluster has announced to this run that it is starting members. Raises ArchiveUnavailable."""
-    return any(not guest.members for guest in _find_offers(plan))
+    return any(not guest.members for guest in _find_guests(plan))
 
 
 def find_ready_guest(plan: Plan) -> Successor | None:
     """Return a guest that has sent this run a join request, and whose members respond. Raises ArchiveUnavailable."""
-    guests = _find_offers(plan)
+    guests = _find_guests(plan)
     with ThreadPool() as threads:
         answering = threads.map(lambda guest: claiming.members_answer(guest.members, plan.ensemble), guests)
         return next((guest for guest, answers in zip(guests, answering, strict=True) if answers), None)
 
 
-def _find_offers(plan: Plan) -> list[Successor]:
-    from concoord_ray.storage.archive.join_requests import find_offers  # noqa: PLC0415
+def _find_guests(plan: Plan) -> list[Successor]:
+    from concoord_ray.storage.archive.join_requests import find_join_requests  # noqa: PLC0415
 
-    return find_offers(archive_requests.chain_of(plan).bucket, plan.run_id)
+    return find_join_requests(archive_requests.chain_of(plan).bucket, plan.run_id)

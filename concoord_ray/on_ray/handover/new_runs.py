@@ -55,7 +55,7 @@ from concoord_ray.storage.archive.ownership import (
 
 logger = logging.getLogger(__name__)
 
-_LOOK_AGAIN_S = 0.5
+_POLL_S = 0.5
 #: The settings that a first run does not inherit from the archive's last owner.
 _NOT_INHERITED = ("acceptors", "replicas", "registries")
 
@@ -75,11 +75,11 @@ def first_run(name: str, config: Config, given: Mapping[str, Any], desired: Desi
             assert seen.on_disks is not None
             return _with_record(_run_from_disks(seen.on_disks, step, record, given), record, step, last)
         settings = config if last is None else _inherited(config, given, last)
-        plan = _plan_of(step, name, settings, cluster=record.cluster, kept_secret=b"", last=last, until_s=until_s)
+        plan = _plan_of(step, name, settings, cluster=record.cluster, previous_secret=b"", last=last, until_s=until_s)
         if plan is not None:
             return _with_record(Run(plan), record, step, last)
         assert last is not None  # Its owner has not handed over its secret.
-        if _is_asking_in_vain(observer, last, until_s) or time.monotonic() > until_s:
+        if _owner_uses_other_archive(observer, last, until_s) or time.monotonic() > until_s:
             raise _unanswered_error(observer, last)
     return None
 
@@ -94,7 +94,7 @@ def _run_from_disks(on_disks: Run, step: Begin, record: OwnershipRecord, given: 
     return replace(run, plan=replace(run.plan, generation=generation, first_run_id=record.cluster, is_first=False))
 
 
-def _is_asking_in_vain(observer: Observer, asked: Manifest, until_s: float) -> bool:
+def _owner_uses_other_archive(observer: Observer, asked: Manifest, until_s: float) -> bool:
     """Return whether the ``asked`` owner is alive but does not seem to use this archive, which may then be a copy."""
     seen = Observation(observer, None, until_s)
     if seen.last is None or seen.last.owner != asked.owner or seen.last.kind is ManifestKind.RELEASE:
@@ -135,7 +135,7 @@ def following_run(run: Run, step: Begin, last: Manifest | None, until_s: float) 
     assert run.ownership is not None
     old = run.plan
     plan = _plan_of(
-        step, old.name, old.config, cluster=old.first_run_id, kept_secret=old.secret, last=last, until_s=until_s
+        step, old.name, old.config, cluster=old.first_run_id, previous_secret=old.secret, last=last, until_s=until_s
     )
     return None if plan is None else _with_record(Run(plan), run.ownership, step, last)
 
@@ -165,7 +165,7 @@ def _await_begin(
             raise _cannot_start_error(observer.name, seen, Reason.VACANCY, record.desired)
         elif isinstance(step, End) and is_wanted():  # Otherwise the owner may be a run of this very cluster.
             raise ConfigurationError(seen.explain_other_owner())
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_POLL_S)
     return None
 
 
@@ -193,7 +193,14 @@ def _with_record(run: Run, record: OwnershipRecord, step: Begin, last: Manifest 
 
 
 def _plan_of(
-    step: Begin, name: str, config: Config, *, cluster: str, kept_secret: bytes, last: Manifest | None, until_s: float
+    step: Begin,
+    name: str,
+    config: Config,
+    *,
+    cluster: str,
+    previous_secret: bytes,
+    last: Manifest | None,
+    until_s: float,
 ) -> Plan | None:
     """Return the plan of the run that ``step`` starts, or None if the owner has not sent its secret.
 
@@ -208,7 +215,7 @@ def _plan_of(
             replaced = _find_outdated_data(step, name, config.storage, chain)
 
     if step.secret is Secret.KEPT:
-        secret = kept_secret
+        secret = previous_secret
     elif step.secret is Secret.ASKED and last is not None:
         secret = ask_for_secret(chain, config.archive, last, step)
     else:

@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
-from concoord_ray.client.pagination import all_uses
+from concoord_ray.client.pagination import read_lock_table
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.errors.advice import advise, advise_take_over
 from concoord_ray.interpreter.thread_pool import ThreadPool
 from concoord_ray.on_ray.caller.ensemble_connection import cluster_label, connection_to
 from concoord_ray.on_ray.cluster import archive_requests
-from concoord_ray.on_ray.cluster.members import await_nodes, is_cluster_ending, missing_nodes
+from concoord_ray.on_ray.cluster.members import await_nodes, is_cluster_shutting_down, missing_nodes
 from concoord_ray.on_ray.cluster.node_disks.start_from_disks import find_data
-from concoord_ray.on_ray.cluster.records import gcs_notes
+from concoord_ray.on_ray.cluster.records import gcs_entries
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.handover import claiming
@@ -111,7 +111,7 @@ class Observer:
 
     def look_for_drain(self) -> bool:
         """Return whether node drains are about to end this cluster, and record since when."""
-        if not is_cluster_ending(self.config):
+        if not is_cluster_shutting_down(self.config):
             self._drained_since_s = None
             return False
         if self._drained_since_s is None:
@@ -247,38 +247,38 @@ class Observation(Facts):
         return find_ready_guest(self._plan)
 
     @cached_property
-    def _uses(self) -> Uses | None:
+    def _lock_table(self) -> Uses | None:
         """The ensemble's lock table, which lists its holders, or None if the ensemble does not reply."""
         try:
             client = connection_to(self._plan.name, self._plan.ensemble, self._plan.clients_id).client
-            return all_uses(partial(client.call, readonly=True), ListUses(_LISTED), decode_uses)
+            return read_lock_table(partial(client.call, readonly=True), ListUses(_LISTED), decode_uses)
         except ConcoordError:
             return None
 
     def _holders(self, label: str) -> set[str]:
         """Return a text for each listed grant that is held by a process whose description ends with ``label``."""
-        if self._uses is None:
+        if self._lock_table is None:
             return set()
         return {
             f"{use.name or f'a {use.class_name}'} by {holder.process}"
-            for use in self._uses.used
+            for use in self._lock_table.used
             for holder in use.holders
             if holder.process.endswith(label)
         }
 
     def _may_hold(self, label: str) -> bool:
         """Return False only if a complete lock table shows that no process with this ``label`` holds a grant."""
-        if (uses := self._uses) is None or len(uses.used) < uses.n_used:
+        if (table := self._lock_table) is None or len(table.used) < table.n_used:
             return True
-        return any(len(use.holders) < use.n_holders for use in uses.used) or bool(self._holders(label))
+        return any(len(use.holders) < use.n_holders for use in table.used) or bool(self._holders(label))
 
     @property
     @override
     def delays_drain(self) -> bool:
         """Only ``concoord drain`` sets a timeout, so a drain by Ray itself is never delayed."""
-        nodes = draining_nodes() | gcs_notes.drained_nodes()
-        patience_s = min(map(gcs_notes.drain_patience_s, nodes), default=0.0)
-        return self._observer.drained_for_s < patience_s and self._may_hold(_ANY_CLUSTER)
+        nodes = draining_nodes() | gcs_entries.drained_nodes()
+        timeout_s = min(map(gcs_entries.drain_timeout_s, nodes), default=0.0)
+        return self._observer.drained_for_s < timeout_s and self._may_hold(_ANY_CLUSTER)
 
     @property
     @override
@@ -329,7 +329,7 @@ class Observation(Facts):
     def _about_holders(self, label: str) -> str:
         held = sorted(self._holders(label))
         if not held:
-            cause = "does not answer" if self._uses is None else "has too many holders to list them all"
+            cause = "does not answer" if self._lock_table is None else "has too many holders to list them all"
             return f"Something may still be held: the ensemble {cause}."
         return f"Still held: {'; '.join(held[:_NAMED])}{'; and more' if len(held) > _NAMED else ''}."
 

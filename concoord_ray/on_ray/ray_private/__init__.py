@@ -27,7 +27,7 @@ from typing import Any
 from concoord_ray.errors.advice import advice_on_patches
 
 #: True while ``self_test`` runs. Fallbacks are then disabled, so that the probe sees the failure.
-IN_TRIAL = ContextVar("IN_TRIAL", default=False)
+IN_SELF_TEST = ContextVar("IN_SELF_TEST", default=False)
 
 
 def find(module: str, path: str) -> Any:
@@ -46,4 +46,4 @@ def advice_on_change(*classes: type) -> str:
 
 def signs_of_change() -> tuple[type[Exception], ...]:
     """Return the exceptions that trigger a fallback: a private name is gone, or has another signature or shape."""
-    return () if IN_TRIAL.get() else (ImportError, AttributeError, TypeError, LookupError)
+    return () if IN_SELF_TEST.get() else (ImportError, AttributeError, TypeError, LookupError)

@@ -8,7 +8,7 @@ from typing import Any
 import ray
 
 from concoord_ray.on_ray.ray_private import advice_on_change, find, signs_of_change
-from concoord_ray.on_ray.ray_private.worker import is_ray_client, own_job
+from concoord_ray.on_ray.ray_private.worker import current_job, is_ray_client
 from concoord_ray.protocol.callers import cluster_of
 from concoord_ray.protocol.outgoing import NOT_BY_RAY_CLIENT
 
@@ -41,7 +41,7 @@ def handle_of(cluster: str, data: bytes) -> Any:
     If Ray's internals change: return None.
     """
     try:
-        if cluster != cluster_of(own_job()):
+        if cluster != cluster_of(current_job()):
             return None
         is_weak = True
         return find("ray.actor", "ActorHandle._deserialization_helper")(data, is_weak)
@@ -59,7 +59,7 @@ def failed_call(text: str) -> ray.ObjectRef[Any]:
         raise TypeError(NOT_BY_RAY_CLIENT)
     error = ray.exceptions.ActorDiedError()
     error.error_msg = text
-    if not own_job():
+    if not current_job():
         raise error
     return ray.put(error)
 

@@ -20,7 +20,7 @@ _GCS = "--gcs-address="
 _PS_TIMEOUT_S = 30.0
 
 
-def own_clusters() -> dict[str, bool]:
+def user_clusters() -> dict[str, bool]:
     """Find the clusters in which this user has a node on this machine.
 
     The result maps each cluster's GCS address to whether that node was started with RAY_AUTH_MODE=token. Ray's own

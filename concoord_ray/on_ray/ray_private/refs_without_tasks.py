@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 
 #: The timeout for reading the probe ref that ``taskless_refs`` creates. The number is also that ref's value.
-_TRIAL_S = 5.0
+_PROBE_S = 5.0
 #: How long ``TasklessRefs.close`` waits for the threads that are using Ray's core worker.
 _CLOSE_TIMEOUT_S = 5.0
 #: How long to wait for another process to put a value into the object store.
@@ -61,7 +61,7 @@ def status_reply_class() -> Any:
     return find("ray.core.generated.core_worker_pb2", "GetObjectStatusReply")
 
 
-class RefBell:
+class RefSignal:
     """A signal like ``threading.Event``, built on an ObjectRef that gets its value when ``fire`` is called.
 
     An ObjectRef is used because Ray gives a task's CPU to other tasks while the task waits for a ref.
@@ -76,7 +76,7 @@ class RefBell:
         while not ray.wait([self._ref], timeout=timeout_s)[0] and timeout_s is None:
             pass  # Even without a timeout, ``ray.wait`` returns after eleven days.
 
-    def ring(self) -> None:
+    def fire(self) -> None:
         """End the wait. Any thread may call this, and it does not block."""
         self._set_value()
 
@@ -85,10 +85,10 @@ class _Lingering(NamedTuple):
     """A stored value whose ref is gone. It is retained for another ``_HANDOVER_S``."""
 
     since_s: float
-    kept: object
+    retained: object
 
 
-class OwnRefs:
+class TasklessRefs:
     """Create ObjectRefs that belong to no task: this process sets their values itself.
 
     Ray asks the owner of a ref for its value. Here this process gives its own core worker (the C++ part of Ray in each
@@ -115,7 +115,7 @@ class OwnRefs:
         self._register = worker.core_worker.deserialize_and_register_object_ref
         self._context = worker.get_serialization_context()
         self._address = worker.core_worker.get_owner_address(ray.put(None))
-        self._make_answer = status_reply_class()
+        self._make_status_reply = status_reply_class()
 
     def close(self) -> None:
         """Stop using Ray's core worker. Using it while ``ray.shutdown`` stops it would end this process."""
@@ -138,11 +138,11 @@ class OwnRefs:
         finally:
             self._in_use.discard(use)
 
-    def bell(self) -> RefBell:
+    def new_signal(self) -> RefSignal:
         """Return a new ``RefSignal``. Unlike ``new``, this is safe in a worker: it fires only while a task waits."""
         ref = self.empty()
         register = functools.partial(self._register, ref.binary(), ray.ObjectRef.nil(), self._address)
-        return RefBell(ref, functools.partial(register, self.answer_with(b"rung")))
+        return RefSignal(ref, functools.partial(register, self.status_reply_with(b"rung")))
 
     def empty(self) -> ray.ObjectRef[Any]:
         """Return a ref without a value. Unlike ``new``, this keeps no reference to it."""
@@ -151,9 +151,9 @@ class OwnRefs:
         self._register(key, ray.ObjectRef.nil(), self._address, b"")
         return ref
 
-    def fill(self, key: bytes, answer: bytes) -> ray.ObjectRef[Any]:
+    def fill(self, key: bytes, status_reply: bytes) -> ray.ObjectRef[Any]:
         """Give an ``empty`` ref its value, unless it has one. Return a copy of the ref whose pickle has the value."""
-        return ReadyRef(key, self._address, answer)
+        return ReadyRef(key, self._address, status_reply)
 
     def is_referenced(self, key: bytes) -> bool:
         """Return whether a ref still exists in this process, or as an argument of one of its tasks."""
@@ -165,7 +165,7 @@ class OwnRefs:
 
     def ready(self, value: Any) -> ray.ObjectRef[Any]:
         """Return a ref with this value; a RayTaskError is raised where the ref is read."""
-        return self.fill(ray.ObjectRef.from_random().binary(), self.answer_with(value))
+        return self.fill(ray.ObjectRef.from_random().binary(), self.status_reply_with(value))
 
     def new(self) -> ray.ObjectRef[Any]:
         """Return an unresolved ref, and hold it until ``resolve``. Raises ConfigurationError after ``ray.shutdown``."""
@@ -180,7 +180,7 @@ class OwnRefs:
         finally:
             self._in_use.discard(use)
 
-    def resolve(self, key: bytes, value: Any, store: _Store | None = None, kept: object = None) -> None:
+    def resolve(self, key: bytes, value: Any, store: _Store | None = None, retained: object = None) -> None:
         """Set the value of a ref that ``new`` has returned. ``key`` is the ref's ``binary()``.
 
         Call this once per ref. It has no effect after ``ray.shutdown``.
@@ -191,14 +191,14 @@ class OwnRefs:
         """
         try:
             self._in_use.add(key)
-            answer = None if self._is_closed or store is None else self._store(key, value, store, kept)
+            status_reply = None if self._is_closed or store is None else self._store(key, value, store, retained)
             if not self._is_closed:
-                self._register(key, ray.ObjectRef.nil(), self._address, answer or self.answer_with(value))
+                self._register(key, ray.ObjectRef.nil(), self._address, status_reply or self.status_reply_with(value))
                 del self._unresolved[key]
         finally:
             self._in_use.discard(key)
 
-    def _store(self, key: bytes, value: Any, store: _Store, kept: object) -> bytes | None:
+    def _store(self, key: bytes, value: Any, store: _Store, retained: object) -> bytes | None:
         """Put a value into the object store through the task that ``store`` starts, and pin it while its ref exists.
 
         Return the encoded status reply that points readers to the object store, or None if storing has failed.
@@ -217,15 +217,17 @@ class OwnRefs:
             buffer = self._core.get_if_local([self._unresolved[key]])[0].data
         except failures as error:
             logger.info("a result is not put into the object store: %r", error)
-        self._stored[key] = buffer, kept
+        self._stored[key] = buffer, retained
         if self._releaser is None:
             self._releaser = threading.Thread(target=self._release_stored, name="concoord-refs", daemon=True)
             self._releaser.start()
         if buffer is None:
             return None
-        answer = self._make_answer(object_size=len(stored.data), node_ids=[self._core.get_current_node_id().binary()])
-        answer.object.metadata = b"%d" % find("ray.core.generated.common_pb2", "OBJECT_IN_PLASMA")
-        return bytes(answer.SerializeToString())
+        status_reply = self._make_status_reply(
+            object_size=len(stored.data), node_ids=[self._core.get_current_node_id().binary()]
+        )
+        status_reply.object.metadata = b"%d" % find("ray.core.generated.common_pb2", "OBJECT_IN_PLASMA")
+        return bytes(status_reply.SerializeToString())
 
     def _release_stored(self) -> None:
         """Unpin each stored value shortly after its ref is gone. This polls: Ray has no callback for taskless refs."""
@@ -241,24 +243,24 @@ class OwnRefs:
                     if not self.is_referenced(key):
                         lingering.append(_Lingering(time.monotonic(), self._stored.pop(key, None)))
 
-    def answer_with(self, value: Any) -> bytes:
+    def status_reply_with(self, value: Any) -> bytes:
         """Return the encoded status reply that carries ``value`` inline."""
         serialized = self._context.serialize(value)
-        answer = self._make_answer()
-        answer.object.data = value if type(value) is bytes else serialized.to_bytes()
-        answer.object.metadata = serialized.metadata
-        return bytes(answer.SerializeToString())
+        status_reply = self._make_status_reply()
+        status_reply.object.data = value if type(value) is bytes else serialized.to_bytes()
+        status_reply.object.metadata = serialized.metadata
+        return bytes(status_reply.SerializeToString())
 
 
-def own_refs() -> OwnRefs | None:
+def taskless_refs() -> TasklessRefs | None:
     """Return a ``TasklessRefs``, after checking that it works. Return None if this version of Ray does not support it.
 
     If Ray's internals change: every ref comes from the gateway, and takes twice as long. A ref that nobody has read
     does not keep the unnamed objects in its value alive. A task keeps its CPU while it waits in a direct call.
     """
     try:
-        refs = OwnRefs()
-        is_right = refs.ready(_TRIAL_S).future().result(_TRIAL_S) == _TRIAL_S
+        refs = TasklessRefs()
+        is_right = refs.ready(_PROBE_S).future().result(_PROBE_S) == _PROBE_S
     except Exception as error:  # In this version of Ray, the private names may work differently.
         logger.info("all ObjectRefs come from the gateway: %r", error)
         return None

@@ -22,7 +22,7 @@ from typing import Any
 import ray
 
 from concoord_ray.on_ray.ray_private import find, signs_of_change
-from concoord_ray.on_ray.ray_private.refs_without_tasks import OwnRefs, RefBell, own_refs
+from concoord_ray.on_ray.ray_private.refs_without_tasks import RefSignal, TasklessRefs, taskless_refs
 from concoord_ray.on_ray.ray_private.worker import RAYS_WORKER, actor_class, is_forked
 from concoord_ray.protocol.callers import IN_TASK
 
@@ -118,7 +118,7 @@ class _TaskAttempt:
             return True
         if bottom is None:  # The worker is idle.
             return False
-        return self.code in (None, bottom.f_code) or _is_rays_own(bottom) or _yields(bottom)
+        return self.code in (None, bottom.f_code) or _is_ray_frame(bottom) or _yields(bottom)
 
 
 class WorkerTasks:
@@ -181,7 +181,7 @@ class WorkerTasks:
                 self._lock.release()
         return (attempt := self._attempt) is not None and attempt.name == name
 
-    def new_bell(self) -> RefBell | None:
+    def new_wake_signal(self) -> RefSignal | None:
         """Return a ``RefSignal``, on which the calling thread can wait while Ray gives the task's CPU to other tasks.
 
         Return None if the thread cannot free the CPU. As with ``ray.get``, only the thread that runs the task's
@@ -189,11 +189,11 @@ class WorkerTasks:
         """
         is_in_loop, _ = bottom_of_task(sys._getframe())
         is_in_task = not is_forked() and is_in_loop and self.of_caller()
-        return self._own_refs.bell() if is_in_task and self._own_refs is not None else None
+        return self._taskless_refs.new_signal() if is_in_task and self._taskless_refs is not None else None
 
     @functools.cached_property
-    def _own_refs(self) -> OwnRefs | None:
-        return own_refs()
+    def _taskless_refs(self) -> TasklessRefs | None:
+        return taskless_refs()
 
     def _of_main_thread(self) -> str:
         """On the main thread, return the name of the current task attempt, and record the attempt if it is new."""
@@ -220,7 +220,7 @@ class WorkerTasks:
             attempt = self._attempt
             if attempt is not None and attempt.generator is None and attempt.has_its_title():
                 return attempt.name
-            if not is_in_loop or bottom is None or _is_rays_own(bottom):
+            if not is_in_loop or bottom is None or _is_ray_frame(bottom):
                 return ""  # No task runs: the thread works for the process.
             if attempt is None or attempt.code is not bottom.f_code:
                 attempt = self._attempt = _TaskAttempt(f"thread-{next(_serials)}", None, bottom.f_code)
@@ -234,7 +234,7 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=TASKS.forked)
 
 
-def _is_rays_own(frame: FrameType) -> bool:
+def _is_ray_frame(frame: FrameType) -> bool:
     """Return whether ``frame`` runs Ray's own code, such as the code before or after a task's function."""
     return str(frame.f_globals.get("__name__")).startswith("ray.")
 

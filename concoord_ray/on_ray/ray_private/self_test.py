@@ -18,13 +18,13 @@ from typing import Any
 import ray
 
 from concoord_ray.on_ray.ray_private import (
-    IN_TRIAL,
+    IN_SELF_TEST,
     actor_handles,
     advice_on_change,
     cluster,
     find,
     local_processes,
-    object_places,
+    object_locations,
     ref_counts,
     refs_without_tasks,
     remote_functions,
@@ -37,7 +37,7 @@ from concoord_ray.on_ray.ray_private.shutdown import disconnecting_function
 NEWEST_TESTED = (2, 61)
 
 #: How long a probe waits for something that Ray does at once on an idle machine.
-_PATIENCE_S = 30.0
+_PROBE_TIMEOUT_S = 30.0
 _POLL_S = 0.02
 #: These errors may also come from a busy machine or a GCS outage, so a probe that raises one is retried.
 _TRANSIENT = (ray.exceptions.RayError, ConnectionError, TimeoutError, futures.TimeoutError)
@@ -58,36 +58,36 @@ def untested_release() -> list[str]:
     return [text]
 
 
-def find_losses(sees_autoscaler: Callable[[], bool]) -> list[str]:
+def run_self_test(sees_autoscaler: Callable[[], bool]) -> list[str]:
     """Return a text for the user for each capability that this Ray lacks. Call it on a thread of an async actor.
 
     ``sees_autoscaler`` returns whether a process on the head has read the ``local_processes.monitor_mode``.
     """
-    trials = {**_TRIALS, (lambda: _eventually(sees_autoscaler)): _AUTOSCALER}
-    losses = []
-    for trial, lost in trials.items():
-        if reason := _failure_of(trial):
-            losses.append(f"With Ray {ray.__version__}, {lost} ({reason}). {advice_on_change()}")
-    return losses
+    probes = {**_PROBES, (lambda: _eventually(sees_autoscaler)): _AUTOSCALER}
+    failures = []
+    for probe, consequence in probes.items():
+        if reason := _failure_of(probe):
+            failures.append(f"With Ray {ray.__version__}, {consequence} ({reason}). {advice_on_change()}")
+    return failures
 
 
-def _failure_of(trial: Callable[[], object], attempts: int = _ATTEMPTS) -> str:
+def _failure_of(probe: Callable[[], object], attempts: int = _ATTEMPTS) -> str:
     """Run a probe with fallbacks disabled, retrying transient errors. Return why it failed, or "" if it passed."""
-    token = IN_TRIAL.set(True)
+    token = IN_SELF_TEST.set(True)
     try:
-        return "" if trial() else "Ray's internals work in another way"
+        return "" if probe() else "Ray's internals work in another way"
     except Exception as error:  # A changed Ray may raise anything.
         if attempts > 1 and isinstance(error, _TRANSIENT):
             time.sleep(_RETRY_S)
-            return _failure_of(trial, attempts - 1)
+            return _failure_of(probe, attempts - 1)
         return f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
     finally:
-        IN_TRIAL.reset(token)
+        IN_SELF_TEST.reset(token)
 
 
 def _eventually(holds: Callable[[], bool]) -> bool:
     """Return whether a condition becomes true within ``_PROBE_TIMEOUT_S``."""
-    until_s = time.monotonic() + _PATIENCE_S
+    until_s = time.monotonic() + _PROBE_TIMEOUT_S
     while not holds():
         if time.monotonic() >= until_s:
             return False
@@ -128,20 +128,20 @@ def _counts_handles() -> bool:
 
 
 def _sees_ends() -> bool:
-    process = worker.own_process()
-    return process not in cluster.ended_among([worker.own_job(), process])
+    process = worker.current_process()
+    return process not in cluster.ended_among([worker.current_job(), process])
 
 
-def _hears_of_drops() -> bool:
+def _detects_drops() -> bool:
     dropped = threading.Event()
-    return bool(ref_counts.new_token(dropped.set)) and dropped.wait(_PATIENCE_S)
+    return bool(ref_counts.new_token(dropped.set)) and dropped.wait(_PROBE_TIMEOUT_S)
 
 
 def _makes_refs() -> bool:
-    refs = refs_without_tasks.OwnRefs()
-    refs.bell().ring()
+    refs = refs_without_tasks.TasklessRefs()
+    refs.new_signal().fire()
     ready = refs.ready("ready")
-    return bool(ready.future().result(_PATIENCE_S) == "ready") and worker.before_disconnect(lambda: None)
+    return bool(ready.future().result(_PROBE_TIMEOUT_S) == "ready") and worker.before_disconnect(lambda: None)
 
 
 def _stores_values() -> bool:
@@ -152,31 +152,31 @@ def _stores_values() -> bool:
     return bool(core.get_current_node_id().binary() and find("ray.core.generated.common_pb2", "OBJECT_IN_PLASMA"))
 
 
-def _takes_tasks_apart() -> bool:
+def _serializes_tasks() -> bool:
     task = remote_functions.task_of(lambda: True, {"max_retries": 7}).options(num_cpus=0)
     function, options = remote_functions.parts_of(task)
     return bool(function()) and (options["max_retries"], options["num_cpus"]) == (7, 0)
 
 
-def _takes_refs_apart() -> bool:
+def _serializes_refs() -> bool:
     ref = ray.put("value")
-    return object_places.ref_at(object_places.place_of(ref)) == ref and object_places.sizes_of([ref]) != [0]
+    return object_locations.ref_at(object_locations.location_of(ref)) == ref and object_locations.sizes_of([ref]) != [0]
 
 
 def _makes_aliases() -> bool:
-    return bool(ref_counts.RefAlias(ray.put("value")).future().result(_PATIENCE_S) == "value")
+    return bool(ref_counts.RefAlias(ray.put("value")).future().result(_PROBE_TIMEOUT_S) == "value")
 
 
-def _takes_handles_apart() -> bool:
-    own = ray.get_runtime_context().current_actor
-    _, _, cluster_name, data = actor_handles.fields_of(own)
-    return not actor_handles.is_actor_dead(own) and actor_handles.handle_of(cluster_name, data) == own
+def _serializes_handles() -> bool:
+    actor = ray.get_runtime_context().current_actor
+    _, _, cluster_name, data = actor_handles.fields_of(actor)
+    return not actor_handles.is_actor_dead(actor) and actor_handles.handle_of(cluster_name, data) == actor
 
 
 def _finds_clusters() -> bool:
     address = ray.get_runtime_context().gcs_address
     cluster.has_default_cluster()
-    return bool(local_processes.own_clusters() and cluster.cluster_address(address))
+    return bool(local_processes.user_clusters() and cluster.cluster_address(address))
 
 
 def _finds_directory() -> bool:
@@ -199,7 +199,7 @@ _AUTOSCALER = (
     "its archive, so the next start waits for archive_takeover_s"
 )
 #: Each probe, with the consequence of its failure. The most serious consequences come first.
-_TRIALS: dict[Callable[[], object], str] = {
+_PROBES: dict[Callable[[], object], str] = {
     _sees_tasks_end: "a task that has ended keeps its locks and permits until its worker ends or runs the next task",
     running_task.process_title: "a task that is compiled to C, as by Cython, loses its locks and permits while it runs",
     lambda: (
@@ -207,13 +207,13 @@ _TRIALS: dict[Callable[[], object], str] = {
     ): "a task that is retried in the same worker has the locks of its last attempt",
     disconnecting_function: "a script that ends by 'from ray import shutdown' must call concoord.flush() first",
     lambda: worker.after_init(lambda: None): "after a second ray.init, a task may start a saved ensemble empty",
-    _hears_of_drops: "an acquire whose ObjectRef is dropped stays held, and unnamed objects that were passed on stay",
+    _detects_drops: "an acquire whose ObjectRef is dropped stays held, and unnamed objects that were passed on stay",
     _counts_handles: "an unnamed object whose handle was passed to another process exists until it is deleted",
     _sees_ends: "an object that should end with its job exists until it is deleted",
-    _takes_tasks_apart: "a replicated method cannot call a task",
-    _takes_handles_apart: "an object cannot store the handle of an actor, or takes that actor for dead",
+    _serializes_tasks: "a replicated method cannot call a task",
+    _serializes_handles: "an object cannot store the handle of an actor, or takes that actor for dead",
     _makes_aliases: ".remote() may fail for a call that acquires or releases: call it directly, or with .aio()",
-    _takes_refs_apart: "an object may fail to store an ObjectRef, or to leave a large result in the object store",
+    _serializes_refs: "an object may fail to store an ObjectRef, or to leave a large result in the object store",
     _makes_refs: "a task keeps its CPU while it waits in a call, and .remote() takes twice as long",
     _stores_values: "a large result of .remote() is copied into every task that gets its ObjectRef",
     lambda: cluster.draining_nodes() is not None: "members leave a node in advance only after 'concoord drain'",

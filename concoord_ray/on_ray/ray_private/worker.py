@@ -48,7 +48,7 @@ def connection_id() -> bytes:
     return own_id and own_id + _session_of_node().encode()
 
 
-def own_job() -> str:
+def current_job() -> str:
     """Return the name of this process's job; empty if it is in none, or is a forked child.
 
     Job ids repeat in every cluster, so the name is "session/id", with the name of the cluster's Ray session.
@@ -65,13 +65,13 @@ def _session_of_node() -> str:
         return ""
 
 
-def own_process() -> str:
+def current_process() -> str:
     """Return the name of this process, "session/job id/worker id", for objects that are to end with the process.
 
     It is empty if ``current_job`` is. With Ray Client the worker id is empty, and the process counts as ending with its
     job. As a side effect, Ray no longer stops this process as an idle worker, just as if it had created an actor.
     """
-    job = own_job()
+    job = current_job()
     if not job:
         return ""
     if is_worker():
@@ -111,7 +111,7 @@ def is_forked() -> bool:
     return _is_forked
 
 
-def _note_fork() -> None:
+def _on_fork() -> None:
     global _is_forked  # noqa: PLW0603
     _is_forked = _is_forked or bool(worker_id())
 
@@ -304,4 +304,4 @@ class StoredValue(NamedTuple):
 
 _is_forked = bool(worker_id()) and _was_forked_before_import()
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_note_fork)
+    os.register_at_fork(after_in_child=_on_fork)

@@ -8,7 +8,7 @@ import time
 
 from concoord_ray.protocol.net.frames import FrameParser, frame
 from concoord_ray.protocol.net.handshake import Address, ConnectorHandshake
-from concoord_ray.protocol.net.sockets import PEER_TIMEOUT_S, notice_death
+from concoord_ray.protocol.net.sockets import PEER_TIMEOUT_S, enable_keepalive
 
 _READ_BYTES = 64 << 10
 
@@ -36,7 +36,7 @@ class BlockingConnection:
         self._parser = FrameParser(max_frame_bytes)
         self._sock = socket.create_connection(address, timeout_s)
         try:
-            notice_death(self._sock, PEER_TIMEOUT_S)
+            enable_keepalive(self._sock, PEER_TIMEOUT_S)
             self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if tls is not None:
                 self._sock = secured = tls.wrap_socket(self._sock)

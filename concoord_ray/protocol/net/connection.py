@@ -132,17 +132,16 @@ class SendPosition(NamedTuple):
     @property
     def has_passed(self) -> bool:
         """Whether all bytes before this offset have certainly left this process, or never will."""
-        return not self.connection.is_open or self.connection.left_bytes >= self.position
+        return not self.connection.is_open or self.connection.sent_bytes >= self.position
 
 
 class Connection(asyncio.Protocol):
     """A connection to an authenticated peer. Made by listeners and dialers, used by handlers."""
 
     __slots__ = (
-        "_close_timer", "_closing", "_coalescer", "_gone", "_handler", "_loop",
-        "_max_frame_bytes", "_outgoing", "_parser", "_queue_limit_bytes", "_queued_bytes",
-        "_room_wanted", "_transport", "_urgent", "_urgent_bytes", "_waiting", "_whole_bytes", "_writing_paused",
-        "_written_bytes", "dialed", "peer",
+        "_close_timer", "_closing", "_coalescer", "_gone", "_handler", "_loop", "_max_frame_bytes",
+        "_max_unsplit_bytes", "_on_drained", "_outgoing", "_parser", "_queue_limit_bytes", "_queued_bytes",
+        "_transport", "_urgent", "_urgent_bytes", "_waiting", "_writing_paused", "_written_bytes", "dialed", "peer",
     )  # fmt: skip
 
     def __init__(
@@ -164,7 +163,7 @@ class Connection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._parser = FrameParser(max_frame_bytes)
         self._max_frame_bytes = max_frame_bytes
-        self._whole_bytes = min(max_frame_bytes, _PIECE_BYTES)  # The longest payload that is sent in one piece.
+        self._max_unsplit_bytes = min(max_frame_bytes, _PIECE_BYTES)  # The longest payload that is sent in one piece.
         # The send queue. In both lists, length headers alternate with payloads or pieces. ``_urgent`` is written first.
         # ``_queued_bytes`` is the size of both lists together.
         self._outgoing: deque[bytes | memoryview] = deque()
@@ -179,7 +178,7 @@ class Connection(asyncio.Protocol):
         self._writing_paused = False
         self._closing = False
         self._close_timer: asyncio.TimerHandle | None = None
-        self._room_wanted: Callable[[], None] | None = None
+        self._on_drained: Callable[[], None] | None = None
 
     def __repr__(self) -> str:
         return f"<Connection {'to' if self.dialed else 'from'} {self.peer}{' closing' if self._closing else ''}>"
@@ -200,7 +199,7 @@ class Connection(asyncio.Protocol):
         return self._queued_bytes + self._transport.get_write_buffer_size()
 
     @property
-    def left_bytes(self) -> int:
+    def sent_bytes(self) -> int:
         """Number of bytes that have certainly reached the kernel, without urgent frames that overtook others."""
         return self._written_bytes - self._transport.get_write_buffer_size()
 
@@ -209,19 +208,19 @@ class Connection(asyncio.Protocol):
         return SendPosition(self, self._written_bytes + self._queued_bytes - self._urgent_bytes)
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether at most ``_SEND_WINDOW_BYTES`` are queued. Senders that can delay data do so while this is False."""
         waiting = self._queued_bytes
         if self._writing_paused:
             waiting += self._transport.get_write_buffer_size()
         return waiting <= _SEND_WINDOW_BYTES
 
-    def when_room(self, callback: Callable[[], None]) -> None:
+    def when_drained(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` once, in a later iteration of the loop, when the send queue has been written.
 
         This replaces any earlier callback that has not been called yet.
         """
-        self._room_wanted = callback
+        self._on_drained = callback
 
     def begin(self, data: bytes) -> None:
         """Call ``Handler.opened``. Then handle ``data``, the bytes that followed the handshake in its last read."""
@@ -275,7 +274,7 @@ class Connection(asyncio.Protocol):
         Returns False, and does nothing, if the frame is large or would have to wait: then ``send`` it.
         """
         length = len(payload)
-        if self._queued_bytes > 0 or self._writing_paused or self._closing or not 0 < length <= self._whole_bytes:
+        if self._queued_bytes > 0 or self._writing_paused or self._closing or not 0 < length <= self._max_unsplit_bytes:
             return False
         self._written_bytes += length + HEADER_BYTES
         self._transport.write(pack_length(length) + payload)
@@ -285,7 +284,7 @@ class Connection(asyncio.Protocol):
         """Write the queued frames now. This is optional after the last ``send``, and saves a loop iteration."""
         self._waiting = False
         self._write()
-        self._tell_room()
+        self._notify_drained()
 
     def close(self) -> None:
         """Send what is queued, then close; ``Handler.closed`` follows. Nothing more is received."""
@@ -332,7 +331,7 @@ class Connection(asyncio.Protocol):
         self._writing_paused = False
         self._queue_limit_bytes = _MAX_SEND_BUFFER_BYTES
         self._write()
-        self._tell_room()
+        self._notify_drained()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Clean up and notify the handler, whichever side ended the connection."""
@@ -355,7 +354,7 @@ class Connection(asyncio.Protocol):
         # mark (CVE-2024-12254), which bounds the send buffer.
         while self._queued_bytes and not self._writing_paused:
             if self._urgent or self._queued_bytes > _PIECE_BYTES:
-                data = self._take_piece()
+                data = self._pop_piece()
                 self._queued_bytes -= len(data)
             else:
                 data = b"".join(self._outgoing)
@@ -364,7 +363,7 @@ class Connection(asyncio.Protocol):
             self._written_bytes += len(data)
             self._transport.write(data)
 
-    def _take_piece(self) -> bytes:
+    def _pop_piece(self) -> bytes:
         """Remove and return all urgent frames, followed by about ``_PIECE_BYTES`` of the ordinary queue."""
         parts: list[bytes | memoryview] = [*self._urgent]
         self._urgent.clear()
@@ -376,11 +375,11 @@ class Connection(asyncio.Protocol):
             size += len(parts[-1])
         return b"".join(parts)
 
-    def _tell_room(self) -> None:
-        wanted = self._room_wanted
-        if wanted is not None and not self._writing_paused:
-            self._room_wanted = None
-            self._loop.call_soon(wanted)
+    def _notify_drained(self) -> None:
+        callback = self._on_drained
+        if callback is not None and not self._writing_paused:
+            self._on_drained = None
+            self._loop.call_soon(callback)
 
     def _unsendable(self, length: int) -> Exception:
         if length == 0:
@@ -512,7 +511,7 @@ class HandshakeTransport(asyncio.Protocol):
 
     # Internal.
 
-    def _step(self, payload: bytes, rest: bytes) -> None:
+    def _step(self, payload: bytes, remainder: bytes) -> None:
         """Process one handshake message. On success, hand the transport and the unread bytes to a ``Connection``."""
         assert self._transport is not None  # The payload arrived over it.
         step = self._handshake.receive(payload)
@@ -532,7 +531,7 @@ class HandshakeTransport(asyncio.Protocol):
             )
             self._transport.set_protocol(connection)
             self._settled(HandshakeOutcome(connection))
-            connection.begin(rest)
+            connection.begin(remainder)
 
     def _fail(self, refusal: RefusalReason, error: Exception, *, has_told_peer: bool = False) -> None:
         """End the handshake with an error, and close the transport.

@@ -108,7 +108,7 @@ class Dialer:
     def dial(self, address: Address) -> None:
         """Start keeping a connection to ``address``. Call it only once: another address needs another dialer."""
         self.address = address
-        self._task = asyncio.get_running_loop().create_task(self._keep_connected(address))
+        self._task = asyncio.get_running_loop().create_task(self._reconnect_loop(address))
         self._task.add_done_callback(_log_crash)
 
     def close(self) -> None:
@@ -127,7 +127,7 @@ class Dialer:
         except asyncio.TimeoutError:
             logger.warning("a connection of %s to %s did not close in time", self._identity, self.address)
 
-    async def _keep_connected(self, address: Address) -> None:
+    async def _reconnect_loop(self, address: Address) -> None:
         """Dial, wait until the connection is lost, back off, and repeat. A refusal is retried much more slowly."""
         loop = asyncio.get_running_loop()
         backoff = Backoff(_RECONNECT_MIN_S, _RECONNECT_MAX_S)

@@ -29,7 +29,7 @@ _LENGTH_MASK = _LAST - 1
 _HEAD = _LAST
 #: A part of a payload is copied if it is smaller than this, or than a quarter of the buffer that it was read in. A
 #: memoryview of the part would keep that whole buffer in memory.
-_KEPT_BYTES = 16 << 10
+_MIN_UNCOPIED_BYTES = 16 << 10
 pack_length = struct.Struct(">I").pack
 _length_at = struct.Struct(">I").unpack_from
 
@@ -195,7 +195,7 @@ class FrameParser:
             self._partial_length = data[position:]
         return payloads
 
-    def read_rest(self, read_into: Callable[[memoryview], int]) -> list[Payload]:
+    def read_remainder(self, read_into: Callable[[memoryview], int]) -> list[Payload]:
         """Read the remainder of an incomplete frame or piece into its final buffer, and return any completed payload.
 
         This saves a copy, and half of the page faults. It is for a reader that may block, and that trusts its peer
@@ -208,15 +208,15 @@ class FrameParser:
             return payloads
         position = sum(map(len, self._chunks))
         # ``BytesIO`` is the only writable buffer that can become a bytes object without a copy.
-        whole = io.BytesIO(bytes(position + self._missing_bytes))
-        whole.writelines(self._chunks)
-        with whole.getbuffer() as memory:
+        buffer = io.BytesIO(bytes(position + self._missing_bytes))
+        buffer.writelines(self._chunks)
+        with buffer.getbuffer() as memory:
             while position < len(memory):
                 n_read = read_into(memory[position:])
                 if not n_read:
                     raise EOFError
                 position += n_read
-        self._chunks = [whole.getvalue()]
+        self._chunks = [buffer.getvalue()]
         self._missing_bytes = 0
         self._complete(payloads)
         return payloads
@@ -239,23 +239,23 @@ class FrameParser:
             self._attached_to = b"".join(self._chunks)
         else:
             for chunk in self._chunks:
-                self._keep(chunk)
+                self._store_chunk(chunk)
             if self._flags & _LAST:
-                whole = b"".join(self._pieces)
-                payloads.append(Attached(self._attached_to, whole) if self._attached_to else whole)
+                joined = b"".join(self._pieces)
+                payloads.append(Attached(self._attached_to, joined) if self._attached_to else joined)
                 self._pieces.clear()
                 self._unfinished_bytes = 0
                 self._attached_to = b""
         self._chunks.clear()
 
-    def _keep(self, chunk: bytes | memoryview) -> None:
+    def _store_chunk(self, chunk: bytes | memoryview) -> None:
         """Add a chunk of an unfinished payload to ``_pieces``, without letting it pin a much larger read buffer.
 
         A chunk is copied if it is small, or is a view of less than a quarter of its underlying buffer.
         """
         pieces = self._pieces
         size = len(chunk)
-        if size >= _KEPT_BYTES and (isinstance(chunk, bytes) or 4 * size >= memoryview(chunk.obj).nbytes):
+        if size >= _MIN_UNCOPIED_BYTES and (isinstance(chunk, bytes) or 4 * size >= memoryview(chunk.obj).nbytes):
             pieces.append(chunk)
         elif pieces and isinstance(pieces[-1], bytearray):
             pieces[-1] += chunk

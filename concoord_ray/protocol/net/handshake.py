@@ -48,17 +48,17 @@ _PROOF_DOMAIN = "concoord_ray release"
 #: For example "3.11": pickled code and values cannot be exchanged between Python minor versions.
 PYTHON_MINOR = f"{sys.version_info.major}.{sys.version_info.minor}"
 
-_LONGEST_ENSEMBLE = 255
-_LONGEST_PYTHON = 16
+_MAX_ENSEMBLE_LENGTH = 255
+_MAX_PYTHON_LENGTH = 16
 _MAX_PORT = 65535
 
 
 class PeerIdentity(msgspec.Struct, frozen=True):
     """The identity that a process claims. The handshake's proofs cover every field, so no field may be added."""
 
-    ensemble: Annotated[str, msgspec.Meta(min_length=1, max_length=_LONGEST_ENSEMBLE)]
+    ensemble: Annotated[str, msgspec.Meta(min_length=1, max_length=_MAX_ENSEMBLE_LENGTH)]
     member: Member
-    python: Annotated[str, msgspec.Meta(max_length=_LONGEST_PYTHON)] = PYTHON_MINOR
+    python: Annotated[str, msgspec.Meta(max_length=_MAX_PYTHON_LENGTH)] = PYTHON_MINOR
     protocol: int = PROTOCOL_VERSION
 
     def __str__(self) -> str:
@@ -337,13 +337,13 @@ def _proof(secret: bytes, label: str, transcript: _Transcript) -> bytes:
     return hmac.digest(secret, _encode((_PROOF_DOMAIN, label, PROTOCOL_VERSION, transcript)), "sha256")
 
 
-def _mismatch(own: PeerIdentity, peer: PeerIdentity) -> RefusalReason | None:
+def _mismatch(local: PeerIdentity, peer: PeerIdentity) -> RefusalReason | None:
     """Return which of protocol version, Python version and ensemble differs between two peers, or None if all match."""
-    if peer.protocol != own.protocol:
+    if peer.protocol != local.protocol:
         return RefusalReason.PROTOCOL
-    if peer.python != own.python:
+    if peer.python != local.python:
         return RefusalReason.PYTHON
-    if peer.ensemble != own.ensemble:
+    if peer.ensemble != local.ensemble:
         return RefusalReason.ENSEMBLE
     return None
 
@@ -370,9 +370,9 @@ def _malformed(description: str) -> Step:
     return Step(error=ProtocolViolation(f"handshake: the peer sent {description}."), refusal=RefusalReason.MALFORMED)
 
 
-def _refuse(reason: RefusalReason, own: PeerIdentity, protocol: int, python: str) -> Step:
+def _refuse(reason: RefusalReason, local: PeerIdentity, protocol: int, python: str) -> Step:
     """End the handshake and tell the peer why."""
-    refused = _encode(Refused(reason, own.protocol, own.python))
+    refused = _encode(Refused(reason, local.protocol, local.python))
     return Step(reply=refused, error=_refusal_error(reason, protocol, python), refusal=reason)
 
 

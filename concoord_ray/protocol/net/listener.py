@@ -32,7 +32,7 @@ _BACKLOG = 1024
 _LOG_INTERVAL_S = 1.0
 _MAX_HANDSHAKES = 128
 #: A handshake that is younger than this is never evicted in favour of a new handshake.
-_PATIENCE_S = 0.5
+_GRACE_PERIOD_S = 0.5
 #: Pause after a failed accept, most often for want of file descriptors.
 _ACCEPT_PAUSE_S = 0.5
 
@@ -125,13 +125,13 @@ class Listener:
                 loop.remove_reader(listening)
                 self._pause = loop.call_later(_ACCEPT_PAUSE_S, self._start_accepting, listening)
                 return
-            if not self._make_room():
+            if not self._ensure_capacity():
                 accepted.close()
-                self._log.note(RefusalReason.CROWDED, None, ConcoordError("too many handshakes in flight."))
+                self._log.record(RefusalReason.CROWDED, None, ConcoordError("too many handshakes in flight."))
             else:
                 self._admit(accepted)
 
-    def _make_room(self) -> bool:
+    def _ensure_capacity(self) -> bool:
         """Return whether another handshake may start, after evicting the oldest handshake if necessary.
 
         Only a handshake that has run for ``_GRACE_PERIOD_S`` is evicted, so silent peers cannot lock out real peers.
@@ -139,7 +139,7 @@ class Listener:
         if len(self._handshakes) < _MAX_HANDSHAKES:
             return True
         oldest, since_s = next(iter(self._handshakes.items()))
-        if asyncio.get_running_loop().time() - since_s < _PATIENCE_S:
+        if asyncio.get_running_loop().time() - since_s < _GRACE_PERIOD_S:
             return False
         oldest.abandon(RefusalReason.CROWDED, ConcoordError("the handshake was too slow while other peers waited."))
         return True
@@ -153,8 +153,8 @@ class Listener:
             if outcome.connection is not None:
                 self._connections.add(outcome.connection)
             else:
-                self._log.note(outcome.refusal or RefusalReason.LEFT, address, outcome.error)
-            self._note_idle()
+                self._log.record(outcome.refusal or RefusalReason.LEFT, address, outcome.error)
+            self._update_idle()
 
         make_handshake = partial(ListenerHandshake, self._identity, self.secret)
         handshaking = HandshakeTransport(make_handshake, self.max_frame_bytes, self._handler, settled, self._gone)
@@ -185,9 +185,9 @@ class Listener:
 
     def _gone(self, connection: Connection) -> None:
         self._connections.discard(connection)
-        self._note_idle()
+        self._update_idle()
 
-    def _note_idle(self) -> None:
+    def _update_idle(self) -> None:
         if not self._connections and not self._handshakes:
             self._idle.set()
 
@@ -200,7 +200,7 @@ class _RefusalLog:
         self._latest: tuple[Address | None, Exception | None] = (None, None)
         self._timer: asyncio.TimerHandle | None = None
 
-    def note(self, reason: RefusalReason, address: Address | None, error: Exception | None) -> None:
+    def record(self, reason: RefusalReason, address: Address | None, error: Exception | None) -> None:
         """Count one refusal."""
         self._pending[reason] += 1
         self._latest = (address, error)

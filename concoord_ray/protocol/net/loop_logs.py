@@ -16,9 +16,9 @@ import traceback
 logger = logging.getLogger(__name__)
 
 #: At most this many records wait for the handlers. Further records are dropped, and counted.
-_MOST_RECORDS = 1000
+_MAX_RECORDS = 1000
 #: In each second, the loop waits this long at most for the handlers.
-_PATIENCE_S = 0.05
+_WAIT_BUDGET_S = 0.05
 
 #: On a client's loop thread, the attribute ``logs`` is its ``LoopLogs``.
 _this_thread = threading.local()
@@ -33,7 +33,7 @@ class LoopLogs:
         self._n_dropped = 0
         #: The second of the last record, and how long the loop may still wait in it.
         self._second = 0
-        self._patience_s = 0.0
+        self._budget_s = 0.0
         self.has_ended = threading.Event()
 
     def begin(self) -> None:
@@ -47,18 +47,18 @@ class LoopLogs:
 
     def add(self, record: logging.LogRecord) -> None:
         """Queue a record, and wait briefly for its handlers, so that a warning usually precedes the end of its call."""
-        if self._records.qsize() >= _MOST_RECORDS:
+        if self._records.qsize() >= _MAX_RECORDS:
             self._n_dropped += 1
             return
         began_s = time.monotonic()
         if int(began_s) != self._second:
             self._second = int(began_s)
-            self._patience_s = _PATIENCE_S
+            self._budget_s = _WAIT_BUDGET_S
         handled = threading.Lock()  # An ``Event`` has an inner lock, which the other thread may hold in a finalizer.
         handled.acquire()
         self._records.put((record, handled))
-        handled.acquire(timeout=max(0, self._patience_s))
-        self._patience_s -= time.monotonic() - began_s
+        handled.acquire(timeout=max(0, self._budget_s))
+        self._budget_s -= time.monotonic() - began_s
 
     def handle_all(self) -> None:
         """Pass the queued records to their handlers, and report dropped records, until ``end`` is called."""

@@ -60,7 +60,7 @@ class PeerHandler(Protocol):
     def received_from_peer(self, member: Member, payloads: list[Payload]) -> None:
         """Handle payloads received from ``member``."""
 
-    def peer_has_room(self, then: Callable[[], None]) -> None:
+    def peer_drained(self, then: Callable[[], None]) -> None:
         """Run ``then``, the callback given to ``Peers.when_drained``, now that the member's send queue has drained."""
 
     def peer_disconnected(self, member: Member) -> None:
@@ -110,7 +110,7 @@ class Peers(Handler):
             self._listener.secret = secret
             self._listener.max_frame_bytes = max_frame_bytes
 
-    def aim(self, role: Role, targets: Iterable[Target]) -> None:
+    def set_targets(self, role: Role, targets: Iterable[Target]) -> None:
         """Stay connected to ``targets``, and stop dialing all other members of ``role``. No effect after ``close``.
 
         ``targets`` may include two incarnations with the same index.
@@ -169,16 +169,16 @@ class Peers(Handler):
         connections = self._open.get(to)
         return None if connections is None else connections[0].send_position()
 
-    def has_room(self, to: Member) -> bool:
+    def has_capacity(self, to: Member) -> bool:
         """Return whether a member's send queue is short. True if it is not connected, since nothing is queued then."""
         connections = self._open.get(to)
-        return connections is None or connections[0].has_room
+        return connections is None or connections[0].has_capacity
 
-    def when_room(self, to: Member, callback: Callable[[], None]) -> None:
+    def when_drained(self, to: Member, callback: Callable[[], None]) -> None:
         """Call ``callback`` once when the member's send queue has drained, unless the connection ends before."""
         connections = self._open.get(to)
         if connections is not None:
-            connections[0].when_room(partial(self._handler.peer_has_room, callback))
+            connections[0].when_drained(partial(self._handler.peer_drained, callback))
 
     def disconnect(self, member: Member) -> None:
         """Close the connections with a member; ``peer_disconnected`` follows."""

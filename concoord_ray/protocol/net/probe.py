@@ -21,7 +21,7 @@ from concoord_ray.protocol.net.tls import load_tls_contexts
 _TIMEOUT_S = 2.0
 #: The first byte of a TLS alert, and of a TLS handshake.
 _TLS_RECORDS = (b"\x15", b"\x16")
-_MOST_BYTES = 4096
+_MAX_BYTES = 4096
 #: A probe's handshake uses a wrong secret, so it always fails. These reasons show that a member has answered, and that
 #: it may belong to the ensemble.
 _REFUSALS_OF_MEMBER = (RefusalReason.UNAUTHORIZED, RefusalReason.PROTOCOL, RefusalReason.PYTHON)
@@ -42,7 +42,7 @@ def is_member(address: Address, member: Member, ensemble: str, timeout_s: float)
         ):
             connection.sendall(frame(handshake.start()))
             size_bytes = int.from_bytes(stream.read(HEADER_BYTES), "big")
-            if not 0 < size_bytes <= _MOST_BYTES:
+            if not 0 < size_bytes <= _MAX_BYTES:
                 return False
             step = handshake.receive(stream.read(size_bytes))
             return step.refusal in _REFUSALS_OF_MEMBER

@@ -125,10 +125,10 @@ def reserve(host: str, ports: Sequence[int]) -> tuple[socket.socket, tuple[int, 
     """
     shuffled = random.Random().sample(ports, len(ports))  # A stale address should rarely lead to another member.
     reservation = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
-    for place, port in enumerate(shuffled):
+    for position, port in enumerate(shuffled):
         with contextlib.suppress(OSError):  # The port is in use.
             reservation.bind((host, port))
-            shuffled.insert(0, shuffled.pop(place))
+            shuffled.insert(0, shuffled.pop(position))
             break
     reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Only now, so that members get different ports.
     return reservation, tuple(shuffled)
@@ -148,12 +148,12 @@ def tune(transport: asyncio.BaseTransport) -> None:
     sock = transport.get_extra_info("socket")
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
-    notice_death(sock, PEER_TIMEOUT_S)
+    enable_keepalive(sock, PEER_TIMEOUT_S)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     _set_if_known(sock, {"TCP_NOTSENT_LOWAT": _UNSENT_BYTES})
 
 
-def notice_death(sock: socket.socket, timeout_s: float) -> None:
+def enable_keepalive(sock: socket.socket, timeout_s: float) -> None:
     """Make the kernel close a TCP connection whose peer acknowledges nothing for ``timeout_s``, as if its node died."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     # The idle time and the probes add up to ``timeout_s``. The kernel counts in whole seconds, at least one.

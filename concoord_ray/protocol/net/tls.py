@@ -62,10 +62,10 @@ def validities(listening: ssl.SSLContext, dialing: ssl.SSLContext) -> tuple[tupl
         for side in (client, server) * 3:  # Three round trips are enough for TLS 1.2 and 1.3.
             with contextlib.suppress(ssl.SSLWantReadError):
                 side.do_handshake()
-        own: Any = client.getpeercert()
-        issuers = [_validity(ca) for ca in dialing.get_ca_certs() if ca["subject"] == own["issuer"]]
+        certificate: Any = client.getpeercert()
+        issuers = [_validity(ca) for ca in dialing.get_ca_certs() if ca["subject"] == certificate["issuer"]]
         issuers.sort(key=lambda validity: validity[1])  # By expiry.
-        return _validity(own), *issuers[-1:]
+        return _validity(certificate), *issuers[-1:]
     return ()
 
 

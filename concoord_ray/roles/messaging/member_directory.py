@@ -299,10 +299,10 @@ class DirectoryCache:
     finds the other members. A member that was evicted wrongly returns as soon as a registry lists it.
     """
 
-    def __init__(self, silent_after_s: float, forget_after_s: float) -> None:
+    def __init__(self, silent_after_s: float, evict_after_s: float) -> None:
         self.directory = Directory(())
         self._silent_after_s = silent_after_s
-        self._forget_after_s = forget_after_s
+        self._evict_after_s = evict_after_s
         self._push_periods: dict[Member, _PushPeriod] = {}
         #: When each known member was last listed by a registry, or connected to this process.
         self._known_at_s: dict[Member, float] = {}
@@ -313,7 +313,7 @@ class DirectoryCache:
         Eviction needs a registry that has pushed without a gap for the whole timeout, since only then has every running
         member had time to report to it. Members for which ``is_connected`` is true are never evicted.
         """
-        period = self._note_push(registry, now_s)
+        period = self._record_push(registry, now_s)
         latest = {}
         for report in (*self.directory.members, *pushed.members):
             latest[report.member.role, report.member.index] = report
@@ -325,11 +325,11 @@ class DirectoryCache:
             is_alive = member in named or is_connected(member)
             known_at_s[member] = now_s if is_alive else self._known_at_s.get(member, now_s)
         self._known_at_s = known_at_s
-        if now_s - period.since_s >= self._forget_after_s:
-            directory = self._without_the_forgotten(directory, now_s)
+        if now_s - period.since_s >= self._evict_after_s:
+            directory = self._evict_stale(directory, now_s)
         self.directory = directory
 
-    def _note_push(self, registry: Member, now_s: float) -> _PushPeriod:
+    def _record_push(self, registry: Member, now_s: float) -> _PushPeriod:
         """Extend a registry's period of uninterrupted pushes, or start a new one after a gap, and return it.
 
         A registry's omission of a member counts only after a long such period. Periods that ended long ago are dropped.
@@ -337,7 +337,7 @@ class DirectoryCache:
         self._push_periods = {
             other: period
             for other, period in self._push_periods.items()
-            if other == registry or now_s - period.until_s <= self._forget_after_s
+            if other == registry or now_s - period.until_s <= self._evict_after_s
         }
         period = self._push_periods.get(registry)
         if period is None or now_s - period.until_s > self._silent_after_s:
@@ -346,13 +346,13 @@ class DirectoryCache:
         period.until_s = now_s
         return period
 
-    def _without_the_forgotten(self, directory: Directory, now_s: float) -> Directory:
-        kept = [
+    def _evict_stale(self, directory: Directory, now_s: float) -> Directory:
+        retained = [
             report
             for report in directory.members
-            if now_s - self._known_at_s[report.member] < self._forget_after_s or _is_needed(report.member, directory)
+            if now_s - self._known_at_s[report.member] < self._evict_after_s or _is_needed(report.member, directory)
         ]
-        return directory if len(kept) == len(directory.members) else Directory(tuple(kept))
+        return directory if len(retained) == len(directory.members) else Directory(tuple(retained))
 
 
 def _is_needed(member: Member, directory: Directory) -> bool:

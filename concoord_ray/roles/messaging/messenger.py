@@ -47,7 +47,7 @@ from concoord_ray.roles.process.fail_stop import FailStop, exit_broken
 logger = loop_safe_logger(__name__)
 
 #: A process that was paused for this many ticks reads its pending messages before it checks any timeout.
-AWAY_TICKS = 5
+PAUSED_TICKS = 5
 #: How often a member reports to the registries, and looks for the registries that are not connected.
 _REPORT_INTERVAL_S = 0.5
 #: Once a member has been silent for this long, another process with the same index may replace it, even if its
@@ -55,7 +55,7 @@ _REPORT_INTERVAL_S = 0.5
 SILENT_AFTER_S = 2.5
 #: Time before a member that no registry lists is evicted. Longer than any running member takes to find a restarted
 #: registry.
-_FORGET_AFTER_S = 60.0
+_EVICT_AFTER_S = 60.0
 #: This is on the path of every message, and a global is looked up faster than an enum member.
 _REGISTRY = Role.REGISTRY
 
@@ -110,7 +110,7 @@ class Messenger(PeerHandler):
         """
         self.boot = boot
         self.me = Member(boot.role, boot.index, secrets.randbits(63) if incarnation is None else incarnation)
-        self._directory_cache = DirectoryCache(SILENT_AFTER_S, _FORGET_AFTER_S)
+        self._directory_cache = DirectoryCache(SILENT_AFTER_S, _EVICT_AFTER_S)
         #: The time and the content of the last directory that a registry has pushed.
         self._last_push = 0.0, Directory(())
         self._process = process
@@ -166,7 +166,7 @@ class Messenger(PeerHandler):
         """Start to listen, to find the registries, and to tick."""
         if self._process is not None:
             self._address = await self.peers.listen(self._process.host, self._process.ports)
-        self._tasks = [self.fail_stop.watch(asyncio.get_running_loop().create_task(self._keep_registries()))]
+        self._tasks = [self.fail_stop.watch(asyncio.get_running_loop().create_task(self._registry_loop()))]
         if self._tick_interval_s is not None:
             self._set_ticker(self._tick_interval_s)
 
@@ -177,9 +177,9 @@ class Messenger(PeerHandler):
             self._ticker = None
         for task in self._tasks:
             task.cancel()
-        ending = [task for task in self._tasks if task is not asyncio.current_task()]
-        if ending:  # Cancelled tasks need further iterations of the loop, which may be closed next.
-            await asyncio.wait(ending, timeout=CLOSE_TIMEOUT_S)
+        cancelled = [task for task in self._tasks if task is not asyncio.current_task()]
+        if cancelled:  # Cancelled tasks need further iterations of the loop, which may be closed next.
+            await asyncio.wait(cancelled, timeout=CLOSE_TIMEOUT_S)
         await self.peers.close()
 
     def end(self, error: BaseException) -> None:
@@ -205,15 +205,15 @@ class Messenger(PeerHandler):
 
     def tick_in(self, delay_s: float) -> None:
         """Move the next tick to this many seconds from now, unless it is overdue. Later ticks are as usual again."""
-        if self._ticker is not None and not self.was_away(time.monotonic()):
+        if self._ticker is not None and not self.was_paused(time.monotonic()):
             self._ticker.cancel()
             self._set_ticker(delay_s)
 
-    def was_away(self, now_s: float) -> bool:
+    def was_paused(self, now_s: float) -> bool:
         """Return whether the next tick is long overdue, because the process was paused or the machine is busy."""
-        return now_s - self._tick_at_s > (AWAY_TICKS - 1) * (self._tick_interval_s or 0.0)
+        return now_s - self._tick_at_s > (PAUSED_TICKS - 1) * (self._tick_interval_s or 0.0)
 
-    def own_report(self) -> MemberReport:
+    def local_report(self) -> MemberReport:
         """Return this member's current report."""
         if self._address is None or self._process is None:
             raise RuntimeError(f"{self.me} does not listen yet")
@@ -229,7 +229,7 @@ class Messenger(PeerHandler):
         )
         return self._handler.report(report)
 
-    def registries_sought(self) -> str:
+    def describe_registries(self) -> str:
         """Return a text for error messages: each registry's last known address, and whether it answers."""
         known = {ordinal_of(member.index): address for member, address in self.peers.targets(Role.REGISTRY).items()}
         connected = set(map(ordinal_of, self._registries))
@@ -252,20 +252,20 @@ class Messenger(PeerHandler):
         left = self.peers.targets(Role.REGISTRY).keys() - dict(registries).keys()
         if left:  # A duplicate ``Moved`` must not clear the set.
             self._departed_registries = left
-        self._forget_members()
-        self.peers.aim(Role.REGISTRY, (Target(member, address) for member, address in registries))
+        self._reset_members()
+        self.peers.set_targets(Role.REGISTRY, (Target(member, address) for member, address in registries))
 
     def send(self, to: Member, message: WireMessage) -> None:
         """Send a message; it is lost if the member is not connected."""
         self.peers.send(to, to_payload(message), urgent=type(message) in URGENT)
 
-    def tell_registries(self) -> None:
+    def report_to_registries(self) -> None:
         """Send this member's report to all registries now. Clients and superseded gateways do not report."""
         if self._process is None or self.has_new_secret:
             return
         # The registries push every report to every process, so the fields that only the status needs are left out.
         short = replace(
-            self.own_report(),
+            self.local_report(),
             quarantined=(),
             memory_warning="",
             load=None,
@@ -281,7 +281,7 @@ class Messenger(PeerHandler):
         for registry in self._registries.values():
             self.peers.send(registry, report)
 
-    def aim(self, role: Role, members: Iterable[Member]) -> None:
+    def set_targets(self, role: Role, members: Iterable[Member]) -> None:
         """Stay connected to ``members``, at their last known addresses, and to no other member of ``role``."""
         known = self.peers.targets(role)
         targets = []
@@ -291,7 +291,7 @@ class Messenger(PeerHandler):
                 targets.append(Target(member, listed.address))
             elif member in known:
                 targets.append(Target(member, known[member]))
-        self.peers.aim(role, targets)
+        self.peers.set_targets(role, targets)
 
     @override
     def peer_connected(self, member: Member) -> None:
@@ -300,7 +300,7 @@ class Messenger(PeerHandler):
     @override
     def received_from_peer(self, member: Member, payloads: list[Payload]) -> None:
         """Decode a member's payloads, and pass the messages to the role. Drop payloads that cannot be decoded."""
-        if self.fail_stop.is_half_way:  # ``FailStop.step`` is inlined here, since this runs for every message.
+        if self.fail_stop.is_poisoned:  # ``FailStop.step`` is inlined here, since this runs for every message.
             return
         if member.role is _REGISTRY:
             self._heard_at_s[member] = time.monotonic()
@@ -326,7 +326,7 @@ class Messenger(PeerHandler):
             self.fail_stop.step_failed(error)
 
     @override
-    def peer_has_room(self, then: Callable[[], None]) -> None:
+    def peer_drained(self, then: Callable[[], None]) -> None:
         self.fail_stop.step(then)
 
     @override
@@ -337,7 +337,7 @@ class Messenger(PeerHandler):
         if member.role is Role.REGISTRY:
             self._registries[member.index] = member
             self._heard_at_s[member] = time.monotonic()
-            self.tell_registries()
+            self.report_to_registries()
         self._handler.connected(member)
 
     def _closed(self, member: Member) -> None:
@@ -347,14 +347,14 @@ class Messenger(PeerHandler):
                 del self._registries[member.index]
         self._handler.disconnected(member)
 
-    async def _keep_registries(self) -> None:
+    async def _registry_loop(self) -> None:
         """Stay connected to every registry, and report to each regularly.
 
         If a registry is silent, ask Ray for its address even while its connection is open. It may have been restarted
         on another node.
         """
         while True:
-            self.tell_registries()
+            self.report_to_registries()
             began_s = time.monotonic()
             if self.is_leaderless or self._is_any_registry_silent(began_s):
                 await self._look_for_registries()
@@ -401,7 +401,7 @@ class Messenger(PeerHandler):
         if not named or not self._departed_registries.isdisjoint(named):
             return
         if self._has_run_changed and named.keys().isdisjoint(self.peers.targets(Role.REGISTRY)):
-            self._forget_members()
+            self._reset_members()
         self._has_run_changed = False
         self._connect_to_registries(named)
 
@@ -413,10 +413,10 @@ class Messenger(PeerHandler):
             if registry.index > newest_index.get(ordinal_of(registry.index), -1):
                 targets.append(Target(registry, address))
         for registry, address in named.items():
-            has_own_place = self.me.role is Role.REGISTRY and registry.index == self.me.index
-            if not has_own_place:
+            has_local_index = self.me.role is Role.REGISTRY and registry.index == self.me.index
+            if not has_local_index:
                 targets.append(Target(registry, address))
-        self.peers.aim(Role.REGISTRY, targets)
+        self.peers.set_targets(Role.REGISTRY, targets)
 
     def _adopt(self, boot: Boot) -> None:
         """Adopt the parameters of another run, and reconnect if the secret or the frame limit has changed."""
@@ -424,14 +424,14 @@ class Messenger(PeerHandler):
         self.boot = boot
         if (before.secret, before.config.max_frame_bytes) != (boot.secret, boot.config.max_frame_bytes):
             self.peers.renew(boot.secret, boot.config.max_frame_bytes)
-            self._forget_members(keeps_gateways=before.secret == boot.secret)
+            self._reset_members(retains_gateways=before.secret == boot.secret)
 
-    def _forget_members(self, *, keeps_gateways: bool = True) -> None:
+    def _reset_members(self, *, retains_gateways: bool = True) -> None:
         """Disconnect from all members, and clear the directory. Gateways normally stay: they belong to their nodes."""
         gateways = tuple(report for report in self.directory.members if report.member.role is Role.GATEWAY)
-        self.peers.aim(Role.REGISTRY, ())
-        self._directory_cache = DirectoryCache(SILENT_AFTER_S, _FORGET_AFTER_S)
-        self.learn(self.me, Directory(gateways if keeps_gateways else ()))
+        self.peers.set_targets(Role.REGISTRY, ())
+        self._directory_cache = DirectoryCache(SILENT_AFTER_S, _EVICT_AFTER_S)
+        self.learn(self.me, Directory(gateways if retains_gateways else ()))
 
     def _set_ticker(self, delay_s: float) -> None:
         self._tick_at_s = time.monotonic() + delay_s
@@ -441,7 +441,7 @@ class Messenger(PeerHandler):
         interval_s = self._tick_interval_s
         now_s = time.monotonic()
         assert interval_s is not None
-        if self.was_away(now_s) and not has_received:  # Read the sockets before any peer is suspected of silence.
+        if self.was_paused(now_s) and not has_received:  # Read the sockets before any peer is suspected of silence.
             tick = partial(self._tick, has_received=True)
             self._ticker = asyncio.get_running_loop().call_later(interval_s / 4, self.fail_stop.step, tick)
         else:

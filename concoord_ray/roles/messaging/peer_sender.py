@@ -16,7 +16,7 @@ from concoord_ray.roles.messaging.wire import URGENT, encode, to_payload
 _LARGE_BYTES = 64 << 10
 _WITH_VALUES = frozenset((P1b, P2a, Decisions))
 #: A large value is not resent until this many retransmission intervals after its last copy has left the process.
-_PATIENCE = 8
+_GRACE_INTERVALS = 8
 
 
 class SendProgress(Protocol):
@@ -30,7 +30,7 @@ class SendProgress(Protocol):
 class PeerConnections(Protocol):
     """The connections to peers; implemented by ``net.peers.Peers``."""
 
-    def has_room(self, to: Member, /) -> bool:
+    def has_capacity(self, to: Member, /) -> bool:
         """Return whether the send queue to a member is short enough to accept more data."""
 
     def send_position(self, to: Member, /) -> SendProgress | None:
@@ -97,14 +97,14 @@ class _PeerQueue:
         for key in sent.large.slots():
             self._in_flight[key] = sent
 
-    def update(self, now_s: float, patience_s: float) -> None:
+    def update(self, now_s: float, grace_s: float) -> None:
         """Record which messages have left this process. Those that left ``grace_s`` ago are presumed delivered."""
         waiting = self._waiting
         left = self._left
         while waiting and waiting[0].has_left:
             waiting[0].left_at_s = now_s
             left.append(waiting.popleft())
-        while left and now_s - left[0].left_at_s >= patience_s:
+        while left and now_s - left[0].left_at_s >= grace_s:
             arrived = left.popleft()
             for key in arrived.large.slots():
                 if self._in_flight.get(key) is arrived:
@@ -126,7 +126,7 @@ class PeerSender:
 
     def __init__(self, peers: PeerConnections, retransmit_interval_s: float) -> None:
         self._peers = peers
-        self._patience_s = _PATIENCE * retransmit_interval_s
+        self._grace_s = _GRACE_INTERVALS * retransmit_interval_s
         self._queues: dict[Member, _PeerQueue] = {}
 
     def send(self, sends: Sequence[Send], now_s: float) -> None:
@@ -159,10 +159,10 @@ class PeerSender:
     def _may_send(self, to: Member, large: _LargeMessage, now_s: float) -> bool:
         queue = self._queues.get(to)
         if queue is not None:
-            queue.update(now_s, self._patience_s)
+            queue.update(now_s, self._grace_s)
             if queue.has(large.first_key):
                 return False
-        return self._peers.has_room(to)
+        return self._peers.has_capacity(to)
 
 
 def _large_message(message: Message) -> _LargeMessage | None:

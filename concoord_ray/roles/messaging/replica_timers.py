@@ -14,30 +14,30 @@ TICK_INTERVAL_S = 0.02
 #: A replica that has had work ticks at that interval for at least this long. While quiescent it ticks only when
 #: something is due, but at least once in ``_MAX_SLEEP_S``.
 _AWAKE_S = 1.0
-_LONGEST_REST_S = 0.5
+_MAX_SLEEP_S = 0.5
 #: The resolution of the event loop's timers. They may be early by as much.
-_LEAST_WAIT_S = 0.001
+_MIN_WAIT_S = 0.001
 
 
-class Rest:
+class Quiescence:
     """Skips the ticks at which nothing would be due. Waking up is most of what an idle replica costs."""
 
     def __init__(self, messenger: Messenger) -> None:
         #: Whether the next tick has been deferred. The tick itself clears this.
-        self.is_resting = False
+        self.is_quiescent = False
         self._messenger = messenger
         self._awake_until_s = 0.0
 
     def begin_if_quiet(self, core: ReplicaCore, now_s: float) -> None:
         """Defer the next tick until the core has something due, unless it has work, or has had work recently."""
-        self.is_resting = now_s >= self._awake_until_s and core.is_at_rest(now_s)
-        if self.is_resting:
-            rest_s = min(core.rest_s(now_s) + 2 * _LEAST_WAIT_S, _LONGEST_REST_S)
-            self._messenger.tick_in(max(rest_s, TICK_INTERVAL_S))
+        self.is_quiescent = now_s >= self._awake_until_s and core.is_quiescent(now_s)
+        if self.is_quiescent:
+            sleep_s = min(core.quiescent_for_s(now_s) + 2 * _MIN_WAIT_S, _MAX_SLEEP_S)
+            self._messenger.tick_in(max(sleep_s, TICK_INTERVAL_S))
 
     def end(self, now_s: float) -> None:
         """Tick soon, and at the usual interval from then on."""
-        self.is_resting = False
+        self.is_quiescent = False
         self._awake_until_s = now_s + _AWAKE_S
         self._messenger.tick_in(TICK_INTERVAL_S / 2)
 
@@ -45,11 +45,11 @@ class Rest:
 class AlarmTimer:
     """A timer for an object's alarm that is due before the next tick. Late alarms lower a rate limiter's rate."""
 
-    def __init__(self, fail_stop: FailStop, ring: Callable[[], None]) -> None:
+    def __init__(self, fail_stop: FailStop, fire: Callable[[], None]) -> None:
         #: Whether the state's next deadline is an alarm. Other deadlines can wait for a tick.
         self.is_next = False
         self._fail_stop = fail_stop
-        self._ring = ring
+        self._fire = fire
         self._timer: asyncio.TimerHandle | None = None
 
     def set_if_near(self, core: ReplicaCore) -> None:
@@ -59,7 +59,7 @@ class AlarmTimer:
         due_in_s = core.next_deadline_in_s(time.monotonic())
         if due_in_s is not None and due_in_s < 2 * TICK_INTERVAL_S:
             loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(max(due_in_s, _LEAST_WAIT_S), self._fail_stop.step, self._expire, core)
+            self._timer = loop.call_later(max(due_in_s, _MIN_WAIT_S), self._fail_stop.step, self._expire, core)
 
     def cancel(self) -> None:
         """Stop the timer."""
@@ -69,5 +69,5 @@ class AlarmTimer:
 
     def _expire(self, core: ReplicaCore) -> None:
         self._timer = None
-        self._ring()
+        self._fire()
         self.set_if_near(core)  # The timer may have been a little early.

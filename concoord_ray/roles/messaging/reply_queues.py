@@ -24,13 +24,13 @@ class Replies:
     """
 
     def __init__(
-        self, peers: Peers, limit: int, crowded: Callable[[Member], None], has_room: Callable[[Member], None]
+        self, peers: Peers, limit: int, on_congested: Callable[[Member], None], on_drained: Callable[[Member], None]
     ) -> None:
         """If more than ``limit`` messages wait for a client, the connection to that client is closed."""
         self._peers = peers
         self._limit = limit
-        self._crowded = crowded
-        self._has_room = has_room
+        self._on_congested = on_congested
+        self._on_drained = on_drained
         self._held: dict[Member, deque[ServiceMessage]] = {}
 
     def send(self, messages: list[ToClient]) -> None:
@@ -48,12 +48,12 @@ class Replies:
                 payload = encode(message)
                 if is_alone and peers.send_now(to, payload):
                     return
-                if peers.has_room(to):
+                if peers.has_capacity(to):
                     peers.send(to, payload)
                 else:
                     self._held[to] = deque((message,))
-                    self._crowded(to)
-                    peers.when_room(to, partial(self._drain, to))
+                    self._on_congested(to)
+                    peers.when_drained(to, partial(self._drain, to))
 
     def disconnected(self, client: Member) -> None:
         """Drop the queue of a client whose connection has closed."""
@@ -64,10 +64,10 @@ class Replies:
         held = self._held.get(to)
         if held is None:
             return
-        while held and self._peers.has_room(to):
+        while held and self._peers.has_capacity(to):
             self._peers.send(to, encode(held.popleft()))
         if held:
-            self._peers.when_room(to, partial(self._drain, to))
+            self._peers.when_drained(to, partial(self._drain, to))
         else:
             del self._held[to]
-            self._has_room(to)
+            self._on_drained(to)

@@ -170,7 +170,7 @@ def in_bursts(messages: list[tuple[_To, ServiceMessage]], config: Config) -> lis
     limit_bytes = min(_BURST_BYTES, config.max_payload_bytes - _MESSAGE_BYTES)
     burst: list[Request | Read | Reply] = []
     receiver = None
-    room_bytes = 0
+    free_bytes = 0
     for to, message in messages:
         if type(message) is Reply:
             size_bytes = _MESSAGE_BYTES + len(message.payload) + len(message.output)
@@ -178,14 +178,14 @@ def in_bursts(messages: list[tuple[_To, ServiceMessage]], config: Config) -> lis
             size_bytes = _MESSAGE_BYTES + len(message.entry.command) + _SEQ_BYTES * len(message.entry.after)
         else:
             joined.append((to, message))
-            room_bytes = 0
+            free_bytes = 0
             continue
-        room_bytes -= size_bytes
-        if room_bytes < 0 or to != receiver:  # This message is sent alone, unless the next message joins it.
+        free_bytes -= size_bytes
+        if free_bytes < 0 or to != receiver:  # This message is sent alone, unless the next message joins it.
             joined.append((to, message))
             burst = []
             receiver = to
-            room_bytes = limit_bytes - size_bytes
+            free_bytes = limit_bytes - size_bytes
         elif len(burst) == 1:
             joined[-1] = to, Burst(burst)  # The ``Burst`` shares the list, so it gets the later messages too.
         burst.append(message)

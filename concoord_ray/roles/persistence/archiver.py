@@ -50,7 +50,7 @@ _LOG = "log"
 _SNAPSHOT = "snapshot"
 _CHECK = "check"
 _PRUNING = "pruning"
-_TIDYING = "tidying"
+_CLEANUP = "tidying"
 _SAVING = "saving of the last state"
 #: The end of a message about something that was deleted from the archive.
 _REPAIR = "a new snapshot is being uploaded. Earlier states may be lost."
@@ -121,14 +121,14 @@ class Archiver:
         #: ``storage=`` that is the folder of Ray's session, because the members' folder is deleted with them.
         self._saved_to = ""
         self._host = process.host
-        self._refuge = Path(boot.config.storage or Path(process.temp_dir).parent)
+        self._fallback_dir = Path(boot.config.storage or Path(process.temp_dir).parent)
         #: The newest ``ArchiveReport.last_manifest`` of any leader.
         self._reported_manifest = b""
         #: When the archive was last known to contain every executed slot.
         self._complete_at_s = time.monotonic()
         core.replica.truncation.archive_slot = 0
         if boot.config.storage and boot.data_name:
-            self._begin(_TIDYING, asyncio.to_thread(_delete_released_data, boot))
+            self._start_task(_CLEANUP, asyncio.to_thread(_delete_released_data, boot))
 
     def tick(self, now_s: float) -> None:
         """Start the archive requests that are due if this replica leads, and keep unarchived slots from truncation."""
@@ -172,20 +172,20 @@ class Archiver:
         if _LOG in self._tasks:
             return
         if writer.may_read_end(now_s):
-            self._begin(_LOG, self._read_end())
+            self._start_task(_LOG, self._read_end())
         elif writer.is_manifest_due(replica, now_s):
-            members = contacts((*self._messenger.directory.members, self._messenger.own_report()))
+            members = contacts((*self._messenger.directory.members, self._messenger.local_report()))
             previous = writer.last
             wall_ns = time.time_ns()
             time_ns = self._core.clock.now_ns(time.monotonic())
             manifest, segment = writer.next_manifest(replica, members, now_s, wall_ns, time_ns)
-            self._begin(_LOG, self._append(previous, manifest, segment))
+            self._start_task(_LOG, self._append(previous, manifest, segment))
 
     def _check_and_prune(self, now_s: float) -> None:
         """If due, verify that the archive contains all that a restore needs, and delete data past the retention."""
         writer = self.writer
         if _CHECK not in self._tasks and writer.last and writer.is_check_due(now_s):
-            self._begin(_CHECK, self._check(writer.last))
+            self._start_task(_CHECK, self._check(writer.last))
         if _PRUNING not in self._tasks and writer.has_written and now_s >= self._prune_at_s:
             self._prune(now_s)
 
@@ -193,13 +193,13 @@ class Archiver:
         """Return whether the replica is to take a snapshot now, and pass it to ``on_snapshot``."""
         return self._wants_to_save(applied_slot) or self.writer.next_snapshot.is_wanted(applied_slot)
 
-    def offer(self, snapshot: Snapshot) -> None:
+    def on_snapshot(self, snapshot: Snapshot) -> None:
         """Upload a snapshot that the replica has taken, if the archive is waiting for one."""
         if self._wants_to_save(snapshot.slot):
-            self._begin(_SAVING, self._save(snapshot))
+            self._start_task(_SAVING, self._save(snapshot))
         named = self.writer.next_snapshot.begin_upload(snapshot.slot, len(snapshot.data), time.time_ns())
         if named is not None:
-            self._begin(_SNAPSHOT, self._upload(named, snapshot))
+            self._start_task(_SNAPSHOT, self._upload(named, snapshot))
 
     def redirect(self, members: Iterable[Member]) -> None:
         """Redirect the clients and gateways among ``members`` to the successor, if this run's release names one."""
@@ -216,12 +216,12 @@ class Archiver:
         for task in self._tasks.values():
             task.cancel()
 
-    def _begin(self, activity: str, work: Coroutine[Any, Any, None]) -> None:
+    def _start_task(self, activity: str, work: Coroutine[Any, Any, None]) -> None:
         task = self._messenger.fail_stop.watch(asyncio.get_running_loop().create_task(work))
         self._tasks[activity] = task
-        task.add_done_callback(partial(self._forget_task, activity))
+        task.add_done_callback(partial(self._remove_task, activity))
 
-    def _forget_task(self, activity: str, task: asyncio.Task[None]) -> None:
+    def _remove_task(self, activity: str, task: asyncio.Task[None]) -> None:
         if self._tasks.get(activity) is task:  # A new task may have started between this task's end and this callback.
             del self._tasks[activity]
 
@@ -263,8 +263,8 @@ class Archiver:
             return
         before = writer.last
         self._reported_manifest = msgspec.msgpack.encode(replace(result.manifest, members=()))
-        writer.record_end(result.manifest, is_whole=result.is_whole, was_writing=written is not None)
-        if not self._core.state.trials.failure:  # There is no release without a snapshot.
+        writer.record_end(result.manifest, is_intact=result.is_intact, was_writing=written is not None)
+        if not self._core.state.dry_runs.failure:  # There is no release without a snapshot.
             self._core.announcer.progress_at_s = writer.progress_at_s
         if written is not None and writer.may_end(self._core.replica, now_s):
             self._core.end(now_s)
@@ -273,7 +273,7 @@ class Archiver:
             self.redirect(self._messenger.peers.members())
             if not writer.is_released:
                 self._log(self._fenced_text())
-        elif not result.is_whole:
+        elif not result.is_intact:
             self._log(f"the newest snapshot or the log in {self._chain} has been deleted; {_REPAIR}")
         elif written is not None and written.follows_gap and before is not None and before.as_of_ns:
             span = f"{time_text(before.as_of_ns)} and {time_text(written.as_of_ns)}"
@@ -283,14 +283,14 @@ class Archiver:
     def _publish_report(self, now_s: float) -> None:
         if self._core.replica.is_leader or self.writer.is_over:
             self._update_report(now_s)
-            self._messenger.tell_registries()
+            self._messenger.report_to_registries()
 
     async def _check(self, manifest: Manifest) -> None:
         result = await self._request(_CHECK, self._chain.missing, manifest)
-        was_whole = self.writer.is_whole
+        was_intact = self.writer.is_intact
         now_s = time.monotonic()
         self.writer.record_check(manifest, None if isinstance(result, Exception) else result.values(), now_s)
-        if was_whole and not self.writer.is_whole and not self.writer.is_over:
+        if was_intact and not self.writer.is_intact and not self.writer.is_over:
             first_missing = next(iter(result))
             self._log(f"{self._chain.bucket.url_of(first_missing)} has been deleted; {_REPAIR}")
         self._publish_report(now_s)
@@ -317,7 +317,7 @@ class Archiver:
         named = SnapshotRef(
             first_manifest=0, slot=snapshot.slot, run_id=boot.run_id, size_bytes=len(data), wall_ns=time.time_ns()
         )
-        path = self._refuge / f"fenced-{boot.name}-{fenced_name(named)}"
+        path = self._fallback_dir / f"fenced-{boot.name}-{fenced_name(named)}"
 
         def write() -> str:
             write_file(path, data, ensemble=boot.ensemble, slot=snapshot.slot)
@@ -336,7 +336,7 @@ class Archiver:
     def _prune(self, now_s: float) -> None:
         retention_s = self._messenger.boot.config.archive_retention_s
         self._prune_at_s = now_s + min(_PRUNE_INTERVAL_S, retention_s / 4)
-        self._begin(_PRUNING, self._request(_PRUNING, self._chain.prune, self.writer.last, retention_s))
+        self._start_task(_PRUNING, self._request(_PRUNING, self._chain.prune, self.writer.last, retention_s))
 
     def _update_report(self, now_s: float) -> None:
         """Rebuild ``report``, the archive's progress, lag and errors, which is published with the member's report."""

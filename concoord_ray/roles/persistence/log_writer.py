@@ -36,7 +36,7 @@ class StoredLog:
         #: The error if the directory was removed and cannot be created again. Otherwise empty.
         self.fault = ""
         self._ensemble = boot.ensemble
-        self._most_bytes = boot.config.max_log_bytes
+        self._max_bytes = boot.config.max_log_bytes
         self._snapshots = snapshots
         self._schedule = schedule
         self._files = LogFiles(snapshots.directory)
@@ -62,7 +62,7 @@ class StoredLog:
         for decided in decisions:
             if decided.slot < self._next_slot:
                 continue
-            if decided.slot > self._next_slot or self._waiting_bytes > self._most_bytes:  # A gap, or a slow disk.
+            if decided.slot > self._next_slot or self._waiting_bytes > self._max_bytes:  # A gap, or a slow disk.
                 self._waiting = []
                 self._waiting_bytes = 0
                 self._schedule.want(decided.slot)

@@ -23,9 +23,9 @@ from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.roles.persistence.archiver import Archiver
 from concoord_ray.roles.persistence.snapshot_store import SnapshotStore
+from concoord_ray.roles.replication.dry_run_snapshots import SNAPSHOT_RETRY_S
 from concoord_ray.roles.replication.replica_core import ReplicaCore
 from concoord_ray.roles.replication.snapshot_transfer import Snapshot
-from concoord_ray.roles.replication.trial_snapshots import SNAPSHOT_RETRY_S
 from concoord_ray.roles.supervision.supervisor import Supervisor
 
 logger = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ class _SnapshotAttempt(NamedTuple):
     """The snapshot that is being taken."""
 
     #: Whether it only checks that the state can be pickled, or serves as a rollback point.
-    is_trial: bool
+    is_dry_run: bool
     #: The core's ``checked_slot`` at the time of the request. Later slots may have diverged from the leader's.
     checked_slot: int
 
@@ -50,12 +50,12 @@ class _SnapshotAttempt(NamedTuple):
 class SnapshotRequests:
     """Requests one snapshot at a time, and distributes the result."""
 
-    def __init__(self, store: SnapshotStore, perform: Callable[[], None]) -> None:
+    def __init__(self, store: SnapshotStore, process_outputs: Callable[[], None]) -> None:
         """``process_outputs`` is called whenever the core may have something new to send."""
         #: The size of the last good snapshot, for the metrics.
         self.last_size_bytes = 0
         self._store = store
-        self._perform = perform
+        self._process_outputs = process_outputs
         self._requests: list[_SnapshotRequest] = []
         self._attempt: _SnapshotAttempt | None = None
         #: The earliest time to retry a failed snapshot. It would fail again until the state changes, as by a fault
@@ -70,7 +70,7 @@ class SnapshotRequests:
         self._requests.append(_SnapshotRequest(slot, future))
         return future
 
-    def note_fault_record(self, next_slot: int) -> None:
+    def on_fault_record(self, next_slot: int) -> None:
         """Request a snapshot at once, since a fault record below this slot may have ended an earlier failure."""
         self._not_before_s = 0.0
         self._fault_record_slot = next_slot
@@ -81,8 +81,8 @@ class SnapshotRequests:
         if self._attempt is not None:
             return
         is_needed = self._is_needed(core, archiver)
-        if is_needed or core.state.wants_trial or supervisor.rollback.wants_snapshot:
-            self._attempt = _SnapshotAttempt(is_trial=not is_needed, checked_slot=core.checked_slot)
+        if is_needed or core.state.wants_dry_run or supervisor.rollback.wants_snapshot:
+            self._attempt = _SnapshotAttempt(is_dry_run=not is_needed, checked_slot=core.checked_slot)
             has_stopped = core.batcher.is_stopping or core.replica.is_ending
             supervisor.take_snapshot(partial(self._taken, core, archiver), holds_up_calls=has_stopped)
 
@@ -103,11 +103,11 @@ class SnapshotRequests:
         if _is_useless(result, core):
             pass  # The requests keep waiting, for a snapshot of the correct state.
         elif isinstance(result, SnapshotFailed):
-            self._note_failure(core, str(result), ())
+            self._record_failure(core, str(result), ())
             self._fail_requests(result)
         else:
             self._distribute(core, archiver, _with_faults_to_report(result, core), attempt)
-        self._perform()
+        self._process_outputs()
 
     def _distribute(
         self, core: ReplicaCore, archiver: Archiver | None, snapshot: Snapshot, attempt: _SnapshotAttempt
@@ -115,7 +115,7 @@ class SnapshotRequests:
         """Pass a snapshot to waiting callers and, if it is complete and trusted, to the archive, peers and disk."""
         # A fault record after this snapshot may have resolved its faults, so the next attempt need not back off.
         if snapshot.faults and snapshot.slot >= self._fault_record_slot:
-            self._note_failure(core, str(snapshot.faults[0]), snapshot.faults)
+            self._record_failure(core, str(snapshot.faults[0]), snapshot.faults)
         if (
             core.state.differs_from_leader and core.replica.election.leader is not None
         ):  # This replica's next repair may be minutes away, so do not let callers wait for it.
@@ -124,11 +124,11 @@ class SnapshotRequests:
         if snapshot.faults or snapshot.is_in_doubt:  # It is only good for a backup or a recovery.
             return
         if archiver is not None:
-            archiver.offer(snapshot)
+            archiver.on_snapshot(snapshot)
         self.last_size_bytes = len(snapshot.data)
-        core.state.offer_snapshot(snapshot, time.monotonic())
-        if not attempt.is_trial:
-            self._store.keep(snapshot, core.replica.learner, self._perform)
+        core.state.publish_snapshot(snapshot, time.monotonic())
+        if not attempt.is_dry_run:
+            self._store.write_in_background(snapshot, core.replica.learner, self._process_outputs)
 
     def _answer_requests(self, data: ChunkedBytes, good_below: int) -> None:
         """Answer the requests that need no slot from ``good_below`` on. Other requests wait for the next snapshot."""
@@ -148,10 +148,10 @@ class SnapshotRequests:
                 request.future.set_exception(error)
         self._requests = []
 
-    def _note_failure(self, core: ReplicaCore, failure: str, faults: Sequence[FaultRecord]) -> None:
+    def _record_failure(self, core: ReplicaCore, failure: str, faults: Sequence[FaultRecord]) -> None:
         """Report a failed snapshot to the core, and log a warning unless the previous one failed in the same way."""
         now_s = time.monotonic()
-        if failure != core.state.trials.failure:
+        if failure != core.state.dry_runs.failure:
             logger.warning("%s: %s", core.replica.me, failure)
         self._not_before_s = now_s + SNAPSHOT_RETRY_S
         core.state.snapshot_failed(failure, faults, now_s)

@@ -23,7 +23,7 @@ from concoord_ray.roles.persistence.log_writer import StoredLog
 from concoord_ray.roles.process.fail_stop import FailStop
 from concoord_ray.roles.replication.snapshot_schedule import SnapshotSchedule
 from concoord_ray.roles.replication.snapshot_transfer import Snapshot
-from concoord_ray.storage.disk.data_directories import open_furthest
+from concoord_ray.storage.disk.data_directories import open_most_recent
 from concoord_ray.storage.disk.snapshot_files import SnapshotFiles
 from concoord_ray.storage.disk.temp_snapshots import TempSnapshots
 
@@ -54,12 +54,12 @@ class SnapshotStore:
                 return SnapshotFiles(directory, ensemble=boot.ensemble)
             return TempSnapshots(directory, ensemble=boot.ensemble)
 
-        self._files = open_furthest(boot.data_directory(process.temp_dir), open_files)
+        self._files = open_most_recent(boot.data_directory(process.temp_dir), open_files)
         self._check_interval_s = boot.config.disk_retry_s
         self._ticked_at_s = time.monotonic()
         #: Without ``storage=``: when the snapshot file was last checked, and when the disk last had no fault.
         self._checked_at_s = self._ticked_at_s
-        self._was_sound_at_s = self._ticked_at_s
+        self._was_healthy_at_s = self._ticked_at_s
         self.schedule = SnapshotSchedule(boot.config)
         self._boot = boot
         #: With ``storage=``, the log files, once the first view is decided.
@@ -88,7 +88,7 @@ class SnapshotStore:
         members die. If the fault lasts or the log gets long, the state in memory counts, since a full log stops calls.
         """
         if isinstance(self._files, TempSnapshots) and self.fault:
-            has_lasted = self._ticked_at_s - self._was_sound_at_s > _DISK_RETRIES * self._check_interval_s
+            has_lasted = self._ticked_at_s - self._was_healthy_at_s > _DISK_RETRIES * self._check_interval_s
             progress = replica.progress.make_report(replica.view.epoch)
             if (has_lasted or is_long(replica.learner.log_bytes, self._boot.config)) and not progress.contradicts_log:
                 return max(self.schedule.durable_slot, progress.applied_slot)
@@ -128,18 +128,18 @@ class SnapshotStore:
             self._start_task(self._log.write(now_s))
         if isinstance(self._files, TempSnapshots):
             if self._tasks:
-                self._files.temp_dir.notice_stall()
+                self._files.temp_dir.check_stall()
             elif now_s - self._checked_at_s >= self._check_interval_s:
                 self._checked_at_s = now_s
                 self._start_task(self._check(self._files))
             if not self._files.temp_dir.fault:
-                self._was_sound_at_s = now_s
+                self._was_healthy_at_s = now_s
 
     async def _check(self, files: TempSnapshots) -> None:
         async with self._disk_lock:
             self.schedule.is_missing = await asyncio.to_thread(files.needs_repair)
 
-    def newest(self, seed: bytes | None = None) -> bytes | None:
+    def newest(self, bootstrap: bytes | None = None) -> bytes | None:
         """Open the files at startup, and return the snapshot to start from, if any.
 
         This blocks. Call it only after the first view is decided. ``bootstrap`` is the snapshot that was last given to
@@ -147,8 +147,8 @@ class SnapshotStore:
         """
         files = self._files
         known = None
-        if seed is not None and header(seed).next_slot == files.reach:
-            known = (files.reach, seed)
+        if bootstrap is not None and header(bootstrap).next_slot == files.reach:
+            known = (files.reach, bootstrap)
         if isinstance(files, SnapshotFiles):
             newest = files.begin(known)
             log = StoredLog(self._boot, files, self.schedule)
@@ -162,17 +162,17 @@ class SnapshotStore:
         self.schedule.record_durable(slot, len(data))
         return data
 
-    async def begin_with(self, snapshot: bytes) -> None:
+    async def write_bootstrap(self, snapshot: bytes) -> None:
         """Write the run's bootstrap snapshot. It must be on disk before the first view is decided."""
-        await asyncio.to_thread(self._files.write_seed, header(snapshot).next_slot, snapshot)
+        await asyncio.to_thread(self._files.write_bootstrap, header(snapshot).next_slot, snapshot)
 
-    def keep(self, snapshot: Snapshot, learner: Learner, kept: Callable[[], None]) -> None:
+    def write_in_background(self, snapshot: Snapshot, learner: Learner, on_done: Callable[[], None]) -> None:
         """Write a snapshot in the background, and then call ``on_done``.
 
         Does nothing if the disk already has this snapshot or a newer one, or if another write is in progress.
         """
         if self._can_write() and self.schedule.begin_write(snapshot.slot, learner):
-            self._start_task(self._write(snapshot, kept))
+            self._start_task(self._write(snapshot, on_done))
 
     def preserve(self) -> None:
         """With ``storage=``, copy the newest snapshot to the file ``before-quarantine-SLOT``.
@@ -200,14 +200,14 @@ class SnapshotStore:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _write(self, snapshot: Snapshot, kept: Callable[[], None]) -> None:
+    async def _write(self, snapshot: Snapshot, on_done: Callable[[], None]) -> None:
         async with self._disk_lock:
             is_written = await asyncio.to_thread(self._write_file, snapshot)
         if is_written:
             self.schedule.finish_write(snapshot.slot, len(snapshot.data))
         else:
             self.schedule.abandon_write()
-        self._fail_stop.step(kept)
+        self._fail_stop.step(on_done)
 
     def _write_file(self, snapshot: Snapshot) -> bool:
         """Write a snapshot, on a thread. Return False after a disk fault; with ``storage=``, raise instead."""

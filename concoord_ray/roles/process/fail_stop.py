@@ -30,11 +30,11 @@ class FailStop:
         """The function ``failed`` ends the role. It may be called more than once, until the role has ended."""
         self.fail = failed
         #: Whether a step has failed half-way, so that no further step may run.
-        self.is_half_way = False
+        self.is_poisoned = False
 
     def step(self, step: Callable[..., object], *arguments: Any) -> None:
         """Run a step of the role, unless an earlier one has failed."""
-        if self.is_half_way:
+        if self.is_poisoned:
             return
         try:
             step(*arguments)
@@ -43,7 +43,7 @@ class FailStop:
 
     def step_failed(self, error: Exception) -> None:
         """End the role because a step has raised."""
-        self.is_half_way = True
+        self.is_poisoned = True
         self.fail(error)
 
     def watch(self, task: asyncio.Task[None]) -> asyncio.Task[None]:

@@ -82,15 +82,15 @@ class MemoryGrowth:
 
     def __init__(self, first: MemoryUse, *, is_pickling: bool) -> None:
         self._first = first
-        self._most_left_bytes = first.left_bytes
+        self._max_left_bytes = first.left_bytes
         #: Pickling a large state has to copy it, which is no fault of the code that does it.
         self._harmless_bytes = max(_HARMLESS_BYTES, _SNAPSHOT_FACTOR * first.used_bytes if is_pickling else 0)
 
     def add(self, use: MemoryUse) -> str:
         """Add a measurement. Return the cause for a fault record if the code has allocated too much, else ""."""
         taken_bytes = use.used_bytes - self._first.used_bytes
-        self._most_left_bytes = max(self._most_left_bytes, use.left_bytes)
-        if taken_bytes < self._harmless_bytes or self._most_left_bytes < _SCARCE_BYTES:
+        self._max_left_bytes = max(self._max_left_bytes, use.left_bytes)
+        if taken_bytes < self._harmless_bytes or self._max_left_bytes < _SCARCE_BYTES:
             return ""
         if use.left_bytes >= min(taken_bytes, _PLENTY_BYTES):
             return ""
@@ -138,9 +138,9 @@ def left_bytes() -> int:
 def limit_bytes() -> int:
     """Return the memory usage at which the kernel's OOM killer acts: the machine's total, or a lower cgroup limit."""
     limits = [_sum_of("MemTotal:", _read(f"{_PROC}/meminfo")) << 10]
-    own_groups = re.findall(r"(?m)^\d+:(?:memory)?:/(.*)", _read(f"{_PROC}/self/cgroup"))
-    for own in map(PurePosixPath, own_groups):
-        for group in (own, *own.parents):
+    local_groups = re.findall(r"(?m)^\d+:(?:memory)?:/(.*)", _read(f"{_PROC}/self/cgroup"))
+    for leaf in map(PurePosixPath, local_groups):
+        for group in (leaf, *leaf.parents):
             for files in _CGROUP_FILES:
                 in_root = Path(_CGROUP, files.limit)
                 limit = _read_limit(str(in_root.parent / group / in_root.name))

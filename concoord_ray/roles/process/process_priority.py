@@ -71,18 +71,20 @@ class CpuWaits(NamedTuple):
 
     at_s: float
     waited_s: float
-    turns: int
+    timeslices: int
 
     @classmethod
     def measure(cls) -> CpuWaits:
         """Measure the calling thread. Return zero waits if the kernel provides no scheduler statistics."""
         try:
-            _, waited_ns, turns = map(int, (_PROC / "thread-self/schedstat").read_bytes().split())
+            _, waited_ns, timeslices = map(int, (_PROC / "thread-self/schedstat").read_bytes().split())
         except OSError:
-            waited_ns = turns = 0
-        return cls(time.monotonic(), waited_ns / 1e9, turns)
+            waited_ns = timeslices = 0
+        return cls(time.monotonic(), waited_ns / 1e9, timeslices)
 
     def is_starved_since(self, before: CpuWaits) -> bool:
         """Return whether other processes have kept the thread from running between two measurements."""
-        enough_s = max(_STARVED_SHARE * (self.at_s - before.at_s), _STARVED_WAIT_S * (self.turns - before.turns))
+        enough_s = max(
+            _STARVED_SHARE * (self.at_s - before.at_s), _STARVED_WAIT_S * (self.timeslices - before.timeslices)
+        )
         return self.waited_s - before.waited_s > enough_s

@@ -17,7 +17,7 @@ from concoord_ray.roles.replication.reads import Reads
 from concoord_ray.roles.replication.reply_routes import CallId, ClientOutbox, ReplyRoutes
 
 #: How long the status shows the size of a call or result that came near the limit.
-_LARGEST_KEPT_S = 900.0
+_PEAK_WINDOW_S = 900.0
 
 
 class SizeLimit:
@@ -33,9 +33,9 @@ class SizeLimit:
         self._now_s = now_s
 
     @property
-    def share(self) -> float:
+    def utilization(self) -> float:
         """The fraction of the limit that the largest recent call or result has used; 0 if all were small."""
-        is_recent = self._now_s - self._largest_at_s < _LARGEST_KEPT_S
+        is_recent = self._now_s - self._largest_at_s < _PEAK_WINDOW_S
         return self._largest_bytes / self._max_bytes if is_recent else 0.0
 
     def tick(self, now_s: float) -> None:
@@ -46,7 +46,7 @@ class SizeLimit:
         """Return whether a call or result of this size fits. If so, record the size for ``utilization``."""
         if size_bytes > self._max_bytes:
             return False
-        is_stale = self._now_s - self._largest_at_s > _LARGEST_KEPT_S
+        is_stale = self._now_s - self._largest_at_s > _PEAK_WINDOW_S
         if is_stale or size_bytes >= self._largest_bytes:
             self._largest_bytes = size_bytes
             self._largest_at_s = self._now_s

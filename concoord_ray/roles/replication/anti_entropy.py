@@ -22,18 +22,18 @@ from msgspec.structs import replace
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import Send
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.applied import Applied, NotesChanged, ObjectDiffered, ReplyDiffered, RestDiffered
+from concoord_ray.protocol.applied import Applied, NoticesChanged, ObjectDiverged, ReplyDiverged, SystemStateDiverged
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.executor_results import Differences, Divergence
-from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, FaultKind, FaultRecord, may_follow_from_difference
-from concoord_ray.roles.replication.examinations import Examinations
+from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, FaultKind, FaultRecord, may_follow_from_divergence
+from concoord_ray.roles.replication.checksum_schedule import ChecksumSchedule
 from concoord_ray.roles.replication.unlogged_digests import UnloggedDigests
 
 logger = logging.getLogger(__name__)
 
 #: The maximum number of divergent states in a batch or a follower's message, and of divergent replies in a message.
-_MOST_REPORTED = 1000
-_OTHER_VARIABLES = (
+_MAX_REPORTED = 1000
+_DIVERGENT_VARIABLE_WARNING = (
     "%s has differed between executions, or a @readonly method changes it. The leader's value counts, but each "
     "difference costs a snapshot of the whole ensemble, and a failover before that may change the value. Keep it in an "
     "attribute of self, and not in a class attribute, a global or a cache."
@@ -51,14 +51,14 @@ class AntiEntropy:
         #: The executor's ``Applied.differences``. While there are any, it executes slots but no reads.
         self.differences: tuple[FaultRecord, ...] = ()
         #: The warnings for the status.
-        self.notes: tuple[Divergence, ...] = ()
+        self.notices: tuple[Divergence, ...] = ()
         #: The last slot that this leadership has proposed for a comparison.
         self._comparing_slot = -1
         #: The divergences not yet logged, by object id and kind. A leader proposes them; a follower sends them to it.
         self._unlogged: dict[tuple[int, FaultKind], FaultRecord] = {}
-        self._examinations = Examinations()
+        self._checksums = ChecksumSchedule()
         #: The objects whose local replies differed from the leader's, until the log schedules their full checksum.
-        self._other_replies: dict[int, None] = {}
+        self._divergent_replies: dict[int, None] = {}
         self._report_interval_s = config.heartbeat_interval_s / 2
         self._report_at_s = 0.0
         #: The variables (globals, class attributes, caches) that this process has already warned about.
@@ -68,20 +68,22 @@ class AntiEntropy:
     def has_work(self) -> bool:
         """Whether there is something to report or to propose, now or later."""
         has_digests = bool(self.digests.unchecked) or self.digests.compare_at_ns is not None
-        has_reports = bool(self.differences or self._other_replies or self._unlogged)
-        return has_digests or has_reports or self._examinations.has_work
+        has_reports = bool(self.differences or self._divergent_replies or self._unlogged)
+        return has_digests or has_reports or self._checksums.has_work
 
     def checked_slot(self, applied_slot: int) -> int:
         """Return the first slot after which the local state is not yet known to match the leader's."""
-        return min([applied_slot, *self.digests.open_slots(), *(fault.slot for fault in self.differences)])
+        return min([applied_slot, *self.digests.unverified_slots(), *(fault.slot for fault in self.differences)])
 
     # Events.
 
     def decided(self, batch: Batch) -> None:
         """Inspect the next decided batch, before it is executed."""
-        if self._other_replies:  # The batch checksums or reports these objects, so stop notifying the leader of them.
+        if (
+            self._divergent_replies
+        ):  # The batch checksums or reports these objects, so stop notifying the leader of them.
             for object_id in (*batch.examines, *(fault.objects[0] for fault in batch.differences)):
-                self._other_replies.pop(object_id, None)
+                self._divergent_replies.pop(object_id, None)
 
     def restored(self) -> None:
         """Discard what is known about the executor's state, because a snapshot replaces that state."""
@@ -92,7 +94,7 @@ class AntiEntropy:
         """Record that the executor has rolled back. It will report the earlier state's divergences again."""
         self.differences = ()
 
-    def note_differences(self, differences: tuple[FaultRecord, ...], rollback_slot: int) -> None:
+    def record_divergences(self, differences: tuple[FaultRecord, ...], rollback_slot: int) -> None:
         """Store the executor's divergences. Move any from before ``rollback_slot`` to it, so they can be undone."""
         undoable = tuple(
             fault if fault.slot >= rollback_slot else replace(fault, slot=rollback_slot, entry=BEFORE_ENTRIES)
@@ -105,28 +107,28 @@ class AntiEntropy:
     def executed(self, applied: Applied, replica: Replica, now_s: float) -> None:
         """Record the digests and divergences in the executor's results, and notify the leader of divergences."""
         self.digests.executed(applied, now_s)
-        has_other_reply = False
+        has_divergent_reply = False
         for event in applied.events:
             match event:
-                case ObjectDiffered(news=FaultRecord() as news):
-                    self.log_differences([news])
-                case NotesChanged(notes):
-                    self._update_notes(notes, replica)
-                case RestDiffered(variables=variables):
+                case ObjectDiverged(new_details=FaultRecord() as fault):
+                    self.queue_divergences([fault])
+                case NoticesChanged(notices):
+                    self._update_notices(notices, replica)
+                case SystemStateDiverged(variables=variables):
                     self._warn_of(variables)
-                case ReplyDiffered(object_id):
-                    self._other_replies[object_id] = None
-                    has_other_reply = True
+                case ReplyDiverged(object_id):
+                    self._divergent_replies[object_id] = None
+                    has_divergent_reply = True
         # The next tick would report too, but the sooner a divergence is logged, the fewer calls build on it.
-        if (self.differences or has_other_reply) and now_s >= self._report_at_s:
+        if (self.differences or has_divergent_reply) and now_s >= self._report_at_s:
             self._report(replica, None, now_s)
 
     def tick(self, replica: Replica, fault: FaultRecord | None, now_s: float) -> None:
         """Repeat the message to the leader, which may be lost. ``fault`` is the one blocking the executor, if any."""
         if not replica.is_leader:  # Only a leader schedules checksums, and followers will notify the next leader.
-            self._examinations.clear()
-        self._examinations.note_executed(replica.progress.applied_slot, now_s)
-        if (self.differences or self._other_replies or self._unlogged or fault) and now_s >= self._report_at_s:
+            self._checksums.clear()
+        self._checksums.on_executed(replica.progress.applied_slot, now_s)
+        if (self.differences or self._divergent_replies or self._unlogged or fault) and now_s >= self._report_at_s:
             self._report(replica, fault, now_s)
 
     def begin_leading(self, now_s: float) -> None:
@@ -143,16 +145,16 @@ class AntiEntropy:
         adopted_below = replica.leader.adopted_below
         if not replica.is_leader or self.differences or replica.progress.applied_slot < adopted_below:
             return
-        self._examinations.add(report.replies, report.slot)
-        self.log_differences(report.faults)
+        self._checksums.add(report.replies, report.slot)
+        self.queue_divergences(report.faults)
 
-    def log_differences(self, faults: Iterable[FaultRecord]) -> None:
+    def queue_divergences(self, faults: Iterable[FaultRecord]) -> None:
         """Queue divergences to be reported in the log. Duplicate reports are harmless."""
         for fault in faults:
             self._unlogged.setdefault((fault.objects[0], fault.kind), fault)
 
     def _take_unlogged(self) -> tuple[FaultRecord, ...]:
-        keys = list(islice(self._unlogged, _MOST_REPORTED))
+        keys = list(islice(self._unlogged, _MAX_REPORTED))
         return tuple(map(self._unlogged.pop, keys))
 
     def take_work(self, replica: Replica, now_s: float, *, may_compare: bool) -> dict[str, Any]:
@@ -164,13 +166,13 @@ class AntiEntropy:
         slot = replica.leader.next_slot
         applied_slot = replica.progress.applied_slot
         if differences := self._take_unlogged():
-            self._examinations.forget(fault.objects[0] for fault in differences)
+            self._checksums.discard(fault.objects[0] for fault in differences)
             return {"differences": differences}
         fields: dict[str, Any] = {}
         if self.differences:  # This leader's state is in doubt, so followers must not be compared against it.
             return fields
-        if examines := self._examinations.take(slot, now_s):
-            fields["examines"] = examines
+        if checksum_ids := self._checksums.take(slot, now_s):
+            fields["examines"] = checksum_ids
         is_last_comparison_done = self._comparing_slot < applied_slot
         if may_compare and is_last_comparison_done:
             self._comparing_slot = slot
@@ -184,32 +186,32 @@ class AntiEntropy:
         """
         if replica.progress.contradicts_log:  # Even deterministic objects diverge in such a state (Rule R23).
             return
-        faults = list(self.differences[:_MOST_REPORTED])
-        if stopping_fault is not None and may_follow_from_difference(stopping_fault):
+        faults = list(self.differences[:_MAX_REPORTED])
+        if stopping_fault is not None and may_follow_from_divergence(stopping_fault):
             faults.append(stopping_fault)
         if not replica.is_leader:  # Sent only once. If the message is lost, the next divergence queues them again.
             faults += self._take_unlogged()
-        replies = tuple(islice(self._other_replies, _MOST_REPORTED))
+        replies = tuple(islice(self._divergent_replies, _MAX_REPORTED))
         if not (faults or replies):
             return
         self._report_at_s = now_s + self._report_interval_s
         applied_slot = replica.progress.applied_slot
         if replica.is_leader:  # ``QuarantineProposer`` handles the leader's own divergent states.
-            self._examinations.add(replies, applied_slot)
+            self._checksums.add(replies, applied_slot)
         elif replica.election.leader is not None:
             report = Differences(applied_slot, tuple(faults), replies)
             replica.outputs.send.append(Send((replica.election.leader,), cast("Any", report)))
 
-    def _update_notes(self, notes: tuple[Divergence, ...], replica: Replica) -> None:
+    def _update_notices(self, notices: tuple[Divergence, ...], replica: Replica) -> None:
         """Store the warnings for the status. The leader also logs the new warnings."""
-        known = {note.text for note in self.notes}
-        for note in notes:
-            if replica.is_leader and note.text not in known:
-                logger.warning("%s", note.text)
-        self.notes = notes
+        known = {notice.text for notice in self.notices}
+        for notice in notices:
+            if replica.is_leader and notice.text not in known:
+                logger.warning("%s", notice.text)
+        self.notices = notices
 
     def _warn_of(self, variables: Iterable[str]) -> None:
         for name in variables:
             if name not in self._warned_of:
                 self._warned_of.add(name)
-                logger.warning(_OTHER_VARIABLES, name)
+                logger.warning(_DIVERGENT_VARIABLE_WARNING, name)

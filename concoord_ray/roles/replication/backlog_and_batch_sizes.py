@@ -26,8 +26,8 @@ _MAX_BATCH_BYTES = 4 << 20
 #: The leader is busy if it has this many commands that are not applied.
 _BUSY_COMMANDS = 4
 #: A batch of this size gains little from more commands, since the fixed cost of its slot is already amortized.
-_AMPLE_COMMANDS = 32
-_AMPLE_BYTES = 64 << 10
+_EFFICIENT_COMMANDS = 32
+_EFFICIENT_BYTES = 64 << 10
 #: No further batch is proposed while the proposed but unapplied batches total this size.
 _MAX_BYTES_IN_FLIGHT = 16 << 20
 #: Entries up to this size are limited only in number. Otherwise one process's bulk data could keep out all other calls.
@@ -39,7 +39,7 @@ def size_of(entry: Entry) -> int:
     return len(entry.command) + _ENTRY_BYTES + _ACK_BYTES * len(entry.acks) + _SEQ_BYTES * len(entry.after)
 
 
-def _session_concerned(entry: Entry) -> int:
+def _affected_session(entry: Entry) -> int:
     """Return an entry's session or, for a sessionless entry, the session that its command names.
 
     This stops the expiry of a session from overtaking the calls that the leader has accepted from that session.
@@ -106,20 +106,20 @@ class Backlog:
             entries = entries[:n_fitting]
             size_bytes = running_totals[n_fitting - 1]
             if n_fitting < len(running_totals):  # The byte limit was hit, so these sessions may be sending bulk data.
-                self._move_to_back(set(map(_session_concerned, entries)))
+                self._move_to_back(set(map(_affected_session, entries)))
         self._waiting_bytes -= size_bytes
         self._proposed.append(_ProposedBatch(slot, len(entries), size_bytes))
         return tuple(entries)
 
     def _move_to_back(self, sessions: set[int]) -> None:
         """Let the other sessions go first. The sort is stable, so a session's entries keep their order (Rule R8)."""
-        self.waiting.sort(key=lambda entry: _session_concerned(entry) in sessions)
+        self.waiting.sort(key=lambda entry: _affected_session(entry) in sessions)
 
-    def gains_by_waiting(self) -> bool:
+    def should_linger(self) -> bool:
         """Return whether the leader is busy, and its next batch is so small that it should wait for those in flight."""
         if self._n_entries < _BUSY_COMMANDS or not self._proposed:
             return False
-        return len(self.waiting) < _AMPLE_COMMANDS and self._waiting_bytes < _AMPLE_BYTES
+        return len(self.waiting) < _EFFICIENT_COMMANDS and self._waiting_bytes < _EFFICIENT_BYTES
 
     def has_window(self, decided_below: int) -> bool:
         """Return whether the limit on bytes in flight allows another batch to be proposed."""
@@ -130,7 +130,7 @@ class Backlog:
         # However large a batch is, the acceptors may vote on the next batch while the executor works on this one.
         return len(self._proposed) == 1 and self._proposed[0].slot < decided_below
 
-    def forget_applied(self, applied_slot: int) -> None:
+    def discard_applied(self, applied_slot: int) -> None:
         """Stop counting the entries in the slots below ``applied_slot``."""
         while self._proposed and self._proposed[0].slot < applied_slot:
             batch = self._proposed.popleft()

@@ -29,16 +29,16 @@ _SKIP_ELECTIONS = 3
 #: A cautious estimate of the speed at which a snapshot is taken, sent and restored.
 _SNAPSHOT_BYTES_PER_S = 10 << 20
 #: The total length of the pauses that a follower may request, plus three times the time that a snapshot takes.
-_PAUSES_S = 8.0
+_PAUSE_BUDGET_S = 8.0
 #: The share of the time for which a follower asks the leader to pause: initially, at most, and in the long run.
 _FIRST_SHARE = 0.25
-_MOST_SHARE = 0.75
-_LASTING_SHARE = 0.03
+_MAX_SHARE = 0.75
+_SUSTAINED_SHARE = 0.03
 #: An hour of heartbeats.
-_MOST_MILESTONES = 36_000
+_MAX_SAMPLES = 36_000
 
 
-class _Milestone(NamedTuple):
+class _ProgressSample(NamedTuple):
     """An applied slot of the leader, and the time of the first heartbeat that reported it."""
 
     slot: int
@@ -54,7 +54,7 @@ class Lag:
         self._replica = replica
         self._config = config
         #: The leader's applied slots that this replica has not reached. The age of the first is this replica's lag.
-        self._milestones: deque[_Milestone] = deque(maxlen=_MOST_MILESTONES)
+        self._samples: deque[_ProgressSample] = deque(maxlen=_MAX_SAMPLES)
         self._heartbeats_behind = 0
         #: This replica's applied slot at the last heartbeat, and when that last changed.
         self._applied_slot = 0
@@ -94,16 +94,16 @@ class Lag:
     def _measure(self, leaders_slot: int, now_s: float) -> float:
         """Update ``is_lagging``, and return the lag: the age of the oldest leader's slot not yet applied here."""
         progress = self._replica.progress
-        milestones = self._milestones
+        samples = self._samples
         if progress.applied_slot != self._applied_slot:
             self._applied_slot = progress.applied_slot
             self._moved_at_s = now_s
-        while milestones and milestones[0].slot <= progress.applied_slot:
-            milestones.popleft()
+        while samples and samples[0].slot <= progress.applied_slot:
+            samples.popleft()
         # The slots that this heartbeat is the first to report do not count yet: there was no time to execute them.
-        if milestones:
-            lag_s = now_s - milestones[0].heard_at_s
-            known_slot = milestones[-1].slot
+        if samples:
+            lag_s = now_s - samples[0].heard_at_s
+            known_slot = samples[-1].slot
             self._heartbeats_behind = min(self._heartbeats_behind + 1, 2 * _HEARTBEATS)
         else:
             lag_s = 0.0
@@ -111,7 +111,7 @@ class Lag:
             self._heartbeats_behind = max(self._heartbeats_behind - 1, 0)
         progress.is_lagging = self._heartbeats_behind > _HEARTBEATS
         if leaders_slot > known_slot:
-            milestones.append(_Milestone(leaders_slot, now_s))
+            samples.append(_ProgressSample(leaders_slot, now_s))
         return lag_s
 
     def _choose_remedy(self, lag_s: float, *, needs_remedy: bool) -> None:
@@ -127,15 +127,15 @@ class Lag:
             self._skip_above = None
         elif needs_remedy and self._skip_above is None:
             # Another follower will supply the snapshot, and is about where the leader was a few heartbeats ago.
-            recent = self._milestones[max(0, len(self._milestones) - _HEARTBEATS)]
+            recent = self._samples[max(0, len(self._samples) - _HEARTBEATS)]
             self._skip_above = recent.slot - 1
         wants_pauses = needs_remedy and self._skip_above is None
-        self._ask_for_pauses(allowed_s=_PAUSES_S + 3 * snapshot_s if wants_pauses else 0.0)
+        self._ask_for_pauses(allowed_s=_PAUSE_BUDGET_S + 3 * snapshot_s if wants_pauses else 0.0)
 
     def _ask_for_pauses(self, allowed_s: float) -> None:
         """Request ever more pauses until the budget ``allowed_s`` is nearly spent, then only as fast as it refills."""
         left_s = allowed_s - self._paused_s
-        share = min(_FIRST_SHARE + self._paused_s / allowed_s, _MOST_SHARE, left_s) if left_s > 0 else 0.0
-        self._paused_s = max(0.0, self._paused_s + (share - _LASTING_SHARE) * self._config.heartbeat_interval_s)
+        share = min(_FIRST_SHARE + self._paused_s / allowed_s, _MAX_SHARE, left_s) if left_s > 0 else 0.0
+        self._paused_s = max(0.0, self._paused_s + (share - _SUSTAINED_SHARE) * self._config.heartbeat_interval_s)
         self._replica.progress.asked_pace = 1 - share
         self._replica.progress.is_slow = allowed_s > 0 and left_s < _FIRST_SHARE

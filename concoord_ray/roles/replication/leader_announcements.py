@@ -12,7 +12,7 @@ from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
 from concoord_ray.roles.replication.reply_routes import ClientOutbox
 
 
-class LeaderNews(msgspec.Struct, frozen=True, gc=False):
+class LeaderAnnouncement(msgspec.Struct, frozen=True, gc=False):
     """What one replica announces to its clients about the leadership."""
 
     #: Whether this replica leads and accepts calls. The leader of a run that is shutting down accepts none.
@@ -23,7 +23,7 @@ class LeaderNews(msgspec.Struct, frozen=True, gc=False):
     has_quorum: bool = True
 
     @classmethod
-    def seen_by(cls, replica: Replica, now_s: float) -> LeaderNews:
+    def seen_by(cls, replica: Replica, now_s: float) -> LeaderAnnouncement:
         """Return the leadership as a replica's consensus sees it now."""
         leader = replica.election.leader
         return cls(
@@ -38,23 +38,23 @@ class Announcer:
 
     def __init__(self, replica: Replica, outbox: ClientOutbox, config: Config, now_s: float) -> None:
         #: The last announcement to the clients.
-        self.leadership = LeaderNews()
+        self.leadership = LeaderAnnouncement()
         #: When this run last made progress towards releasing the archive, or None. The role sets it.
         self.progress_at_s: float | None = None
         self._replica = replica
         self._outbox = outbox
         #: The slow method last reported to the clients, and the earliest time to report another.
         self._slow_method = ""
-        self._tell_again_at_s = now_s
-        self._tell_interval_s = config.retransmit_interval_s
+        self._next_notice_at_s = now_s
+        self._notice_interval_s = config.retransmit_interval_s
 
-    def announce(self, leadership: LeaderNews) -> None:
+    def announce(self, leadership: LeaderAnnouncement) -> None:
         """Notify all clients of a leadership change."""
         self.leadership = leadership
         for client in self._outbox.clients:
-            self.tell_leadership(client)
+            self.notify_leadership(client)
 
-    def tell_leadership(self, client: Member) -> None:
+    def notify_leadership(self, client: Member) -> None:
         """Notify one client of the leader, because the client is new or has called the wrong replica."""
         leadership = self.leadership
         if not leadership.is_serving:
@@ -64,18 +64,18 @@ class Announcer:
         if self._slow_method:
             self._outbox.send(client, HeldUp(self._slow_method))
 
-    def tell_hand_over(self, client: Member, probe: KeepAlive, now_s: float) -> None:
+    def notify_hand_over(self, client: Member, probe: KeepAlive, now_s: float) -> None:
         """Ask a client to keep waiting, if this run has ended and is passing its archive to another cluster."""
         if self.progress_at_s is not None and self._replica.view.is_last:
             self._outbox.send(client, HandingOver.answering(probe, age_s=now_s - self.progress_at_s))
 
-    def tell_slow_method(self, method: str, now_s: float) -> None:
+    def notify_slow_method(self, method: str, now_s: float) -> None:
         """Notify the clients of the slow method that blocks their calls, if it has changed. Empty means none."""
         # Rate-limited, since this is a broadcast and several slow methods may alternate.
-        if method == self._slow_method or now_s < self._tell_again_at_s:
+        if method == self._slow_method or now_s < self._next_notice_at_s:
             return
         self._slow_method = method
-        self._tell_again_at_s = now_s + self._tell_interval_s
+        self._next_notice_at_s = now_s + self._notice_interval_s
         if self._replica.is_leader:
             for client in self._outbox.clients:
                 self._outbox.send(client, HeldUp(method))

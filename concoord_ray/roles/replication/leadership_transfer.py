@@ -25,12 +25,12 @@ logger = logging.getLogger(__name__)
 #: Another replica must have been ahead for this share of an election timeout. The leader may be just about to finish.
 _GRACE = 1 / 3
 #: A replica is much nearer to a majority if the leader takes this many times as long, and ``NEAR_S`` more.
-_MUCH = 2
+_SLOW_FACTOR = 2
 #: A pause lasts for at most this many election timeouts, and a few round trips.
 _PAUSE_ELECTIONS = 2
 #: While its link stays slow, a replica hands over to the same peer at most once in this time. If the leadership has
 #: come back, there was a reason: the peer's node is being drained, for example, or clients cannot reach it.
-_AGAIN_S = 300.0
+_COOLDOWN_S = 300.0
 
 
 class Stall:
@@ -62,7 +62,7 @@ class Stall:
             self._overtaken_at_s = None
         elif self._overtaken_at_s is None:
             self._overtaken_at_s = now_s
-        elif now_s - self._overtaken_at_s >= _GRACE * replica.election.patience.timeout_s:
+        elif now_s - self._overtaken_at_s >= _GRACE * replica.election.backoff.timeout_s:
             furthest = max(ahead, key=lambda peer: (ahead[peer].applied_slot, peer.index))
             if replica.hand_over(furthest.index, now_s):
                 message = "%s hands over to replica %d: its executor is stuck at slot %d"
@@ -91,7 +91,7 @@ class SlowLink:
     def tick(self, now_s: float) -> None:
         """Pause and then hand over, if this replica leads and a peer is much nearer to a majority."""
         replica = self._replica
-        self._notice_recovery()
+        self._check_recovery()
         nearer = self._compare_links(now_s) if replica.is_leader else []
         untried = [other.member for other in nearer if now_s >= self._not_before_s.get(other.member, now_s)]
         # The leader's own traffic may be what slows its pings, so it proposes nothing while it measures again.
@@ -101,11 +101,11 @@ class SlowLink:
         if untried:
             self._hand_over_if_still_slow(untried[0], now_s)
 
-    def _notice_recovery(self) -> None:
+    def _check_recovery(self) -> None:
         """Clear the slow-link state if the latest ping was much faster."""
         replica = self._replica
         samples_s = replica.quorum_check.times.samples_s
-        if replica.slow_link and samples_s and _MUCH * samples_s[-1] < self._slow_s:
+        if replica.slow_link and samples_s and _SLOW_FACTOR * samples_s[-1] < self._slow_s:
             replica.slow_link = ""
             self._not_before_s = {}
 
@@ -115,29 +115,33 @@ class SlowLink:
         If there are any, mark this leader's link as slow.
         """
         replica = self._replica
-        own_s = replica.quorum_check.times.quantile_s(0, now_s)  # The quickest sample.
-        if own_s == math.inf:  # There are too few samples.
+        local_s = replica.quorum_check.times.quantile_s(0, now_s)  # The quickest sample.
+        if local_s == math.inf:  # There are too few samples.
             return []
         nearer = sorted(
             _NearerReplica(report.majority_s, peer)
             for peer, report in replica.progress.reports.items()
-            if _MUCH * report.majority_s + NEAR_S < own_s and not report.contradicts_log and replica.view.has(peer)
+            if _SLOW_FACTOR * report.majority_s + NEAR_S < local_s
+            and not report.contradicts_log
+            and replica.view.has(peer)
         )
         if nearer:
             other_s, other = nearer[0]
-            self._slow_s = own_s
-            replica.slow_link = f"a majority answers it in {own_s:.3f} s, and replica {other.index} in {other_s:.3f} s"
+            self._slow_s = local_s
+            replica.slow_link = (
+                f"a majority answers it in {local_s:.3f} s, and replica {other.index} in {other_s:.3f} s"
+            )
         return nearer
 
     def _hand_over_if_still_slow(self, to: Member, now_s: float) -> None:
         """Hand over once the link has stayed slow without any traffic. Abandon the pause if it lasts too long."""
         replica = self._replica
-        timeout_s = replica.election.patience.timeout_s
+        timeout_s = replica.election.backoff.timeout_s
         measuring_s = _GRACE * timeout_s + 2 * self._slow_s
         if replica.leader.slots_in_flight or not replica.has_caught_up(to.index):
             self._quiet_at_s = now_s
         if now_s - self._quiet_at_s >= measuring_s and replica.hand_over(to.index, now_s):
-            self._not_before_s[to] = now_s + _AGAIN_S
+            self._not_before_s[to] = now_s + _COOLDOWN_S
             logger.warning("%s hands over to replica %d: %s", replica.me, to.index, replica.slow_link)
         elif now_s - self._paused_at_s >= _PAUSE_ELECTIONS * timeout_s + 2 * measuring_s:
             replica.quorum_check.times.samples_s.clear()  # This ends the pause, until there are enough samples again.

@@ -9,11 +9,11 @@ from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.applied import Applied, OutputLeft, SessionEnded
 from concoord_ray.protocol.client_messages import ShowOutput
 from concoord_ray.protocol.commands import NO_SESSION
-from concoord_ray.protocol.printed_text import LooseOutput
+from concoord_ray.protocol.printed_text import UnattachedOutput
 from concoord_ray.roles.replication.reply_routes import ClientOutbox
 
 #: The maximum size of the output that is buffered for clients that cannot be reached yet.
-_HELD_BYTES = 4 << 20
+_MAX_HELD_BYTES = 4 << 20
 
 
 class OutputRelay:
@@ -48,7 +48,7 @@ class OutputRelay:
             self._clients.pop(ended.session, None)
             self.for_console += self._take_held(ended.session)
 
-    def _is_new(self, loose: LooseOutput) -> bool:
+    def _is_new(self, loose: UnattachedOutput) -> bool:
         """Return whether this output is yet to be forwarded. An earlier leader may have sent an adopted slot's."""
         return self._replica.is_leader and loose.slot >= max(self._replica.leader.adopted_below, self._next_slot)
 
@@ -58,7 +58,7 @@ class OutputRelay:
         # Output must not overtake earlier output of the session that is still held.
         if client is not None and session not in self._held and self._outbox.try_send(client, ShowOutput(output)):
             return
-        if session != NO_SESSION and self._held_bytes < _HELD_BYTES:
+        if session != NO_SESSION and self._held_bytes < _MAX_HELD_BYTES:
             self._held.setdefault(session, []).append(output)
             self._held_bytes += len(output)
         else:

@@ -21,7 +21,14 @@ from typing import Any
 
 from concoord_ray.config import Config
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.applied import Applied, CallRaised, Crowded, DeadlineBurst, ObjectEntries, TurnWanted
+from concoord_ray.protocol.applied import (
+    Applied,
+    CallRaised,
+    DeadlineBurst,
+    ObjectEntries,
+    SessionsOverQuota,
+    SliceWanted,
+)
 from concoord_ray.protocol.batches import ENTROPY_BYTES, Batch
 from concoord_ray.protocol.commands import Entry, encode_message
 from concoord_ray.protocol.user_code_faults import FaultKind
@@ -29,10 +36,10 @@ from concoord_ray.roles.replication.anti_entropy import AntiEntropy
 from concoord_ray.roles.replication.backlog_and_batch_sizes import Backlog
 from concoord_ray.roles.replication.ensemble_clock import EnsembleClock
 from concoord_ray.roles.replication.leadership_transfer import Stall
-from concoord_ray.roles.replication.object_turns import ObjectTurns
+from concoord_ray.roles.replication.outbox_schedule import OutboxSchedule
 from concoord_ray.roles.replication.quarantine_proposals import QuarantineProposer
 from concoord_ray.roles.replication.reads import Reads
-from concoord_ray.roles.replication.timer_turns import TimerTurns
+from concoord_ray.roles.replication.timer_slices import TimerSlices
 
 #: The maximum number of calls that a batch lists as having raised.
 _MAX_RAISED = 32
@@ -63,8 +70,8 @@ class Batcher:
     ) -> None:
         #: Whether the run is being stopped, so that comparisons are not delayed. The role sets it.
         self.is_stopping = False
-        self.turns = TimerTurns()
-        self.object_turns = ObjectTurns()
+        self.timer_slices = TimerSlices()
+        self.outbox_schedule = OutboxSchedule()
         self._replica = replica
         self._config = config
         self._backlog = backlog
@@ -74,11 +81,11 @@ class Batcher:
         self._fault_records = fault_records
         self._stall = stall
         self._entropy = entropy
-        self._least_token = generation
+        self._min_token = generation
 
         # The executor's last results, which go into the next batch. ``Batch`` explains them.
         self.last_token = 0
-        self._crowded_sessions: tuple[int, ...] = ()
+        self._over_quota_sessions: tuple[int, ...] = ()
         self._horizon_ns: int | None = None
         #: The slot and the object of each call that has raised in the slots from ``_raised_from_slot`` on.
         self._raised: dict[tuple[int, int], None] = {}
@@ -96,16 +103,16 @@ class Batcher:
     def pending_deadline_ns(self) -> int | None:
         """The ensemble time of the next timeout or timer. None if there is none, or a slot for it is proposed."""
         deadline_ns = self._next_deadline_ns
-        turn_ns = self.turns.due_ns
+        slice_ns = self.timer_slices.due_ns
         if deadline_ns is None or deadline_ns <= self._fired_until_ns:
-            return turn_ns
-        return deadline_ns if turn_ns is None else min(deadline_ns, turn_ns)
+            return slice_ns
+        return deadline_ns if slice_ns is None else min(deadline_ns, slice_ns)
 
     def wants_flush(self) -> bool:
         """Return whether ``flush`` has work: entries to propose, or reads that can advance."""
         if self._backlog.waiting and self._may_propose_commands():
             return True
-        if self.object_turns.offered and self._is_turn_of_objects():
+        if self.outbox_schedule.pending and self._may_propose_outbox():
             return True
         if not self._reads.unanswered:
             return False
@@ -146,16 +153,16 @@ class Batcher:
         replica = self._replica
         if replica.progress.applied_slot < replica.leader.adopted_below:
             return False
-        if replica.leader.are_acceptors_close and self._backlog.gains_by_waiting():
+        if replica.leader.are_acceptors_close and self._backlog.should_linger():
             return False
         return self._may_stamp() and self._backlog.has_window(replica.learner.next_slot)
 
-    def _is_turn_of_objects(self) -> bool:
+    def _may_propose_outbox(self) -> bool:
         """Return whether the outbox batch may be proposed. While the log is full it waits, as commands do."""
         replica = self._replica
-        is_due = self.object_turns.is_due(replica.progress.applied_slot, replica.leader.next_slot)
-        has_log_room = replica.learner.log_bytes < self._config.max_log_bytes
-        return is_due and has_log_room and not replica.is_ending and self._may_propose_commands()
+        is_due = self.outbox_schedule.is_due(replica.progress.applied_slot, replica.leader.next_slot)
+        has_log_capacity = replica.learner.log_bytes < self._config.max_log_bytes
+        return is_due and has_log_capacity and not replica.is_ending and self._may_propose_commands()
 
     def _reads_need_stamp(self) -> bool:
         """Return whether to propose an empty batch, because reads wait for a fresh timestamp in the log.
@@ -165,16 +172,16 @@ class Batcher:
         if not self._reads.awaiting_time:
             return False
         needed_slot = max(reading.since_slot for reading in self._reads.awaiting_time)
-        has_log_room = self._replica.learner.log_bytes < self._config.max_log_bytes
-        return needed_slot > self._stamped_slot and has_log_room and self._may_stamp()
+        has_log_capacity = self._replica.learner.log_bytes < self._config.max_log_bytes
+        return needed_slot > self._stamped_slot and has_log_capacity and self._may_stamp()
 
     # Events.
 
     def begin_leading(self) -> None:
         """Discard the proposals of an earlier leadership of this replica, which may have been lost."""
         self._stamped_slot = self._fired_until_ns = _UNSTAMPED
-        self.turns.begin_leading()
-        self.object_turns.begin_leading()
+        self.timer_slices.begin_leading()
+        self.outbox_schedule.begin_leading()
         self._raised_from_slot = self._replica.progress.applied_slot
 
     def executed(self, applied: Applied) -> None:
@@ -182,24 +189,24 @@ class Batcher:
         self._next_deadline_ns = applied.next_deadline_ns
         self.last_token = applied.last_token
         self._horizon_ns = None
-        self._crowded_sessions = ()
-        if self.object_turns.offered:
-            self.object_turns.note_executed(applied.next_slot, self._replica.leader.next_slot)
-        if self.turns.offers:
-            self.turns.offer((), applied.next_slot)
+        self._over_quota_sessions = ()
+        if self.outbox_schedule.pending:
+            self.outbox_schedule.on_executed(applied.next_slot, self._replica.leader.next_slot)
+        if self.timer_slices.candidates:
+            self.timer_slices.set_candidates((), applied.next_slot)
         for event in applied.events:
             match event:
                 case CallRaised(fault):
                     self._raised[fault.slot, fault.objects[0]] = None
                 case DeadlineBurst(horizon_ns):
                     self._horizon_ns = horizon_ns
-                case TurnWanted(offers, next_prompt_ns):
-                    self.turns.offer(offers, applied.next_slot)
+                case SliceWanted(candidates, next_prompt_ns):
+                    self.timer_slices.set_candidates(candidates, applied.next_slot)
                     self._next_deadline_ns = next_prompt_ns
                 case ObjectEntries(entries):
-                    self.object_turns.offered = entries
-                case Crowded(sessions):
-                    self._crowded_sessions = sessions
+                    self.outbox_schedule.pending = entries
+                case SessionsOverQuota(sessions):
+                    self._over_quota_sessions = sessions
         # A batch lists all calls that have raised in a range of slots, so that a replay can be checked against it (Rule
         # R24). These slots are left out of the range if the list is too long, or if this replica has stamped nothing.
         if len(self._raised) > _MAX_RAISED or self._stamped_slot == _UNSTAMPED:
@@ -213,10 +220,10 @@ class Batcher:
         leader = self._replica.leader
         if not leader.is_leading or self._replica.is_ending:
             return
-        if self.turns.offers:  # Before the commands, which might otherwise use every free slot.
-            self._propose_turn_if_due(now_s, wall_ns)
-        if self.object_turns.offered and self._is_turn_of_objects():
-            self._propose_stamped(self.object_turns.take(leader.next_slot), now_s, wall_ns)
+        if self.timer_slices.candidates:  # Before the commands, which might otherwise use every free slot.
+            self._propose_slice_if_due(now_s, wall_ns)
+        if self.outbox_schedule.pending and self._may_propose_outbox():
+            self._propose_stamped(self.outbox_schedule.take(leader.next_slot), now_s, wall_ns)
         while self._backlog.waiting and self._may_propose_commands():
             self._propose_stamped(self._backlog.take_batch(leader.next_slot), now_s, wall_ns)
         if self._next_deadline_ns is not None:
@@ -230,7 +237,7 @@ class Batcher:
                 self._propose_stamped((), now_s, wall_ns)
             self._reads.advance(now_s)
 
-    def propose_upkeep(self, now_s: float, wall_ns: int) -> None:
+    def propose_maintenance(self, now_s: float, wall_ns: int) -> None:
         """Propose the fault records, comparisons and reports that are due, even if the backlog or the log is full.
 
         Call it after ``ReplicaCore.tick``.
@@ -245,7 +252,7 @@ class Batcher:
 
     def propose_overdue_digests(self, now_s: float) -> None:
         """Propose digests in a dedicated batch, if no batch of calls has come along to piggyback them on."""
-        if self._anti_entropy.digests.have_waited(now_s) and self._may_stamp():
+        if self._anti_entropy.digests.are_overdue(now_s) and self._may_stamp():
             self.propose_digests(now_s)
 
     def propose_digests(self, now_s: float) -> None:
@@ -258,21 +265,21 @@ class Batcher:
             batch = Batch(stamp_ns=0, wall_ns=0, entries=(), digests=digests)
             leader.propose(encode_message(batch), now_s)
 
-    def _propose_turn_if_due(self, now_s: float, wall_ns: int) -> None:
-        due_ns = self.turns.due_ns
+    def _propose_slice_if_due(self, now_s: float, wall_ns: int) -> None:
+        due_ns = self.timer_slices.due_ns
         now_ns = self._clock.now_ns(now_s)
         if due_ns is not None and due_ns <= now_ns and self._may_stamp():
-            self._propose_stamped((), now_s, wall_ns, self.turns.take(self._replica.leader.next_slot, now_ns))
+            self._propose_stamped((), now_s, wall_ns, self.timer_slices.take(self._replica.leader.next_slot, now_ns))
 
     def _propose_fault_records(self, now_s: float, wall_ns: int) -> None:
         due = self._fault_records.take_due(now_s)
         # Mere divergence of a state is reported, not quarantined. This leader's state then becomes authoritative.
-        self._anti_entropy.log_differences(fault for fault in due if fault.kind is FaultKind.STATE)
+        self._anti_entropy.queue_divergences(fault for fault in due if fault.kind is FaultKind.STATE)
         if quarantines := tuple(fault for fault in due if fault.kind is not FaultKind.STATE):
             self._propose_stamped((), now_s, wall_ns, fault_records=quarantines)
 
     def _propose_stamped(
-        self, entries: tuple[Entry, ...], now_s: float, wall_ns: int, turn: tuple[int, ...] = (), **fields: Any
+        self, entries: tuple[Entry, ...], now_s: float, wall_ns: int, time_slice: tuple[int, ...] = (), **fields: Any
     ) -> None:
         """Propose ``entries`` in a batch stamped with the current time. ``fields`` are further ``Batch`` fields.
 
@@ -289,15 +296,15 @@ class Batcher:
             stamp_ns=stamp_ns,
             wall_ns=wall_ns,
             entries=entries,
-            crowded=self._crowded_sessions,
+            crowded=self._over_quota_sessions,
             applied_below=applied_slot,
-            last_token=max(self.last_token, self._least_token),
+            last_token=max(self.last_token, self._min_token),
             checked_slots=applied_slot - self._raised_from_slot,
             raised=tuple(self._raised),
             entropy=self._entropy(ENTROPY_BYTES),
             digests=digests.take() if has_digests else (),
             horizon_ns=horizon_ns,
-            turn=turn,
+            turn=time_slice,
             **fields,
         )
         self._raised_from_slot = applied_slot

@@ -65,7 +65,7 @@ class QuarantineProposer:
         if self._replica.is_leader and fault not in self._reported:
             self._reported.append(fault)
 
-    def has_another_passed_fault(self) -> bool:
+    def has_peer_passed_fault(self) -> bool:
         """Return whether another replica has executed the slot at which this replica's executor has a fault."""
         fault = self.fault
         if fault is None or fault.slot == OUTSIDE_LOG or self._is_proposed:

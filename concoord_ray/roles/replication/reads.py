@@ -60,11 +60,11 @@ class _Round(msgspec.Struct, frozen=True, gc=False):
 class Reads:
     """The reads that the leader has accepted and not yet answered. They are bounded in number and size."""
 
-    def __init__(self, replica: Replica, config: Config, has_room_for: Callable[[CallId], bool]) -> None:
-        """``has_room_for`` returns whether the result of a read could be sent now."""
+    def __init__(self, replica: Replica, config: Config, has_capacity_for: Callable[[CallId], bool]) -> None:
+        """``has_capacity_for`` returns whether the result of a read could be sent now."""
         self._replica = replica
         self._config = config
-        self._has_room_for = has_room_for
+        self._has_capacity_for = has_capacity_for
         #: The size of each read that is not answered, and the sum of these.
         self.unanswered: dict[CallId, int] = {}
         self._unanswered_bytes = 0
@@ -75,7 +75,7 @@ class Reads:
         self._follows_writes = False
         self._round: _Round | None = None
         self._awaiting_barrier: deque[_Round] = deque()
-        self._awaiting_turn: deque[Reading] = deque()
+        self._awaiting_capacity: deque[Reading] = deque()
         #: The role takes these reads, and has them executed after every decision that is in ``replica.outputs`` now.
         self.ready: list[Reading] = []
         #: The reads that are ready or with the executor.
@@ -88,7 +88,7 @@ class Reads:
         self._max_running = _MAX_RUNNING_AT_FIRST
         #: Whether every read in ``_awaiting_capacity`` is for a client whose connection is full. Until that changes,
         #: scanning the queue again is useless.
-        self._is_stuck = False
+        self._is_backpressured = False
 
     def is_full(self) -> bool:
         """Return whether further reads must be refused for now."""
@@ -97,7 +97,7 @@ class Reads:
 
     def can_advance(self) -> bool:
         """Return whether ``advance`` would move any read to its next stage."""
-        if self._awaiting_turn and len(self._running) < self._max_running and not self._is_stuck:
+        if self._awaiting_capacity and len(self._running) < self._max_running and not self._is_backpressured:
             return True
         if self._awaiting_barrier and self._awaiting_barrier[0].barrier <= self._replica.learner.next_slot:
             return True
@@ -127,10 +127,10 @@ class Reads:
             self._awaiting_barrier.append(self._round)
             self._round = None
         while self._awaiting_barrier and self._awaiting_barrier[0].barrier <= replica.learner.next_slot:
-            self._awaiting_turn.extend(self._awaiting_barrier.popleft().readings)
-            self._is_stuck = False
-        if self._awaiting_turn and not self._is_stuck:
-            self._give_turns()
+            self._awaiting_capacity.extend(self._awaiting_barrier.popleft().readings)
+            self._is_backpressured = False
+        if self._awaiting_capacity and not self._is_backpressured:
+            self._dispatch_reads()
         if self._awaiting_round and self._round is None and replica.may_confirm:
             barrier = replica.read_barrier
             if self._follows_writes:  # The writes are proposed by now. A read that overtook them would be refused.
@@ -160,13 +160,13 @@ class Reads:
 
     def requeue_postponed(self, applied_slot: int) -> None:
         """Requeue the reads that have waited for a fresh timestamp, and have got it from the applied slots."""
-        self._awaiting_turn.extend(reading for reading in self.awaiting_time if reading.since_slot < applied_slot)
+        self._awaiting_capacity.extend(reading for reading in self.awaiting_time if reading.since_slot < applied_slot)
         self.awaiting_time = [reading for reading in self.awaiting_time if reading.since_slot >= applied_slot]
-        self._is_stuck = False
+        self._is_backpressured = False
 
-    def notice_room(self) -> None:
+    def on_capacity_available(self) -> None:
         """Let ``advance`` retry the reads that wait for capacity, because a client's connection has drained."""
-        self._is_stuck = False
+        self._is_backpressured = False
 
     def clear(self) -> None:
         """Discard all reads, because this replica has stopped leading."""
@@ -175,14 +175,14 @@ class Reads:
         self._awaiting_round.clear()
         self._round = None
         self._awaiting_barrier.clear()
-        self._awaiting_turn.clear()
+        self._awaiting_capacity.clear()
         self.ready.clear()
         self._running.clear()
         self.awaiting_time.clear()
 
-    def _give_turns(self) -> None:
+    def _dispatch_reads(self) -> None:
         """Mark confirmed reads as ready to run, up to the concurrency limit. Skip clients with full connections."""
-        queue = self._awaiting_turn
+        queue = self._awaiting_capacity
         n_untried = len(queue)
         while n_untried > 0:
             if len(self._running) >= self._max_running:
@@ -192,9 +192,9 @@ class Reads:
             call_id = (reading.entry.session, reading.entry.seq)
             if call_id not in self.unanswered:  # An earlier leadership of this replica has run it, and it is answered.
                 continue
-            if self._has_room_for(call_id):
+            if self._has_capacity_for(call_id):
                 self._running.add(call_id)
                 self.ready.append(reading)
             else:
                 queue.append(reading)
-        self._is_stuck = len(queue) > 0
+        self._is_backpressured = len(queue) > 0

@@ -27,14 +27,14 @@ from concoord_ray.protocol.applied import (
     Applied,
     FaultRecordsExecuted,
     LeaseGranted,
-    ObjectDiffered,
+    ObjectDiverged,
     PollersSeen,
     QuarantinesChanged,
     Resized,
-    RestDiffered,
     SessionEnded,
+    SliceExecuted,
     SnapshotLoaded,
-    TurnTaken,
+    SystemStateDiverged,
 )
 from concoord_ray.protocol.client_messages import KeepAlive, Kept, Read, Reply, Request, ServiceMessage
 from concoord_ray.protocol.commands import NO_SESSION, Entry, ExpireSession, Quarantine, Reading, encode_message
@@ -44,7 +44,7 @@ from concoord_ray.roles.replication.admission import Admission, SizeLimit
 from concoord_ray.roles.replication.anti_entropy import AntiEntropy
 from concoord_ray.roles.replication.backlog_and_batch_sizes import Backlog, size_of
 from concoord_ray.roles.replication.ensemble_clock import EnsembleClock
-from concoord_ray.roles.replication.leader_announcements import Announcer, LeaderNews
+from concoord_ray.roles.replication.leader_announcements import Announcer, LeaderAnnouncement
 from concoord_ray.roles.replication.leadership_transfer import SlowLink, Stall
 from concoord_ray.roles.replication.printed_text_forwarding import OutputRelay
 from concoord_ray.roles.replication.proposing import Batcher
@@ -100,7 +100,7 @@ class ReplicaCore:
         # The path of a call from its arrival to the log or the executor.
         self._size_limit = SizeLimit(config, now_s)
         self._backlog = Backlog(config)
-        self.reads = Reads(replica, config, self._routes.has_room_for)
+        self.reads = Reads(replica, config, self._routes.has_capacity_for)
         self._admission = Admission(
             config,
             learner=replica.learner,
@@ -154,7 +154,7 @@ class ReplicaCore:
         n_queued = max(len(self._backlog), len(self.reads.unanswered))
         return {
             **of_callers,
-            "max_frame_bytes": self._size_limit.share,
+            "max_frame_bytes": self._size_limit.utilization,
             "max_queued_commands": n_queued / self._config.max_queued_commands,
             "max_log_bytes": self.replica.learner.log_bytes / self._config.max_log_bytes,
         }
@@ -169,21 +169,21 @@ class ReplicaCore:
             return None
         return (deadline_ns - self.clock.now_ns(now_s)) / 1e9
 
-    def is_at_rest(self, now_s: float) -> bool:
+    def is_quiescent(self, now_s: float) -> bool:
         """Return whether this replica has nothing to do but to send or answer heartbeats, and to renew leases."""
         if self._backlog.waiting or self.reads.unanswered or self.state.has_work or self.anti_entropy.has_work:
             return False
-        if self.batcher.object_turns.offered:
+        if self.batcher.outbox_schedule.pending:
             return False
-        return self.applied_slot == self.replica.learner.next_slot and self.replica.is_at_rest(now_s)
+        return self.applied_slot == self.replica.learner.next_slot and self.replica.is_quiescent(now_s)
 
-    def rest_s(self, now_s: float) -> float:
+    def quiescent_for_s(self, now_s: float) -> float:
         """Return the seconds for which a replica that stays quiescent needs no ``tick``."""
-        rest_s = self.replica.due_at_s - now_s
+        quiescent_s = self.replica.due_at_s - now_s
         if self.is_serving and len(self.leases) > 0:
-            rest_s = min(rest_s, self.leases.hold_until_s - now_s)
+            quiescent_s = min(quiescent_s, self.leases.next_expiry_s - now_s)
         deadline_in_s = self.next_deadline_in_s(now_s)
-        return rest_s if deadline_in_s is None else min(rest_s, deadline_in_s)
+        return quiescent_s if deadline_in_s is None else min(quiescent_s, deadline_in_s)
 
     # Connections.
 
@@ -194,7 +194,7 @@ class ReplicaCore:
         elif peer.role in (Role.CLIENT, Role.GATEWAY):
             self._routes.connected(peer)
             self.outbox.clients[peer] = None
-            self.announcer.tell_leadership(peer)
+            self.announcer.notify_leadership(peer)
 
     def disconnected(self, peer: Member, now_s: float) -> None:
         """Handle a closed connection."""
@@ -207,12 +207,12 @@ class ReplicaCore:
 
     def pause_reads(self, client: Member) -> None:
         """Stop running a client's reads, because its connection is full."""
-        self.outbox.crowded.add(client)
+        self.outbox.congested.add(client)
 
     def resume_reads(self, client: Member) -> None:
         """Run a client's reads again, because its connection has drained."""
-        self.outbox.crowded.discard(client)
-        self.reads.notice_room()
+        self.outbox.congested.discard(client)
+        self.reads.on_capacity_available()
 
     # Messages.
 
@@ -232,16 +232,16 @@ class ReplicaCore:
             if isinstance(message, Heartbeat) and source == self.replica.election.leader:
                 self.clock.set(message.time_ns, now_s)
                 self.state.lag.record_heartbeat(message.applied_slot, now_s)
-        self._notice_leadership(now_s)
+        self._check_leadership(now_s)
 
     def receive_client(self, client: Member, message: ServiceMessage, now_s: float) -> None:
         """Handle a call or keep-alive from a client or gateway, or redirect the sender unless this replica serves."""
         if self.replica.is_ending:  # Do not answer calls: clients will retry them with the members that take over.
-            self.announcer.tell_leadership(client)
+            self.announcer.notify_leadership(client)
             if type(message) is KeepAlive:
-                self.announcer.tell_hand_over(client, message, now_s)
+                self.announcer.notify_hand_over(client, message, now_s)
         elif not self.replica.leader.is_leading:
-            self.announcer.tell_leadership(client)
+            self.announcer.notify_leadership(client)
             if type(message) is KeepAlive and message.session == NO_SESSION:
                 self.replica.receive_probe(now_s)
         elif type(message) is Request or type(message) is Read:
@@ -277,7 +277,7 @@ class ReplicaCore:
             self.clock.set(applied.time_ns, now_s)
         if self.reads.awaiting_time:
             self.reads.requeue_postponed(applied.next_slot)
-        self._backlog.forget_applied(applied.next_slot)
+        self._backlog.discard_applied(applied.next_slot)
         self.batcher.executed(applied)
         if applied.events:
             self._handle_events(applied, now_s)
@@ -285,7 +285,7 @@ class ReplicaCore:
         # A fault record may just have made this leader step down, because its state is wrong. Its replies may be wrong
         # too, so its routes are dropped first.
         if not replica.leader.is_leading:
-            self._notice_leadership(now_s)
+            self._check_leadership(now_s)
         # A new leader that has diverged from the previous one may have different replies for the adopted slots, so it
         # withholds them. Clients retry these calls, which are answered once the divergence is resolved.
         if applied.next_slot <= replica.leader.adopted_below and applied.differences:
@@ -300,21 +300,21 @@ class ReplicaCore:
                 case LeaseGranted(session, ttl_ns):
                     self.leases.grant(session, ttl_ns / 1e9, now_s)
                 case SessionEnded(session):
-                    self.leases.forget(session)
-                case TurnTaken(n_timers, took_ns, n_answers):
-                    self.batcher.turns.note_taken(n_timers, took_ns, n_answers, self.clock.now_ns(now_s))
+                    self.leases.remove(session)
+                case SliceExecuted(n_timers, took_ns, n_answers):
+                    self.batcher.timer_slices.on_slice_executed(n_timers, took_ns, n_answers, self.clock.now_ns(now_s))
                 case PollersSeen():
-                    self.batcher.turns.note_polling(event)
+                    self.batcher.timer_slices.record_polling(event)
                 case Resized(size, slot):
                     self.replica.membership.resize(size, slot)
                 case QuarantinesChanged(quarantined):
                     self.quarantined = quarantined
                 case FaultRecordsExecuted(records, is_late):
-                    self.state.note_fault_records(records, applied.next_slot, is_late=is_late, now_s=now_s)
-                case RestDiffered(slot):
-                    self.state.note_difference(slot)
-                case ObjectDiffered(slot, is_first):
-                    self.state.note_difference(slot, is_first=is_first)
+                    self.state.on_fault_records(records, applied.next_slot, is_late=is_late, now_s=now_s)
+                case SystemStateDiverged(slot):
+                    self.state.on_divergence(slot)
+                case ObjectDiverged(slot, is_first):
+                    self.state.on_divergence(slot, is_first=is_first)
                 case SnapshotLoaded():
                     self.state.repairs.end(now_s)
         self.output.executed(applied)
@@ -359,16 +359,16 @@ class ReplicaCore:
         self.anti_entropy.tick(self.replica, self.state.fault_records.fault, now_s)
         self.stall.tick(now_s)
         self._slow_link.tick(now_s)
-        self._notice_leadership(now_s)
+        self._check_leadership(now_s)
         self.batcher.propose_overdue_digests(now_s)
-        if self.is_serving and now_s >= self.leases.hold_until_s:
+        if self.is_serving and now_s >= self.leases.next_expiry_s:
             self._expire_sessions(now_s)
 
     def end(self, now_s: float) -> None:
         """Stop serving permanently. If this replica leads, it proposes the last view, which stops all replicas."""
         self.batcher.propose_digests(now_s)  # Nothing can be proposed after the stop-sign.
         self.replica.end(now_s)
-        self._notice_leadership(now_s)
+        self._check_leadership(now_s)
 
     def _expire_sessions(self, now_s: float) -> None:
         """Queue a command that ends each session whose lease has run out, even if the backlog is full."""
@@ -378,9 +378,9 @@ class ReplicaCore:
             entry = Entry(session=NO_SESSION, seq=0, acks=(), command=command)
             self._backlog.add(entry, size_of(entry))
 
-    def _notice_leadership(self, now_s: float) -> None:
+    def _check_leadership(self, now_s: float) -> None:
         """If the leadership has changed, begin or stop serving, and notify the clients."""
-        leadership = LeaderNews.seen_by(self.replica, now_s)
+        leadership = LeaderAnnouncement.seen_by(self.replica, now_s)
         announced = self.announcer.leadership
         if leadership == announced:
             return

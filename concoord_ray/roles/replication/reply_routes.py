@@ -28,7 +28,7 @@ class ClientOutbox:
         #: The connected clients, in the order in which they have connected.
         self.clients: dict[Member, None] = {}
         #: The clients whose connections are full.
-        self.crowded: set[Member] = set()
+        self.congested: set[Member] = set()
 
     def send(self, client: Member, message: ServiceMessage) -> None:
         """Queue a message, even if the client's connection is full."""
@@ -36,7 +36,7 @@ class ClientOutbox:
 
     def try_send(self, client: Member, message: ServiceMessage) -> bool:
         """Queue a message, or return False if the client's connection is closed or full."""
-        if client not in self.clients or client in self.crowded:
+        if client not in self.clients or client in self.congested:
             return False
         self.send(client, message)
         return True
@@ -63,13 +63,13 @@ class ReplyRoutes:
         if len(self.by_call) <= _ROUTES_PER_DISCONNECT * len(self.departed):
             self._remove_departed()
 
-    def has_room_for(self, call_id: CallId) -> bool:
+    def has_capacity_for(self, call_id: CallId) -> bool:
         """Return whether any of a call's clients can accept its reply now, or all of them have disconnected."""
-        crowded = self._outbox.crowded
-        if not crowded:
+        congested = self._outbox.congested
+        if not congested:
             return True
         route = self.by_call.get(call_id)
-        return not route or not crowded.issuperset(route)
+        return not route or not congested.issuperset(route)
 
     def clear(self) -> None:
         """Discard all routes when leadership ends. A call with a stale route would never be proposed again."""

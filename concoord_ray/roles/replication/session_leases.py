@@ -31,7 +31,7 @@ class Leases:
 
     def __init__(self, now_s: float) -> None:
         #: A lower bound on the next expiry, so that the leases need not be scanned before then.
-        self.hold_until_s = now_s
+        self.next_expiry_s = now_s
         self._by_session: dict[int, _Lease] = {}
 
     def __len__(self) -> int:
@@ -40,9 +40,9 @@ class Leases:
     def grant(self, session: int, ttl_s: float, now_s: float) -> None:
         """Start the lease of a session that the log has opened, or whose lease length it has changed."""
         self._by_session[session] = _Lease(ttl_s, until_s=now_s + ttl_s)
-        self.hold_until_s = min(self.hold_until_s, now_s + ttl_s)
+        self.next_expiry_s = min(self.next_expiry_s, now_s + ttl_s)
 
-    def forget(self, session: int) -> None:
+    def remove(self, session: int) -> None:
         """Drop the lease of a session that the log has ended."""
         self._by_session.pop(session, None)
 
@@ -67,7 +67,7 @@ class Leases:
                 expired.append(session)
                 # The proposal may turn out void. The session is then returned again after another lease period.
                 lease.until_s = now_s + lease.ttl_s
-        self.hold_until_s = min((lease.until_s for lease in self._by_session.values()), default=now_s)
+        self.next_expiry_s = min((lease.until_s for lease in self._by_session.values()), default=now_s)
         return expired
 
     # For the status. Other threads read it too, so they iterate over a copy of the leases.

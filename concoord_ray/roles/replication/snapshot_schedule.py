@@ -15,7 +15,7 @@ _PARTS_OF_FULL_LOG = 4
 #: A snapshot is due by age after as many seconds as the last one's size divided by this rate. That writes up to
 #: about 90 MB a day. A snapshot smaller than ``_MIN_AGEING_BYTES`` counts as having that size.
 _AGEING_BYTES_PER_S = 1 << 10
-_LEAST_AGEING_BYTES = 8 << 10
+_MIN_AGEING_BYTES = 8 << 10
 #: A change in the executor's memory makes a snapshot due if it reaches this size, and the peak divided by this number.
 _CHANGE_BYTES = 8 << 20
 _CHANGE_PARTS = 8
@@ -27,8 +27,8 @@ _BULK_INTERVAL_S = 1.0
 
 
 class _MemoryRange(NamedTuple):
-    least_bytes: int
-    most_bytes: int
+    min_bytes: int
+    max_bytes: int
 
 
 class SnapshotSchedule:
@@ -68,8 +68,8 @@ class SnapshotSchedule:
         self.is_missing = False
         self._is_writing = False
         self._has_log_files = bool(config.storage)
-        self._least_bytes = config.snapshot_log_bytes
-        self._most_bytes = config.max_log_bytes // _PARTS_OF_FULL_LOG
+        self._min_growth_bytes = config.snapshot_log_bytes
+        self._max_growth_bytes = config.max_log_bytes // _PARTS_OF_FULL_LOG
         self._slot_overhead_bytes = config.snapshot_log_bytes // _LOG_SLOTS
         #: The size and the age of the last snapshot.
         self._last_bytes = 0
@@ -80,29 +80,29 @@ class SnapshotSchedule:
         #: The range of the executor's memory since a change in it last made a snapshot due.
         self._memory: _MemoryRange | None = None
 
-    def record_memory(self, used_bytes: int, slot: int, *, is_at_rest: bool) -> None:
+    def record_memory(self, used_bytes: int, slot: int, *, is_quiescent: bool) -> None:
         """Record the executor's memory (0 if unknown), and make a snapshot of ``slot`` due if it has changed much."""
         if not used_bytes:
             self._memory = None
             return
-        least_bytes, most_bytes = self._memory or (used_bytes, used_bytes)
+        min_bytes, max_bytes = self._memory or (used_bytes, used_bytes)
         # Only a snapshot reclaims the disk space of deleted data. Growth merely outdates the sizes in the status, which
         # can wait until the replica is quiescent (idle).
-        fallen_bytes = most_bytes - used_bytes
-        grown_bytes = used_bytes - least_bytes if is_at_rest else 0
-        if max(fallen_bytes, grown_bytes) >= max(_CHANGE_BYTES, most_bytes // _CHANGE_PARTS):
+        fallen_bytes = max_bytes - used_bytes
+        grown_bytes = used_bytes - min_bytes if is_quiescent else 0
+        if max(fallen_bytes, grown_bytes) >= max(_CHANGE_BYTES, max_bytes // _CHANGE_PARTS):
             self._memory = None
             self.want(slot)
         else:
-            self._memory = _MemoryRange(min(least_bytes, used_bytes), max(most_bytes, used_bytes))
+            self._memory = _MemoryRange(min(min_bytes, used_bytes), max(max_bytes, used_bytes))
 
     def want(self, slot: int) -> None:
         """Make snapshots due until the disk has a snapshot that covers every slot below ``slot``."""
         self.wanted_slot = max(self.wanted_slot, slot)
 
-    def add_age(self, passed_s: float) -> None:
+    def add_age(self, elapsed_s: float) -> None:
         """Add ``elapsed_s`` to the age of the last snapshot."""
-        self._age_s += passed_s
+        self._age_s += elapsed_s
 
     def record_durable(self, slot: int, size_bytes: int) -> None:
         """Record that the disk holds a snapshot of this slot."""
@@ -131,12 +131,14 @@ class SnapshotSchedule:
         is_wanted = self.durable_slot < self.wanted_slot
         if view.is_last:  # The log grows no more, and callers wait for the leader's snapshot for the archive.
             return is_wanted
-        is_old = self._age_s * _AGEING_BYTES_PER_S >= max(self._last_bytes, _LEAST_AGEING_BYTES)
+        is_old = self._age_s * _AGEING_BYTES_PER_S >= max(self._last_bytes, _MIN_AGEING_BYTES)
         is_too_soon = self._value_bytes >= _BULK_BYTES and self._age_s < _BULK_INTERVAL_S
-        growth = 0.0 if is_too_soon else self._log_bytes / max(self._last_bytes, self._least_bytes)
+        growth = 0.0 if is_too_soon else self._log_bytes / max(self._last_bytes, self._min_growth_bytes)
         if replica.is_leader and replica.progress.count_reporting(view) >= COPIES:
             return self._has_log_files and (is_wanted or is_old or growth >= _LEADER_GROWTH)
-        is_filling_up = self._value_bytes >= self._most_bytes  # Without overhead per slot, like ``max_log_bytes``.
+        is_filling_up = (
+            self._value_bytes >= self._max_growth_bytes
+        )  # Without overhead per slot, like ``max_log_bytes``.
         is_needed_for_restart = self.durable_slot < max(view.first_slot, replica.learner.first_slot)
         return is_wanted or is_old or growth >= 1 or is_filling_up or is_needed_for_restart
 

@@ -30,7 +30,7 @@ _ANY = -1
 #: Size of the part of a snapshot in one message.
 _CHUNK_BYTES = 1 << 20
 #: Time before a snapshot that nobody fetches is dropped from memory.
-KEEP_S = 10.0
+RETAIN_S = 10.0
 
 
 class Snapshot(NamedTuple):
@@ -77,14 +77,14 @@ class SnapshotSource:
             return make_refusal(next_slot)
         held = self._held
         # A snapshot from before the log's beginning would leave the receiver without the slots that follow it.
-        least_slot = max(first_slot, pull.above + 1)
-        if held is not None and held.slot >= least_slot and pull.number in (_ANY, self._number):
+        min_slot = max(first_slot, pull.above + 1)
+        if held is not None and held.slot >= min_slot and pull.number in (_ANY, self._number):
             self._pulled_at_s = now_s
             return self._cut_chunk(held, pull.offset)
         self._waiting[receiver] = pull
         return SnapshotComing(pull.above)
 
-    def offer(self, snapshot: Snapshot, now_s: float) -> list[tuple[Member, SnapshotChunk]]:
+    def publish(self, snapshot: Snapshot, now_s: float) -> list[tuple[Member, SnapshotChunk]]:
         """Hold a new snapshot to serve, and return its first chunk for each waiting replica that can use it."""
         self._held = snapshot
         self._number += 1
@@ -105,7 +105,7 @@ class SnapshotSource:
 
     def tick(self, now_s: float) -> None:
         """Drop the held snapshot if nobody pulls it."""
-        if self._held is not None and now_s - self._pulled_at_s > KEEP_S:
+        if self._held is not None and now_s - self._pulled_at_s > RETAIN_S:
             self._held = None
 
     def _cut_chunk(self, held: Snapshot, offset: int) -> SnapshotChunk:
@@ -151,7 +151,7 @@ class SnapshotSink:
             return []
         return self._ask(above, now_s)
 
-    def wait(self, source: Member, now_s: float) -> None:
+    def extend_timeout(self, source: Member, now_s: float) -> None:
         """Extend the timeout for the sending replica, which has said that it is still taking the snapshot."""
         if source == self._source and now_s - self._chosen_at_s < _TAKING_INTERVALS * self._interval_s:
             self._heard_at_s = now_s
@@ -180,9 +180,9 @@ class SnapshotSink:
         self._received.write(chunk.data)
         if len(self._received) < chunk.size_bytes:
             return None, self._ask(above, now_s)
-        whole = Snapshot(chunk.slot, self._received)
+        complete = Snapshot(chunk.slot, self._received)
         self._discard_chunks()
-        return whole, []
+        return complete, []
 
     def _is_next(self, chunk: SnapshotChunk) -> bool:
         """Return whether a chunk continues the bytes so far, and stays within the size that it announces."""

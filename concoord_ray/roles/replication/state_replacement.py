@@ -28,17 +28,17 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.roles.replication.catching_up import Lag
+from concoord_ray.roles.replication.dry_run_snapshots import DryRunSchedule
 from concoord_ray.roles.replication.quarantine_proposals import QuarantineProposer
-from concoord_ray.roles.replication.repair_pauses import RepairPauses
+from concoord_ray.roles.replication.repair_backoff import RepairBackoff
 from concoord_ray.roles.replication.snapshot_transfer import Snapshot, SnapshotSink, SnapshotSource, make_refusal
-from concoord_ray.roles.replication.trial_snapshots import Trials
 
 logger = logging.getLogger(__name__)
 
 #: A replica that contradicts the log tries to lead only when there has been no leader for this many election timeouts.
 _LEADERLESS_ELECTIONS = 3
 #: The maximum number of fault records from one failed snapshot. The next snapshot follows at once, and finds the rest.
-_MOST_FAULT_RECORDS = 256
+_MAX_FAULT_RECORDS = 256
 
 StateMessage = Union[SnapshotPull, SnapshotChunk, SnapshotComing, FaultRecord]
 
@@ -55,7 +55,7 @@ class StateReplacement:
         self.fault_records = QuarantineProposer(replica, config)
         self.lag = Lag(replica, config)
         #: Schedules dry-run snapshots, and records why the last snapshot failed, if it did.
-        self.trials = Trials()
+        self.dry_runs = DryRunSchedule()
         self._replica = replica
         self._config = config
         self._source = SnapshotSource()
@@ -66,7 +66,7 @@ class StateReplacement:
         self._leaderless_since_s = 0.0
         #: While this follower diverges from the leader: the lowest ``Snapshot.slot`` that repairs its state; else 0.
         self.leaders_state_from = 0
-        self.repairs = RepairPauses()
+        self.repairs = RepairBackoff()
 
     @property
     def contradicts_log(self) -> bool:
@@ -89,9 +89,9 @@ class StateReplacement:
         return self._source.is_wanted and not self.contradicts_log
 
     @property
-    def wants_trial(self) -> bool:
+    def wants_dry_run(self) -> bool:
         """Whether to take a snapshot only to check that the state can be pickled."""
-        return self.trials.is_wanted and not self.contradicts_log
+        return self.dry_runs.is_wanted and not self.contradicts_log
 
     # Events.
 
@@ -100,7 +100,7 @@ class StateReplacement:
         if isinstance(message, SnapshotPull):
             self._send_all([(source, self._answer_pull(source, message, now_s))])
         elif isinstance(message, SnapshotComing):
-            self._sink.wait(source, now_s)
+            self._sink.extend_timeout(source, now_s)
         elif isinstance(message, SnapshotChunk):
             snapshot, pulls = self._sink.receive(source, message, self._useful_above(), now_s)
             self._send_all(pulls)
@@ -109,9 +109,9 @@ class StateReplacement:
         elif message.kind is FaultKind.CACHE:  # This quarantines nothing, so the leader need not reproduce it.
             self.fault_records.report(message)
         else:  # A follower's snapshot has failed, maybe only on its node. Try to reproduce the failure here.
-            self.trials.request()
+            self.dry_runs.request()
 
-    def note_fault_records(
+    def on_fault_records(
         self, fault_records: Sequence[FaultRecord], next_slot: int, *, is_late: bool, now_s: float
     ) -> None:
         """Handle executed fault records. If they invalidate the local state, step down until a snapshot repairs it.
@@ -119,7 +119,7 @@ class StateReplacement:
         ``is_late`` says that this replica had already executed calls that one of the records skips.
         """
         replica = self._replica
-        self.trials.retry()  # The object that made snapshots fail may be quarantined now.
+        self.dry_runs.retry()  # The object that made snapshots fail may be quarantined now.
         chooses_other_state = any(record.source not in (None, replica.me) for record in fault_records)
         if is_late or chooses_other_state:
             self._consistent_from = next_slot
@@ -131,10 +131,10 @@ class StateReplacement:
             if replica.is_leader or replica.leader.is_scouting:  # Its answers may be wrong.
                 replica.abdicate(now_s)
 
-    def note_difference(self, slot: int, *, is_first: bool = False) -> None:
-        """Record a divergence from the leader after ``slot``. ``is_first`` is as in ``ObjectDiffered``."""
+    def on_divergence(self, slot: int, *, is_first: bool = False) -> None:
+        """Record a divergence from the leader after ``slot``. ``is_first`` is as in ``ObjectDiverged``."""
         if is_first:
-            self.repairs.start_over()
+            self.repairs.reset()
         if not self.leaders_state_from:  # A later slot would restart the transfer in progress.
             self.leaders_state_from = slot + 1
 
@@ -143,15 +143,15 @@ class StateReplacement:
         replica = self._replica
         # Consensus knows nothing of states. It needs these flags to prefer a healthy replica as the next leader.
         replica.progress.contradicts_log = self.contradicts_log
-        replica.progress.differs_from_leader = self.differs_from_leader
+        replica.progress.has_diverged = self.differs_from_leader
         self._source.tick(now_s)
-        self.trials.tick(replica, now_s)
+        self.dry_runs.tick(replica, now_s)
         self.fault_records.tick(now_s)
         if replica.is_leader:
             self.leaders_state_from = 0  # The leader's state is authoritative.
             self.repairs.end(now_s)
             # A peer has executed the slot that blocks this leader, so it can continue without a quarantine (Rule R21).
-            if self.fault_records.has_another_passed_fault():
+            if self.fault_records.has_peer_passed_fault():
                 replica.abdicate(now_s)
         if self.contradicts_log:
             self._lead_if_alone(now_s)
@@ -177,11 +177,11 @@ class StateReplacement:
 
     # This replica's snapshots.
 
-    def offer_snapshot(self, snapshot: Snapshot, now_s: float) -> None:
+    def publish_snapshot(self, snapshot: Snapshot, now_s: float) -> None:
         """Serve a new snapshot of this replica's state to all peers that wait for one."""
         if not self.contradicts_log:  # The contradiction may have been found while the snapshot was being taken.
-            self._send_all(self._source.offer(snapshot, now_s))
-            self.trials.succeeded(snapshot, now_s)
+            self._send_all(self._source.publish(snapshot, now_s))
+            self.dry_runs.succeeded(snapshot, now_s)
             self.lag.state_bytes = len(snapshot.data)
 
     def snapshot_failed(self, failure: str, faults: Sequence[FaultRecord], now_s: float) -> None:
@@ -191,10 +191,10 @@ class StateReplacement:
         be local to the follower's node.
         """
         replica = self._replica
-        self.trials.failed(failure, replica.progress.applied_slot, now_s)
+        self.dry_runs.failed(failure, replica.progress.applied_slot, now_s)
         self._send_all(self._source.refuse_waiting())  # They can then ask another replica.
         if replica.is_leader:
-            for fault in faults[:_MOST_FAULT_RECORDS]:
+            for fault in faults[:_MAX_FAULT_RECORDS]:
                 self.fault_records.report(fault)
         elif faults and replica.election.leader is not None:
             self._send_all([(replica.election.leader, faults[0])])
@@ -241,7 +241,7 @@ class StateReplacement:
     def _begin_restore(self, snapshot: Snapshot, now_s: float) -> None:
         """Queue a snapshot for the executor, and clear the faults and divergences of the state that it replaces."""
         self.to_restore = snapshot.data
-        self.trials.succeeded(snapshot, now_s)
+        self.dry_runs.succeeded(snapshot, now_s)
         self.leaders_state_from = self._consistent_from = 0
         self.fault_records.stopped_at(None, now_s)
         self._replica.election.is_barred = False

@@ -59,7 +59,7 @@ class UnloggedDigests:
         self.unchecked = {}
         self._compared_from = {}
 
-    def open_slots(self) -> list[int]:
+    def unverified_slots(self) -> list[int]:
         """Return the slots after which the local state is not yet known to match the leader's."""
         # A comparison has shown nothing until its digests are checked.
         slots = [*self.unchecked, *self._compared_from.values()]
@@ -70,7 +70,7 @@ class UnloggedDigests:
         self._proposed_below = 0
         self._waiting_since_s = now_s
 
-    def have_waited(self, now_s: float) -> bool:
+    def are_overdue(self, now_s: float) -> bool:
         """Return whether digests have waited so long for a batch of calls that they need a dedicated batch."""
         return now_s - self._waiting_since_s >= _DIGESTS_WAIT_S
 
@@ -80,13 +80,13 @@ class UnloggedDigests:
         ``is_alone`` says that the batch has no entries. It then gets at least one slot's digests, whatever their size.
         """
         taken: list[SlotDigests] = []
-        room = self._max_digests
+        capacity = self._max_digests
         for slot in sorted(self.unchecked):
             if slot < self._proposed_below:
                 continue
             digests = self.unchecked[slot]
-            room -= len(digests.by_object) + len(digests.states)
-            if room < 0 and (taken or not is_alone):
+            capacity -= len(digests.by_object) + len(digests.states)
+            if capacity < 0 and (taken or not is_alone):
                 return tuple(taken)  # The remainder waits for the next batch.
             taken.append(digests)
             self._proposed_below = slot + 1

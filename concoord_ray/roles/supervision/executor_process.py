@@ -119,7 +119,7 @@ class ExecutorProcess:
                 raise
         return child
 
-    def note_forked(self, pid: int) -> None:
+    def on_forked(self, pid: int) -> None:
         """Record that this process has been forked, and so has received its end of the connection."""
         self.pid = pid
         self._other_end.close()  # Only now: on macOS, a socket that is closed while in transit can arrive dead.
@@ -162,7 +162,7 @@ class ExecutorProcess:
         """Return whether the process waits for something other than a CPU or a disk. Always True except on Linux."""
         return self._stat().state in (b"S", b"")
 
-    def measure_starved_s(self, passed_s: float) -> float:
+    def measure_starved_s(self, elapsed_s: float) -> float:
         """Return for how much of the time since the last call the process was runnable or stopped, but got no CPU.
 
         The kernel's counter would not do, since it grows only when the wait is over. Always 0 except on Linux.
@@ -170,7 +170,7 @@ class ExecutorProcess:
         state, cpu_s = self._stat()
         used_s = cpu_s - self._cpu_s
         self._cpu_s = cpu_s
-        return max(0.0, passed_s - used_s) if state in (b"R", b"T") else 0.0
+        return max(0.0, elapsed_s - used_s) if state in (b"R", b"T") else 0.0
 
     def _stat(self) -> _Stat:
         try:

@@ -82,17 +82,17 @@ class _Replay:
         supervisor = self.supervisor
         supervisor.tick(time.monotonic())
         if supervisor.fault is not None:
-            self._append_slot(self._with_kept_calls(supervisor.fault))
+            self._append_slot(self._with_retained_calls(supervisor.fault))
         elif self.applied_slot == self._next_slot and not self._is_saving and not self.result.done():
             # Quarantine the objects whose replayed replies differ from the leader's digests in the log.
             contradictions = [fault for fault in self._anti_entropy.differences if fault.kind is FaultKind.REPLY]
             if contradictions:
-                self._append_slot(*map(self._with_kept_calls, contradictions))
+                self._append_slot(*map(self._with_retained_calls, contradictions))
             else:
                 self._is_saving = True
                 supervisor.take_snapshot(self._taken, holds_up_calls=True)
 
-    def _with_kept_calls(self, fault: FaultRecord) -> FaultRecord:
+    def _with_retained_calls(self, fault: FaultRecord) -> FaultRecord:
         """Mark ``fault`` so that the calls that it skips are retained, since any saved call may have been answered.
 
         ``fault`` is returned unchanged if it is after the saved log, or in a constructor that raised on the leader too.

@@ -76,11 +76,11 @@ class RollbackPoint:
         self._ahead_bytes += size_bytes
         return values
 
-    def age(self, passed_s: float) -> bool:
+    def age(self, elapsed_s: float) -> bool:
         """Add a tick's elapsed time. If the standby is now too far behind, set ``needs_standby`` and return True."""
         if not self._ahead_bytes:
             return False
-        self._ahead_s += passed_s
+        self._ahead_s += elapsed_s
         is_too_old = self._ahead_s >= _STANDBY_AGE_S or self._ahead_bytes >= _STANDBY_LOG_BYTES
         if is_too_old:
             self.needs_standby = True
@@ -88,7 +88,7 @@ class RollbackPoint:
 
     # Forks.
 
-    def note_fork(self, *, needs_another: bool) -> None:
+    def on_fork(self, *, needs_another: bool) -> None:
         """Record that the executor has forked for a standby. With ``needs_another`` it forks again even if idle."""
         self.needs_standby = False
         self._ahead_s = 0.0
@@ -99,7 +99,7 @@ class RollbackPoint:
         self.needs_standby = False
         self._ahead_s = 0.0
 
-    def do_without_fork(self) -> None:
+    def on_unusable_fork(self) -> None:
         """Keep the old rollback point, as a fork is missing threads. Request a snapshot if it is too old or gone."""
         log_bytes = sum(map(len, self.log)) + _SLOT_BYTES * len(self.log)
         is_far_back = log_bytes >= max(_STANDBY_LOG_BYTES, len(self.snapshot or b""))
@@ -110,7 +110,7 @@ class RollbackPoint:
         self.standby = None
         self.needs_standby = True
 
-    def note_new_executor(self) -> None:
+    def on_new_executor(self) -> None:
         """Record that the executor and its standby are gone, and a new process is starting."""
         self.lose_standby()
         self._ahead_s = 0.0
@@ -132,7 +132,7 @@ class RollbackPoint:
         self.wants_snapshot = False
         self._unloadable = []
 
-    def begin_anew(self, slot: int, snapshot: ChunkedBytes) -> None:
+    def reset(self, slot: int, snapshot: ChunkedBytes) -> None:
         """Reset the rollback point to a snapshot that replaces the executor's state, and drop the whole log."""
         self.slot = slot
         self.snapshot = snapshot

@@ -43,7 +43,7 @@ class SnapshotTaker:
         #: The warnings of libraries while the last snapshot was pickled.
         self.warnings: list[str] = []
         #: Whether the executor's last fork was missing a library's threads, and whether any fork got stuck as a result.
-        self.fork_lacks_threads = False
+        self.fork_misses_threads = False
         self.needs_threads = False
         #: For how long the executor's state has been in doubt, counting from the last snapshot at most.
         self.in_doubt_s = 0.0
@@ -68,11 +68,11 @@ class SnapshotTaker:
     def is_waiting_for_threads(self) -> bool:
         """Whether a fork that is missing threads sleeps in the middle of pickling an object."""
         position = self.watchdog.position
-        if self.process is None or position is None or not (self._is_fork and self.fork_lacks_threads):
+        if self.process is None or position is None or not (self._is_fork and self.fork_misses_threads):
             return False
         return bool(position.object_id) and self.watchdog.running_s > _STUCK_S and self.process.is_asleep()
 
-    def give_up_forks(self) -> None:
+    def disable_forks(self) -> None:
         """Kill the fork, and have the executor take this snapshot and all later ones."""
         logger.info("a library needs its threads to pickle, so from now on calls wait while a snapshot is taken")
         self.needs_threads = True
@@ -96,7 +96,7 @@ class SnapshotTaker:
                 logger.warning(warning)
         self.warnings = saved.warnings
         self._earlier_faults = saved.omitted
-        self.watchdog.forgive()
+        self.watchdog.clear_last_death()
         snapshot = Snapshot(saved.slot, self._data, faults=saved.faults, is_in_doubt=self._is_in_doubt)
         self.end(snapshot)
         return snapshot

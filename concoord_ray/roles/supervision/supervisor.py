@@ -53,9 +53,9 @@ logger = logging.getLogger(__name__)
 #: The status shows a method once it has been running for this long.
 _EXECUTING_REPORT_S = 1.0
 #: At most this much time is added to a method's running time for one tick. If the whole node paused, so did the method.
-_LONGEST_TICK_S = 0.5
+_MAX_TICK_S = 0.5
 #: After this long, a state that is in doubt gets a snapshot anyway, since there may be no leader left.
-_DOUBT_WAIT_S = 1.0
+_IN_DOUBT_TIMEOUT_S = 1.0
 
 
 class Activity(enum.Enum):
@@ -148,7 +148,7 @@ class Supervisor:
         self._job: Execute | None = None
         self._child: ExecutorProcess | None = None
         self.status.is_starting = True
-        self.rollback.note_new_executor()
+        self.rollback.on_new_executor()
 
     # Called by the role.
 
@@ -191,7 +191,7 @@ class Supervisor:
         """
         is_fresh = self._activity is _IDLE and self.rollback.standby is None and self._next_slot == 0
         described = header(snapshot)
-        self.rollback.begin_anew(described.next_slot, snapshot)
+        self.rollback.reset(described.next_slot, snapshot)
         self.status.sizes = described.sizes
         self.fault = None
         self._next_slot = described.next_slot
@@ -219,21 +219,21 @@ class Supervisor:
 
     def tick(self, now_s: float) -> None:
         """Stop user code that runs too long or uses too much memory, refresh the standby, and apply throttling."""
-        passed_s = min(now_s - self._ticked_at_s, _LONGEST_TICK_S)
+        elapsed_s = min(now_s - self._ticked_at_s, _MAX_TICK_S)
         self._ticked_at_s = now_s
-        self._watch_executor(passed_s)
-        self._watch_snapshot(passed_s)
-        self._update_status(passed_s)
+        self._watch_executor(elapsed_s)
+        self._watch_snapshot(elapsed_s)
+        self._update_status(elapsed_s)
         self._deaths.warn_if_due(now_s)
         if self._is_in_doubt:
-            self._snapshots.in_doubt_s += passed_s
+            self._snapshots.in_doubt_s += elapsed_s
             self._advance()
         else:
             self._snapshots.in_doubt_s = 0.0
-        if self.rollback.age(passed_s):
+        if self.rollback.age(elapsed_s):
             self._advance()
         if self.pace.is_in_effect:
-            self.pace.count(passed_s, is_working=self._activity is _EXECUTING)
+            self.pace.count(elapsed_s, is_working=self._activity is _EXECUTING)
             self._advance()
 
     def close(self) -> None:
@@ -246,23 +246,23 @@ class Supervisor:
 
     # Watching the processes.
 
-    def _watch_executor(self, passed_s: float) -> None:
+    def _watch_executor(self, elapsed_s: float) -> None:
         if self._activity in (Activity.IDLE, Activity.SAVING):  # A snapshot has a dedicated watchdog.
             self._watchdog.reset()
             return
         # Restoring a snapshot may use any amount of memory: the size of the state is no method's fault.
-        if self._watchdog.must_stop(self._executor, passed_s, limits_memory=not self._needs_restore):
+        if self._watchdog.must_stop(self._executor, elapsed_s, limits_memory=not self._needs_restore):
             self._receive(self._executor, None)
 
-    def _watch_snapshot(self, passed_s: float) -> None:
+    def _watch_snapshot(self, elapsed_s: float) -> None:
         snapshots = self._snapshots
-        if snapshots.process is not None and snapshots.watchdog.must_stop(snapshots.process, passed_s):
+        if snapshots.process is not None and snapshots.watchdog.must_stop(snapshots.process, elapsed_s):
             self._receive(snapshots.process, None)
         if snapshots.is_waiting_for_threads:
-            snapshots.give_up_forks()
+            snapshots.disable_forks()
             self._advance()
 
-    def _update_status(self, passed_s: float) -> None:
+    def _update_status(self, elapsed_s: float) -> None:
         """Sample which user code is running, for the status, the slow log and the detection of a stuck leader."""
         status = self.status
         position = self._watchdog.position
@@ -274,8 +274,8 @@ class Supervisor:
             is_stuck = running_s >= self._boot.config.election_timeout_s
             status.executing = position.activity if running_s >= _EXECUTING_REPORT_S else ""
             status.stuck_slot = self._slot_to_overtake(position) if is_stuck else None
-        starved_s = 0.0 if position is None else self._executor.measure_starved_s(passed_s)
-        status.slow_log.sample(None if self._needs_restore else position, running_s, passed_s, starved_s)
+        starved_s = 0.0 if position is None else self._executor.measure_starved_s(elapsed_s)
+        status.slow_log.sample(None if self._needs_restore else position, running_s, elapsed_s, starved_s)
 
     def _slot_to_overtake(self, position: Position) -> int | None:
         """Return the slot that a peer must have executed to be past this stuck executor, and so worth handing over to.
@@ -322,7 +322,7 @@ class Supervisor:
         return snapshots.on_taken is not None and snapshots.process is None and self._next_slot >= self._reported_slot
 
     def _may_begin_snapshot(self) -> bool:
-        has_waited_enough = self._snapshots.in_doubt_s >= _DOUBT_WAIT_S
+        has_waited_enough = self._snapshots.in_doubt_s >= _IN_DOUBT_TIMEOUT_S
         return self._is_snapshot_due() and (has_waited_enough or not self._is_in_doubt)
 
     def _begin_snapshot(self) -> None:
@@ -373,7 +373,7 @@ class Supervisor:
             values=values,
             fault_records=rollback.fault_records,
             reads=reads,
-            keeps_garbage=self._deaths.has_died_collecting,
+            freezes_gc=self._deaths.has_died_collecting,
             sampled=self.status.slow_log.take_sampled(),
             wants_replies=self.wants_replies,
         )
@@ -414,12 +414,12 @@ class Supervisor:
         if applied is not None:
             self._next_slot = applied.next_slot
             if applied.events or self._anti_entropy.differences:
-                self._anti_entropy.note_differences(applied.differences, self.rollback.slot)
+                self._anti_entropy.record_divergences(applied.differences, self.rollback.slot)
             if not is_replay:
                 self._reported_slot = applied.next_slot
         if self._deaths.count and (response.replies or not is_replay):  # A mere replay is no progress.
             self._deaths.clear()
-            self._watchdog.forgive()
+            self._watchdog.clear_last_death()
             self.rollback.needs_standby = True
         self._done(None if is_replay else applied, self._finish_reads(response.replies) if response.replies else [])
 
@@ -445,17 +445,17 @@ class Supervisor:
             child.kill()
             self._fork_failed("its node is short of memory or of processes")
             return
-        child.note_forked(response.pid)
-        lacks_threads = response.has_threads  # A fork does not inherit a library's threads, and may hang without them.
-        self._snapshots.fork_lacks_threads = lacks_threads
+        child.on_forked(response.pid)
+        misses_threads = response.has_threads  # A fork does not inherit a library's threads, and may hang without them.
+        self._snapshots.fork_misses_threads = misses_threads
         if is_for_snapshot:
-            self.rollback.awaits_snapshot = lacks_threads and not self._is_in_doubt
+            self.rollback.awaits_snapshot = misses_threads and not self._is_in_doubt
             self._snapshots.begin(child, is_fork=True, is_in_doubt=self._is_in_doubt)
             return
-        self.rollback.note_fork(needs_another=not response.is_trimmed)
-        if lacks_threads:
+        self.rollback.on_fork(needs_another=not response.is_trimmed)
+        if misses_threads:
             child.kill()
-            self.rollback.do_without_fork()
+            self.rollback.on_unusable_fork()
         else:
             self.rollback.move_to(self._next_slot, standby=child)
 

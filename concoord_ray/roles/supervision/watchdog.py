@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 
 #: The minimum timeout while the executor runs no user code. A thread that user code has started may block the process
 #: even then.
-_OWN_TIMEOUT_S = 30.0
+_INTERNAL_TIMEOUT_S = 30.0
 #: The replica exits if its executor dies this many times in a row without progress, and no user code is to blame.
 _UNEXPLAINED_DEATHS = 8
 #: The warning that the executor has ended is delayed by this long. When Ray stops a replica, it kills the executor
@@ -44,16 +44,16 @@ class Watchdog:
         self._growth: MemoryGrowth | None = None
         self._memory_cause = ""
 
-    def must_stop(self, process: ExecutorProcess, passed_s: float, *, limits_memory: bool = True) -> bool:
+    def must_stop(self, process: ExecutorProcess, elapsed_s: float, *, limits_memory: bool = True) -> bool:
         """Sample a busy process. Return whether to kill it, as it has exceeded the timeout or uses too much memory."""
         position = process.position()
         has_moved = self.position is None or self.position.step != position.step
         self.position = position
-        self.running_s = 0.0 if has_moved else self.running_s + passed_s
+        self.running_s = 0.0 if has_moved else self.running_s + elapsed_s
         is_early = self.running_s < self._timeout_s / 2
         self._was_collecting = position.is_collecting and (self._was_collecting or is_early)
         is_user_code = bool(position.object_id)
-        timeout_s = self._timeout_s if is_user_code else max(self._timeout_s, _OWN_TIMEOUT_S)
+        timeout_s = self._timeout_s if is_user_code else max(self._timeout_s, _INTERNAL_TIMEOUT_S)
         self._is_hung = self.running_s > timeout_s
         if limits_memory and is_user_code:
             self._measure_memory(process, position, has_moved=has_moved)
@@ -105,7 +105,7 @@ class Watchdog:
             return None
         return position.fault(memory_cause or process.cause_of_death())
 
-    def forgive(self) -> None:
+    def clear_last_death(self) -> None:
         """Discard the last death, since the work that it interrupted has now succeeded."""
         self._last_death = None
 
@@ -115,7 +115,7 @@ class Deaths:
 
     def __init__(self) -> None:
         self.count = 0
-        #: Whether any death was in the garbage collector. If so, jobs have ``Execute.keeps_garbage`` set.
+        #: Whether any death was in the garbage collector. If so, jobs have ``Execute.freezes_gc`` set.
         self.has_died_collecting = False
         #: When to warn that the executor has ended; None if there is nothing to warn of.
         self._warn_at_s: float | None = None

@@ -33,13 +33,13 @@ logger = logging.getLogger(__name__)
 #: The maximum number of commands that are listed in the debug message about one slot.
 _NAMED_COMMANDS = 8
 #: The status lists at most this many jumps of the clock, each for this long.
-_NOTED_JUMPS = 4
-_JUMP_NOTED_S = 24 * 3600.0
+_MAX_JUMP_NOTICES = 4
+_JUMP_NOTICE_S = 24 * 3600.0
 #: The status lists this many of the latest objects that have ended with unfinished calls, each for this long.
-_NOTED_ENDS = 10
-_END_NOTED_NS = 24 * 3600 * 10**9
+_MAX_END_NOTICES = 10
+_END_NOTICE_NS = 24 * 3600 * 10**9
 #: A follower retains this many of the latest ``Audited`` lines.
-_KEPT_LINES = 1000
+_MAX_DEFERRED_LINES = 1000
 #: Only this many audit lines in an hour are warnings, for one action from one source line of one process. Ray prints
 #: warnings in a driver, and a program may well clear a map or delete an object in a loop.
 _AUDIT_WARNINGS = 10
@@ -82,10 +82,10 @@ class ReplicaMonitor:
         self._leads = False
         #: The last known wall time minus ensemble time, and whether this replica has seen a leader advance the latter.
         self._offset_ns: int | None = None
-        self._has_kept_time = False
+        self._has_seen_leader = False
         self._jumps: tuple[_Jump, ...] = ()
         #: The notices about ended objects, plus one, each with its ensemble time. A follower may have to show them.
-        self._ends: deque[tuple[int, str]] = deque(maxlen=_NOTED_ENDS + 1)
+        self._ends: deque[tuple[int, str]] = deque(maxlen=_MAX_END_NOTICES + 1)
         #: The ``Audited`` lines that an earlier leader was to log, by session and seq. If this replica has to answer
         #: such a call, that leader may have died before logging the line, so it is logged then.
         self._unlogged: dict[tuple[int, int], str] = {}
@@ -100,10 +100,10 @@ class ReplicaMonitor:
 
     def describe_ends(self, time_ns: int) -> tuple[str, ...]:
         """Return the status notices about the objects that have recently ended with unfinished calls."""
-        notes = [text for ended_ns, text in self._ends if time_ns - ended_ns < _END_NOTED_NS]
-        if len(notes) > _NOTED_ENDS:
-            notes[0] = "More objects have ended with unfinished calls than these. The log has each as 'object ended'."
-        return tuple(notes)
+        notices = [text for ended_ns, text in self._ends if time_ns - ended_ns < _END_NOTICE_NS]
+        if len(notices) > _MAX_END_NOTICES:
+            notices[0] = "More objects have ended with unfinished calls than these. The log has each as 'object ended'."
+        return tuple(notices)
 
     def sent(self, messages: list[ToClient]) -> None:
         """Count the replies, by outcome, and the ``Busy`` refusals in messages that are going to clients.
@@ -129,20 +129,20 @@ class ReplicaMonitor:
         is_stamped = applied.time_ns > self._time_ns
         self._time_ns = applied.time_ns
         # Skip the slots that earlier leaders have proposed: they may be old slots that are replayed after a restart.
-        is_own = self._leads and applied.next_slot > core.replica.leader.adopted_below
+        is_local_proposal = self._leads and applied.next_slot > core.replica.leader.adopted_below
         for event in applied.events:
             match event:
                 case Audited():
-                    self._log_or_keep_audit(event, applied.wall_ns, is_own=is_own)
-                case Expiry() if is_own:
+                    self._log_or_defer_audit(event, applied.wall_ns, is_local_proposal=is_local_proposal)
+                case Expiry() if is_local_proposal:
                     self._log_expiry(event)
                 case EndedUnfinished():
-                    self._note_end(event, applied, is_own=is_own)
-                case OutlivedJob() if is_own:
+                    self._record_object_end(event, applied, is_local_proposal=is_local_proposal)
+                case OutlivedJob() if is_local_proposal:
                     log_event(EventKind.OBJECT_STAYS, self._boot.name, event.text)
-                case TimerRaised() if is_own:
+                case TimerRaised() if is_local_proposal:
                     self._log_timer_error(event)
-        if not is_own:
+        if not is_local_proposal:
             if is_stamped:
                 self._offset_ns = applied.wall_ns - applied.time_ns
             return
@@ -161,20 +161,20 @@ class ReplicaMonitor:
         changes the offset too, but is no jump.
         """
         replica = core.replica
-        if self._jumps and now_s - self._jumps[0].noticed_at_s > _JUMP_NOTED_S:
+        if self._jumps and now_s - self._jumps[0].noticed_at_s > _JUMP_NOTICE_S:
             self._jumps = self._jumps[1:]
         if not replica.is_leader or core.applied_slot < replica.leader.adopted_below:
             if replica.election.leader not in (None, replica.me):
-                self._has_kept_time = True
+                self._has_seen_leader = True
             return
         offset_ns = wall_ns - core.clock.now_ns(now_s)
         jump_ns = 0 if self._offset_ns is None else offset_ns - self._offset_ns
-        if jump_ns < -SKEW_NS or (jump_ns > SKEW_NS and self._has_kept_time):
+        if jump_ns < -SKEW_NS or (jump_ns > SKEW_NS and self._has_seen_leader):
             text = f"{jump_text(jump_ns)} to {time_text(wall_ns)}, on the node of replica {replica.me.index}"
-            self._jumps = (*self._jumps, _Jump(now_s, text))[-_NOTED_JUMPS:]
+            self._jumps = (*self._jumps, _Jump(now_s, text))[-_MAX_JUMP_NOTICES:]
             log_event(EventKind.CLOCK_JUMP, self._boot.name, text)
         self._offset_ns = offset_ns
-        self._has_kept_time = True
+        self._has_seen_leader = True
 
     def read_slow_log(self, slow_log: SlowLog) -> None:
         """Count the executor's busy time since the last call, and log the methods that were found to be slow."""
@@ -220,7 +220,7 @@ class ReplicaMonitor:
             metrics.SESSIONS: len(core.leases),
             metrics.WAITERS: self._waiters,
             metrics.QUARANTINED: len(self._quarantined),
-            metrics.DIFFERING: sum(note.answers_differ for note in core.anti_entropy.notes),
+            metrics.DIFFERING: sum(notice.answers_differ for notice in core.anti_entropy.notices),
         }
         if memory is not None:
             gauges |= {
@@ -243,13 +243,13 @@ class ReplicaMonitor:
         self._meter.counts[metrics.ELECTIONS, ""] += 1
         log_event(EventKind.ELECTION, self._boot.name, text, is_routine=last is None and not self._is_restarted)
 
-    def _log_or_keep_audit(self, audited: Audited, wall_ns: int, *, is_own: bool) -> None:
+    def _log_or_defer_audit(self, audited: Audited, wall_ns: int, *, is_local_proposal: bool) -> None:
         line = f"{audited.text}, on {time_text(wall_ns)}"
-        if is_own:
+        if is_local_proposal:
             self._log_audit(line)
             return
         self._unlogged[audited.session, audited.seq] = line
-        if len(self._unlogged) > _KEPT_LINES:
+        if len(self._unlogged) > _MAX_DEFERRED_LINES:
             del self._unlogged[next(iter(self._unlogged))]
 
     def _log_audit(self, line: str) -> None:
@@ -273,9 +273,9 @@ class ReplicaMonitor:
         if error.traceback:
             log_event(EventKind.TIMER_ERROR, self._boot.name, f"{error.timer} has raised", traceback=error.traceback)
 
-    def _note_end(self, event: EndedUnfinished, applied: Applied, *, is_own: bool) -> None:
+    def _record_object_end(self, event: EndedUnfinished, applied: Applied, *, is_local_proposal: bool) -> None:
         self._ends.append((applied.time_ns, f"At {time_text(applied.wall_ns)}, {event.text}"))
-        if is_own:
+        if is_local_proposal:
             log_event(EventKind.OBJECT_ENDED, self._boot.name, event.text)
 
     def _log_expiry(self, expiry: Expiry) -> None:

@@ -22,11 +22,11 @@ _PERIOD_S = 5.0
 _PERIODS = 6
 #: ``load`` lists at most this many methods, objects and callers. A method must have at least this share of the time.
 _LISTED = 5
-_LEAST_SHARE = 0.01
+_MIN_SHARE = 0.01
 #: A method is reported once its slow calls add up to this time. A busy node makes any single call slow now and then.
 _REPORT_FROM_S = 1.0
 #: ``SlowLog.blocker`` still names a slow method for this long after the method has returned.
-_IN_THE_WAY_S = 1.0
+_BLOCKER_LINGER_S = 1.0
 
 _STARVED = "a call that gets no CPU on the leader's node"
 _ADVICE = (
@@ -70,18 +70,18 @@ class SlowLog:
         #: The time for which the executor has been busy since it started.
         self.busy_s = 0.0
         #: The slow method that is running, or that has just returned; or ``_STARVED``; else empty.
-        self.in_the_way = ""
+        self.blocker = ""
         self._slow_method_s = slow_method_s
         self._periods = deque([_Period()], maxlen=_PERIODS)
         self._since_slow_s = 0.0
         #: For how long the running call has computed or slept, and how much of that is counted in ``slow_s``.
-        self._own_s = 0.0
+        self._active_s = 0.0
         self._counted_s = 0.0
         self._lines: deque[str] = deque(maxlen=_LISTED)
         #: The object ids and sessions of the samples since the last ``take_sampled``.
         self._sampled: dict[tuple[int, int], None] = {}
 
-    def sample(self, position: Position | None, running_s: float, passed_s: float, starved_s: float = 0.0) -> None:
+    def sample(self, position: Position | None, running_s: float, elapsed_s: float, starved_s: float = 0.0) -> None:
         """Record what the executor is running at one tick, and update ``blocker``, which clients are notified of.
 
         ``position`` is the content of its marker, or None if it is idle. ``running_s`` is the time since a tick first
@@ -91,28 +91,28 @@ class SlowLog:
         if self._periods[-1].length_s >= _PERIOD_S:
             self._periods.append(_Period())
         period = self._periods[-1]
-        period.length_s += passed_s
-        self._since_slow_s += passed_s
-        own_s = passed_s - starved_s
+        period.length_s += elapsed_s
+        self._since_slow_s += elapsed_s
+        active_s = elapsed_s - starved_s
         if running_s:
-            self._own_s += own_s
+            self._active_s += active_s
         else:
-            self._own_s = self._counted_s = 0.0
+            self._active_s = self._counted_s = 0.0
         if position is not None:
-            self.busy_s += passed_s
-            period.busy_s += passed_s
+            self.busy_s += elapsed_s
+            period.busy_s += elapsed_s
         if position is not None and position.object_id:
-            period.times_s[_name_of(position)] += passed_s
-            period.calls_s[position.object_id, position.session] += passed_s
+            period.times_s[_name_of(position)] += elapsed_s
+            period.calls_s[position.object_id, position.session] += elapsed_s
             self._sampled[position.object_id, position.session] = None
             # A call begins and ends between ticks, so on average it takes one tick longer than it is seen to run.
-            if running_s and self._own_s + own_s >= self._slow_method_s:
-                self._add_slow(position, max(self._own_s + own_s, self._counted_s))
-            elif running_s - self._own_s >= self._slow_method_s:
-                self.in_the_way = _STARVED
+            if running_s and self._active_s + active_s >= self._slow_method_s:
+                self._add_slow(position, max(self._active_s + active_s, self._counted_s))
+            elif running_s - self._active_s >= self._slow_method_s:
+                self.blocker = _STARVED
                 self._since_slow_s = 0.0
-        if self._since_slow_s > _IN_THE_WAY_S:
-            self.in_the_way = ""
+        if self._since_slow_s > _BLOCKER_LINGER_S:
+            self.blocker = ""
 
     def take_lines(self) -> list[str]:
         """Return and clear the new warnings about slow methods. Each method gets at most one in about half a minute."""
@@ -153,7 +153,7 @@ class SlowLog:
         methods = tuple(
             MethodTime(self._with_object_name(name), share, self._longest_s(name))
             for name, share in _largest(by_method, length_s)
-            if share >= _LEAST_SHARE
+            if share >= _MIN_SHARE
         )
         return ExecutorLoad(
             period_s=length_s,
@@ -167,7 +167,7 @@ class SlowLog:
         """Count a slow call that has run for ``duration_s`` so far, and warn of its method if that is due."""
         period = self._periods[-1]
         method = _name_of(position)
-        self.in_the_way = self._with_object_name(method)
+        self.blocker = self._with_object_name(method)
         self._since_slow_s = 0.0
         period.slow_s[method] += duration_s - self._counted_s
         period.longest_s[method] = max(duration_s, period.longest_s.get(method, 0.0))
@@ -178,7 +178,7 @@ class SlowLog:
         if counted_s >= _REPORT_FROM_S and not any(method in recent.reported for recent in self._periods):
             period.reported.add(method)
             longest_s = self._longest_s(method)
-            finding = f"{self.in_the_way} has run for {slow_s:.1f} s recently, up to {longest_s:.2f} s per call."
+            finding = f"{self.blocker} has run for {slow_s:.1f} s recently, up to {longest_s:.2f} s per call."
             self._lines.append(f"{finding} {advice_on(method)}")
 
     def _with_object_name(self, method: str) -> str:

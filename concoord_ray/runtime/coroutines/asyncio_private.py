@@ -25,7 +25,7 @@ from types import (
 )
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from concoord_ray.runtime.coroutines.contexts import kept_for
+from concoord_ray.runtime.coroutines.contexts import context_to_retain
 
 # The C classes. A library such as nest_asyncio may rebind asyncio's names to the pure-Python classes at any time.
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ get_running_loop: Any = vars(asyncio).get("_get_running_loop")
 #: Whether the last ``Task.uncancel`` rescinds a cancellation that has not been raised yet.
 UNCANCEL_RESCINDS = sys.version_info >= (3, 13)
 #: Whether a coroutine that is closed before it has started still refers to its arguments.
-CLOSE_KEEPS_ARGUMENTS = (3, 12) <= sys.version_info < (3, 13, 1)
+CLOSE_RETAINS_ARGUMENTS = (3, 12) <= sys.version_info < (3, 13, 1)
 
 
 def swap_current_task(loop: Any, task: Any) -> Any:
@@ -79,7 +79,7 @@ class FutureState(NamedTuple):
 def state_of(future: Any) -> FutureState:
     """Return a future's private fields, for pickling or inspection, without marking its exception as retrieved."""
     callbacks = [callback for callback, _context in future._callbacks or ()]
-    contexts = [kept_for(callback, context) for callback, context in future._callbacks or ()]
+    contexts = [context_to_retain(callback, context) for callback, context in future._callbacks or ()]
     return FutureState(
         future._state,
         future._result,
@@ -129,7 +129,7 @@ def is_as_completed(iterator: Any) -> bool:
     return type(iterator) is GeneratorType and iterator.gi_code is asyncio.as_completed.__code__
 
 
-def forget_await(yielded: Any) -> None:
+def reset_blocking_flag(yielded: Any) -> None:
     """Clear the flag that a future sets when a coroutine yields it to its task, because no task will wait for it."""
     if asyncio.isfuture(yielded):
         yielded._asyncio_future_blocking = False
@@ -252,7 +252,7 @@ def failed_assumption() -> str:
         outer = get_running_loop()
         set_running_loop(loop)
         try:
-            outcomes = {**_try_futures(loop), **_try_coroutines()}
+            outcomes = {**_probe_futures(loop), **_probe_coroutines()}
         finally:
             set_running_loop(outer)
     except Exception as error:  # Anything may have changed.
@@ -260,7 +260,7 @@ def failed_assumption() -> str:
     return ", ".join(name for name, holds in outcomes.items() if not holds)
 
 
-def _try_futures(loop: Any) -> dict[str, bool]:
+def _probe_futures(loop: Any) -> dict[str, bool]:
     """Exercise this module's helpers for futures, and return by name whether each works on this Python."""
     future = loop.create_future()
     future.add_done_callback(print)
@@ -284,7 +284,7 @@ def _try_futures(loop: Any) -> dict[str, bool]:
         }
 
 
-def _try_coroutines() -> dict[str, bool]:
+def _probe_coroutines() -> dict[str, bool]:
     """Exercise this module's helpers for coroutines and generators, and return by name whether each works."""
     outcomes: dict[str, bool] = {}
 

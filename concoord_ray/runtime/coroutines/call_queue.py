@@ -70,7 +70,7 @@ class CallQueue(Primitive, Owned):
 
     def add(self, call: QueuedCall) -> None:
         """Queue and park the current call. Raises Overloaded."""
-        self._waiters.park_returned(self, note=call)
+        self._waiters.park_unchecked(self, payload=call)
         call.waiter = next(reversed(self._waiters))
         if call.counts:
             self.calls[call] = None
@@ -98,7 +98,7 @@ class CallQueue(Primitive, Owned):
         self._limit = limit
         self._advance_soon()
 
-    def note_task(self) -> None:
+    def on_task_start(self) -> None:
         """Record that a call's task has started."""
         self._n_under_way += 1
 
@@ -126,7 +126,7 @@ class CallQueue(Primitive, Owned):
         return (self._waiters,)
 
     @override
-    def _would_hold(self, waiter: Waiter) -> bool:
+    def _is_acquiring(self, waiter: Waiter) -> bool:
         return bool(waiter.note.takes)
 
     @override

@@ -31,7 +31,7 @@ from concoord_ray.runtime.coroutines.source import (
     lines_of_file,
     read_source,
 )
-from concoord_ray.runtime.coroutines.syntax import Unsupported, own_nodes
+from concoord_ray.runtime.coroutines.syntax import Unsupported, nodes_in_scope
 from concoord_ray.runtime.methods import can_suspend
 
 _PRIMITIVES = asyncio.Event, asyncio.Lock, asyncio.Condition, asyncio.Semaphore, asyncio.Queue
@@ -120,23 +120,23 @@ def with_its_file(function: FunctionType) -> CodeType:
     if code.co_filename != "<string>" or not isinstance(file, str):
         return code
     linecache.checkcache(file)
-    moved = _moved(code, file)
+    moved = _with_filename(code, file)
     return moved if any(map(read_source, nested_code(moved))) else code
 
 
-def _moved(code: CodeType, file: str) -> CodeType:
-    constants = (_moved(part, file) if type(part) is CodeType else part for part in code.co_consts)
+def _with_filename(code: CodeType, file: str) -> CodeType:
+    constants = (_with_filename(part, file) if type(part) is CodeType else part for part in code.co_consts)
     return code.replace(co_filename=file, co_consts=tuple(constants))
 
 
-def _has_file(code: CodeType) -> bool:
+def _has_source_file(code: CodeType) -> bool:
     linecache.checkcache(code.co_filename)
     return code.co_filename != "<string>" and bool(lines_of_file(code))
 
 
-def edits(code: CodeType) -> Iterator[str]:
+def source_mismatches(code: CodeType) -> Iterator[str]:
     """Yield a sentence for each function in ``code`` that must be recompiled, but no longer matches its source file."""
-    if not _has_file(code):
+    if not _has_source_file(code):
         return
     for part in nested_code(code):
         if is_resumable(part) and (can_suspend(part) or part.co_flags & YIELDS) and read_source(part) is None:
@@ -181,7 +181,7 @@ def without_source(functions: Iterable[FunctionType]) -> Iterator[str]:
     """Yield a sentence for each of these functions that awaits, but has neither a file nor source already attached."""
     for function in functions:
         code = with_its_file(function)
-        if can_suspend(code) and not (has_source(code) or _has_file(code) or read_source(code)):
+        if can_suspend(code) and not (has_source(code) or _has_source_file(code) or read_source(code)):
             yield _no_source(code)
 
 
@@ -205,7 +205,7 @@ def _rewritten(code: CodeType) -> str:
 
 def _awaits_of_threads(source: AsyncSource) -> Iterator[str]:
     for statement in source.parse().body:
-        for node in own_nodes(statement):
+        for node in nodes_in_scope(statement):
             if isinstance(node, ast.Await) and isinstance(call := node.value, ast.Call):
                 name = call.func.attr if isinstance(call.func, ast.Attribute) else ""
                 if name == "run_in_executor":

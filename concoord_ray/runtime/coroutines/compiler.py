@@ -149,18 +149,25 @@ def _with_constants_of(original: CodeType, code: CodeType, source: AsyncSource) 
     """
     originals = _nested_functions(original)
     twins: dict[CodeType, CodeType] = {}
-    for key, ours in _nested_functions(code).items():
-        theirs = originals.get(key, [])
-        if len(ours) == len(theirs):
-            pairs = zip(ours, theirs, strict=True)
-            twins |= {own: twin for own, twin in pairs if _has_own_line(own, ours) and _has_own_line(twin, theirs)}
+    for key, recompiled in _nested_functions(code).items():
+        matching = originals.get(key, [])
+        if len(recompiled) == len(matching):
+            pairs = zip(recompiled, matching, strict=True)
+            twins |= {
+                nested: twin
+                for nested, twin in pairs
+                if _has_unique_line(nested, recompiled) and _has_unique_line(twin, matching)
+            }
 
     def with_twins(outer: CodeType) -> CodeType:
         constants = (
             twins.get(part) or with_twins(part) if type(part) is CodeType else part for part in outer.co_consts
         )
-        is_ours = outer.co_varnames[:1] in (("$frame",), ("$items",))  # The function, or one of its comprehensions.
-        lines = [source.as_constant()] if is_ours and has_source(original) else []
+        is_generated = outer.co_varnames[:1] in (
+            ("$frame",),
+            ("$items",),
+        )  # The function, or one of its comprehensions.
+        lines = [source.as_constant()] if is_generated and has_source(original) else []
         return outer.replace(co_consts=(*constants, *lines))
 
     return with_twins(code)
@@ -180,7 +187,7 @@ def _nested_functions(code: CodeType) -> dict[tuple[Any, ...], list[CodeType]]:
     return alike
 
 
-def _has_own_line(code: CodeType, alike: list[CodeType]) -> bool:
+def _has_unique_line(code: CodeType, alike: list[CodeType]) -> bool:
     """Return whether a function's line distinguishes it from its look-alikes, unlike two lambdas on one line."""
     return [other.co_firstlineno for other in alike].count(code.co_firstlineno) == 1
 
@@ -214,7 +221,7 @@ class _Emitter:
         self._block = outer
 
     @contextmanager
-    def _own_values(self) -> Iterator[None]:
+    def _saved_value_scope(self) -> Iterator[None]:
         """Limit the lifetime of the saved values that are allocated inside the ``with`` block to that block."""
         count = len(self._needed)
         yield
@@ -230,7 +237,7 @@ class _Emitter:
         """Emit statements without an await, guarded so that a resumption skips them."""
         self._block += statements("if not our_at: BODY", at, BODY=statements(template, at, **parts))
 
-    def _emit_waiting(self, template: str, at: ast.AST, **parts: Any) -> None:
+    def _emit_awaiting(self, template: str, at: ast.AST, **parts: Any) -> None:
         """Emit a statement that contains the latest awaits, guarded so that a resumption at a later await skips it."""
         body = statements(template, at, **parts)
         self._block += statements("if our_at <= LAST: BODY", at, LAST=len(self.sites), BODY=body)
@@ -241,7 +248,7 @@ class _Emitter:
             if our_at <= LAST if our_at else TEST: BODY
             else: ORELSE
             """
-        self._emit_waiting(template, test, TEST=test, LAST=last_in_body, BODY=body, ORELSE=orelse)
+        self._emit_awaiting(template, test, TEST=test, LAST=last_in_body, BODY=body, ORELSE=orelse)
 
     def _emit_await(self, begin: str, resume: str, operand: ast.expr | None, at: ast.expr) -> _SavedValue:
         """Emit a numbered suspension point, and return the saved value that receives its result.
@@ -266,7 +273,7 @@ class _Emitter:
                 our_at = -1
                 SUSPEND
             """
-        self._emit_waiting(
+        self._emit_awaiting(
             template, at, RESULT=result, OPERAND=operand, NUMBER=number, SUSPEND=[_SuspendingReturn(None)]
         )
         return result
@@ -295,7 +302,7 @@ class _Expressions(_Emitter):
         if not awaits(node):
             return node
         if isinstance(node, (ast.Await, ast.Yield, ast.YieldFrom)):
-            return self._stop(node)
+            return self._suspension_point(node)
         if isinstance(node, (ast.BoolOp, ast.IfExp)):
             return self._conditional(node)
         if isinstance(node, ast.Compare) and awaits(*node.comparators[1:]):
@@ -312,10 +319,10 @@ class _Expressions(_Emitter):
             raise Unsupported("an await in this kind of expression", node.lineno)
         return node
 
-    def _stop(self, node: ast.Await | ast.Yield | ast.YieldFrom) -> _SavedValue:
+    def _suspension_point(self, node: ast.Await | ast.Yield | ast.YieldFrom) -> _SavedValue:
         """Emit the suspension point of an ``await``, ``yield`` or ``yield from``, and return its saved result."""
         # The frame takes ownership of the operand, so the temporaries that computed it need not outlive the await.
-        with self._own_values():
+        with self._saved_value_scope():
             operand = self._value(node.value)
         if isinstance(node, ast.Await):
             return self._emit_await("begin(OPERAND)", "resume()", operand, node)
@@ -356,8 +363,8 @@ class _Expressions(_Emitter):
         last = max(index for index, operand in enumerate(operands) if awaits(operand))
         replaced = {}
         for operand in operands[:last]:
-            whole = expression("{**ITEMS}", operand, ITEMS=operand) if operand in unpacked else operand
-            replaced[operand] = self._save(whole)
+            to_save = expression("{**ITEMS}", operand, ITEMS=operand) if operand in unpacked else operand
+            replaced[operand] = self._save(to_save)
         replaced[operands[last]] = self._value(operands[last])
         for field, old in ast.iter_fields(node):
             new = [replaced.get(part, part) for part in old] if type(old) is list else replaced.get(old, old)
@@ -384,8 +391,8 @@ class _Expressions(_Emitter):
         left = self._save(node.left)
         middle = self._save(node.comparators[0])
         first = ast.copy_location(ast.Compare(left, node.ops[:1], [middle]), node)
-        rest = ast.copy_location(ast.Compare(middle, node.ops[1:], node.comparators[1:]), node)
-        return self._conditional(ast.copy_location(ast.BoolOp(ast.And(), [first, rest]), node))
+        remainder = ast.copy_location(ast.Compare(middle, node.ops[1:], node.comparators[1:]), node)
+        return self._conditional(ast.copy_location(ast.BoolOp(ast.And(), [first, remainder]), node))
 
     def _comprehension(self, node: Any) -> _SavedValue:
         """Compile a comprehension with an await as nested loops, and return the saved container that they fill."""
@@ -439,7 +446,7 @@ class _Statements(_Expressions):
         compile_statement = getattr(self, f"_compile_{type(node).__name__.lower()}", None)
         if compile_statement is None:
             raise Unsupported("an await in this kind of statement", node.lineno)
-        with self._own_values():
+        with self._saved_value_scope():
             compile_statement(node)
 
     def _compile_expr(self, node: ast.stmt) -> None:
@@ -482,7 +489,7 @@ class _Statements(_Expressions):
         self._emit("UPDATE; TARGET = CURRENT", node, UPDATE=[update], TARGET=target, CURRENT=current)
 
     def _compile_if(self, node: ast.If) -> None:
-        with self._own_values():
+        with self._saved_value_scope():
             test = self._value(node.test)
         body = self.block(node.body)
         last_in_body = len(self.sites)
@@ -523,7 +530,9 @@ class _Statements(_Expressions):
             while our_at <= LAST if our_at else TEST: BODY
             else: ORELSE
             """
-        self._emit_waiting(template, node, TEST=node.test, LAST=last_in_body, BODY=body, ORELSE=self.block(node.orelse))
+        self._emit_awaiting(
+            template, node, TEST=node.test, LAST=last_in_body, BODY=body, ORELSE=self.block(node.orelse)
+        )
 
     @contextmanager
     def _iterating(self, node: ast.For | ast.AsyncFor, function: str) -> Iterator[_SavedValue]:
@@ -531,7 +540,7 @@ class _Statements(_Expressions):
 
         ``function`` is "iter" or "aiter". The iterator is dropped when the loop exits, which closes a generator.
         """
-        with self._own_values():
+        with self._saved_value_scope():
             items = self._value(node.iter)
         iterator = self._new_saved(node)
         template = f"ITERATOR = our_support.resumable([our_support.{function}(ITEMS)])"
@@ -626,7 +635,7 @@ class _Statements(_Expressions):
             node.finalbody = []
             protected = self.block([node] if node.handlers else node.body)
             if awaits(*final):
-                self._waiting_finally(node, protected, final)
+                self._awaiting_finally(node, protected, final)
             else:
                 self._plain_finally(node, protected, final)
             return
@@ -634,9 +643,9 @@ class _Statements(_Expressions):
             raise Unsupported("an await in the class of an except clause", node.lineno)
         node.body = self.block(node.body)
         if awaits(*node.handlers):  # Otherwise the handlers are unchanged, since no resumption has to enter them.
-            self._waiting_handlers(node)
+            self._awaiting_handlers(node)
         node.orelse = self.block(node.orelse)
-        self._emit_waiting("TRY", node, TRY=[node])
+        self._emit_awaiting("TRY", node, TRY=[node])
 
     def _compile_trystar(self, node: Any) -> None:
         # Between two such clauses, Python keeps the rest of the exception group on its stack, which cannot be saved.
@@ -649,7 +658,7 @@ class _Statements(_Expressions):
             raise Unsupported("an await in an except* clause", clause.lineno, advice)
         self._compile_try(node)
 
-    def _waiting_handlers(self, node: ast.Try) -> None:
+    def _awaiting_handlers(self, node: ast.Try) -> None:
         """Compile ``except`` clauses with awaits. A resumption re-raises the saved exception to reenter its clause.
 
         That also makes the exception current again, so that a bare ``raise`` works.
@@ -687,17 +696,17 @@ class _Statements(_Expressions):
             finally:
                 if our_at >= 0: FINAL
             """
-        self._emit_waiting(template, node, PROTECTED=protected, FINAL=final)
+        self._emit_awaiting(template, node, PROTECTED=protected, FINAL=final)
 
-    def _waiting_finally(self, node: ast.Try, protected: list[Any], final: list[Any]) -> None:
+    def _awaiting_finally(self, node: ast.Try, protected: list[Any], final: list[Any]) -> None:
         """Compile a ``finally`` with an await.
 
         The exit reason of the ``try`` body (completion, raise, return, break or continue) is saved. A resumption
         repeats that exit to reenter the ``finally``, so that control flow continues correctly after it.
         """
         last_protected = len(self.sites)
-        ending = self._new_saved(node)
-        recorder = _EndingRecorder(ending)
+        exit_reason = self._new_saved(node)
+        recorder = _ExitRecorder(exit_reason)
         protected = recorder.visit(ast.Module(protected, [])).body
         jumps = [f"if ENDING[0] == {jump!r}: {jump}" for jump in sorted(recorder.jumps)]
         template = """
@@ -714,17 +723,17 @@ class _Statements(_Expressions):
             finally:
                 if our_at >= 0: FINAL
             """
-        parts = {"PROTECTED": protected, "JUMPS": statements("\n".join(jumps), node, ENDING=ending)}
-        self._emit_waiting(
-            template, node, LAST=last_protected, ENDING=ending, FINAL=self._cleanup_block(final), **parts
+        parts = {"PROTECTED": protected, "JUMPS": statements("\n".join(jumps), node, ENDING=exit_reason)}
+        self._emit_awaiting(
+            template, node, LAST=last_protected, ENDING=exit_reason, FINAL=self._cleanup_block(final), **parts
         )
 
 
-class _EndingRecorder(ast.NodeTransformer):
+class _ExitRecorder(ast.NodeTransformer):
     """Rewrites each ``return``, ``break`` and ``continue`` that leaves a block to save its exit reason first."""
 
-    def __init__(self, ending: _SavedValue) -> None:
-        self._ending = ending
+    def __init__(self, exit_reason: _SavedValue) -> None:
+        self._exit_reason = exit_reason
         self._n_loops = 0
         #: Which of "break" and "continue" leave the block.
         self.jumps: set[str] = set()
@@ -734,11 +743,13 @@ class _EndingRecorder(ast.NodeTransformer):
         if isinstance(node, (*SCOPES, _SuspendingReturn, ast.expr)):
             return node
         if isinstance(node, ast.Return):
-            return statements("ENDING = 'return', VALUE; return ENDING[1]", node, ENDING=self._ending, VALUE=node.value)
+            return statements(
+                "ENDING = 'return', VALUE; return ENDING[1]", node, ENDING=self._exit_reason, VALUE=node.value
+            )
         if isinstance(node, (ast.Break, ast.Continue)) and not self._n_loops:
             jump = type(node).__name__.lower()
             self.jumps.add(jump)
-            return statements(f"ENDING = {jump!r}, None; {jump}", node, ENDING=self._ending)
+            return statements(f"ENDING = {jump!r}, None; {jump}", node, ENDING=self._exit_reason)
         if not isinstance(node, (ast.For, ast.While)):
             return self.generic_visit(node)
         # A jump in an inner loop's body stays inside the block, but one in that loop's ``else`` does not.

@@ -34,7 +34,7 @@ def new_variable(name: str, *default: Any) -> ContextVar[Any]:
     return ContextVar(name, default=default[0]) if default else ContextVar(name)
 
 
-def as_users(variable: ContextVar[Any]) -> ContextVar[Any]:
+def as_user_variable(variable: ContextVar[Any]) -> ContextVar[Any]:
     """Return a user-defined replacement for a new variable. No library refers to it, so it can be pickled by value."""
     return new_variable(SentName(variable.name), *default_of(variable))
 
@@ -60,7 +60,7 @@ def context_with(items: _Items) -> Context:
     return context
 
 
-def kept_for(callback: Any, context: Context | None) -> Context | None:
+def context_to_retain(callback: Any, context: Context | None) -> Context | None:
     """Return the context to store with a callback, or None. Library callbacks need it only if they start a task."""
     if not context:
         return None
@@ -91,9 +91,9 @@ class _Builder:
 
     def token(self, variable: ContextVar[Any], old_value: Any) -> Token[Any]:
         """Return a token that restores ``old_value``. The variable keeps its value, or gets it later in the pickle."""
-        present = self.context.get(variable)
+        current_value = self.context.get(variable)
         self.set(variable, old_value)
-        token = self.set(variable, present)
+        token = self.set(variable, current_value)
         return self._first_tokens[variable] if old_value is Token.MISSING else token
 
     def erase(self, variable: ContextVar[Any]) -> None:

@@ -27,7 +27,7 @@ from typing import Any, NoReturn
 from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.coroutines import asyncio_private
 from concoord_ray.runtime.coroutines.compiler import AwaitSite, Program, bare_yields, program_for
-from concoord_ray.runtime.coroutines.contexts import as_users
+from concoord_ray.runtime.coroutines.contexts import as_user_variable
 from concoord_ray.runtime.coroutines.generators import AsyncGenerator, Generator, UntilYield, Yield, next_or_default
 from concoord_ray.runtime.coroutines.source import YIELDS, AsyncSource, attached_source, is_imported, read_source
 from concoord_ray.runtime.coroutines.syntax import Unsupported
@@ -39,13 +39,13 @@ NO_SOURCE_ADVICE = "Define it in a file or a notebook"
 
 
 @stored("Turn")
-class Turn(Enum):
+class NextIteration(Enum):
     """The type of ``NEXT_ITERATION``, which a frame awaits in ``sleep(0)``: the next iteration of the event loop."""
 
     TURN = "turn"
 
 
-TURN = Turn.TURN
+NEXT_ITERATION = NextIteration.TURN
 
 
 class Definition:
@@ -72,7 +72,7 @@ class Definition:
         if definition is None:
             definition = _definitions[key] = Definition(code, namespace)
             if definition.is_installed:
-                _kept.append(definition)
+                _recent_definitions.append(definition)
         return definition
 
     @property
@@ -111,7 +111,7 @@ _definitions: weakref.WeakValueDictionary[tuple[int, int], Definition] = weakref
 _compiled: dict[int, tuple[AsyncSource | None, Program | str | None]] = {}
 #: Strong references, so that each ``await queue.get()`` reuses its definition. Code sent by value is excluded, so that
 #: it is freed with its objects.
-_kept: deque[Definition] = deque(maxlen=256)
+_recent_definitions: deque[Definition] = deque(maxlen=256)
 
 
 @stored("SavedValues")
@@ -171,7 +171,7 @@ class Frame:
         return site
 
     @property
-    def place(self) -> str:
+    def location(self) -> str:
         """The await at which the frame is suspended, as "Class.method at file:line"."""
         source: Any = self.definition.source
         return f"{source.qualname} at {source.file}:{self.site.line}"
@@ -243,7 +243,7 @@ class Frame:
             # The await will be refused and its result lost, so suspend before it can consume anything.
             if type(awaitable) is CoroutineType:
                 awaitable.close()
-            self.awaited = awaitable if asyncio.isfuture(awaitable) else TURN
+            self.awaited = awaitable if asyncio.isfuture(awaitable) else NEXT_ITERATION
             return None
         if type(awaitable) is CoroutineType:
             frame = frame_for(awaitable)
@@ -254,7 +254,7 @@ class Frame:
             self.awaited = awaitable
             return None
         if asyncio_private.is_bare_yield(awaitable):
-            self.awaited = TURN
+            self.awaited = NEXT_ITERATION
             return None
         if type(awaitable) is UntilYield:
             return self._run_inner(awaitable.frame, awaitable.error)
@@ -314,7 +314,7 @@ class Frame:
             return self._run_inner(awaited, error)
         if error is not None:
             raise error
-        return None if awaited is TURN else awaited.result()
+        return None if awaited is NEXT_ITERATION else awaited.result()
 
     def _run_inner(self, frame: Frame, error: BaseException | None) -> Any:
         result = frame.run(error)
@@ -328,7 +328,7 @@ def users_frame(chain: list[Frame]) -> Frame:
     return next((frame for frame in reversed(chain) if not frame.definition.is_machinery), chain[-1])
 
 
-def has_begun(coroutine: Any) -> bool:
+def has_started(coroutine: Any) -> bool:
     """Return whether a coroutine has started, or was closed."""
     return inspect.getcoroutinestate(coroutine) != inspect.CORO_CREATED
 
@@ -343,7 +343,7 @@ def frame_for(coroutine: Any) -> Frame | None:
         return None
     if sys.version_info < (3, 11) and coroutine.cr_code is asyncio.wait.__code__:  # See ``_Support.started``.
         frame.cells["fs"].cell_contents = _Support.started(frame.cells["fs"].cell_contents)
-    if asyncio_private.CLOSE_KEEPS_ARGUMENTS:  # A generator argument would look shared, and so not be converted.
+    if asyncio_private.CLOSE_RETAINS_ARGUMENTS:  # A generator argument would look shared, and so not be converted.
         with contextlib.suppress(GeneratorExit):
             coroutine.throw(GeneratorExit)
     coroutine.close()
@@ -357,20 +357,20 @@ def _copy_of(native: Any) -> Frame | None:
     A plain generator may also have started, if it is suspended outside of any ``for``, ``with`` and ``try``.
     """
     unstarted = asyncio_private.unstarted_frame(native)
-    theirs = unstarted or _stopped_frame(native)
-    if theirs is None:
+    native_frame = unstarted or _stopped_frame(native)
+    if native_frame is None:
         return None
-    code = theirs.f_code
-    definition: Any = Definition.of(code, theirs.f_globals)
+    code = native_frame.f_code
+    definition: Any = Definition.of(code, native_frame.f_globals)
     if type(definition.program) is not Program:
         return None
-    position = 0 if unstarted else bare_yields(definition.source).get(theirs.f_lineno)
+    position = 0 if unstarted else bare_yields(definition.source).get(native_frame.f_lineno)
     if position is None:
         return None
     cells = {}
     if code.co_freevars:
         cells = dict(zip(code.co_freevars, asyncio_private.closure_of(native), strict=True))
-    arguments = theirs.f_locals
+    arguments = native_frame.f_locals
     for name in definition.program.step.co_freevars:
         if name not in cells:
             cells[name] = CellType(arguments[name]) if name in arguments else CellType()
@@ -425,10 +425,10 @@ def resumable(holder: list[Any]) -> Any:
         return holder[0]
     if kind is asyncio_private.ANEXT_WITH_DEFAULT:
         return next_or_default(*gc.get_referents(holder[0]))
-    if sys.getrefcount(holder[0]) > _SOLE_REFERENCE or _has_own_treatment(holder[0]):
+    if sys.getrefcount(holder[0]) > _SOLE_REFERENCE or _is_handled_specially(holder[0]):
         return holder[0]
     if kind is ContextVar:
-        return as_users(holder[0])
+        return as_user_variable(holder[0])
     frame = _copy_of(holder[0])
     if frame is None:
         return holder[0]
@@ -445,7 +445,7 @@ def _resumable_unless_plain(holder: list[Any]) -> Any:
     return resumable(holder)
 
 
-def _has_own_treatment(generator: Any) -> bool:
+def _is_handled_specially(generator: Any) -> bool:
     return _is_old_style_coroutine(generator) or asyncio_private.is_as_completed(generator)
 
 
@@ -458,15 +458,17 @@ def run_to_end(coroutine: Any) -> Any:
 
     It cannot be pickled while suspended. So if it has to wait, it is cancelled and TypeError is raised.
     """
-    place = _why_without_frame(coroutine)
+    location = _why_without_frame(coroutine)
     try:
-        asyncio_private.forget_await(next(coroutine) if hasattr(coroutine, "__next__") else coroutine.send(None))
+        asyncio_private.reset_blocking_flag(next(coroutine) if hasattr(coroutine, "__next__") else coroutine.send(None))
     except StopIteration as end:
         return end.value
     with contextlib.suppress(asyncio.CancelledError, StopIteration, StopAsyncIteration, AttributeError):
-        asyncio_private.forget_await(coroutine.throw(asyncio.CancelledError()))  # Lets asyncio's classes clean up.
+        asyncio_private.reset_blocking_flag(
+            coroutine.throw(asyncio.CancelledError())
+        )  # Lets asyncio's classes clean up.
         coroutine.close()
-    raise TypeError(f"This await has to wait, but a replicated method cannot be suspended in {place}.")
+    raise TypeError(f"This await has to wait, but a replicated method cannot be suspended in {location}.")
 
 
 def _why_without_frame(coroutine: Any) -> str:

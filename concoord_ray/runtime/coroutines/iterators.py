@@ -15,10 +15,10 @@ from types import GeneratorType
 from typing import Any, Literal
 
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.begun_iterators import as_they_are
 from concoord_ray.runtime.coroutines import asyncio_private
 from concoord_ray.runtime.coroutines.frames import function_of
 from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.runtime.started_iterators import without_rewinding
 
 #: The part of a dict's entries that an iterator yields. The items of a set count as keys.
 _View = Literal["keys", "values", "items"]
@@ -71,7 +71,7 @@ def _rewrapped(wrapper: Any, replacements: Replacements) -> Any:
     new_parts = [picklable(part, replacements) for part in old_parts]
     if all(new is old for new, old in zip(new_parts, old_parts, strict=True)):
         return wrapper
-    wrapper = make(*as_they_are(new_parts))
+    wrapper = make(*without_rewinding(new_parts))
     if state:  # ``strict=True``.
         wrapper.__setstate__(*state)
     return wrapper
@@ -155,10 +155,10 @@ def _remaining_keys(iterator: Any, container: Any) -> tuple[list[Any], _View]:
     kind = type(iterator)
     if kind is _ORDERED:
         return _remaining_ordered_keys(iterator)
-    rest = list(iterator)
+    remaining = list(iterator)
     if kind is _OF_SETS:
-        return rest, "keys"
-    n_visited = len(container) - len(rest)
+        return remaining, "keys"
+    n_visited = len(container) - len(remaining)
     if kind in _VIEW_OF_FORWARD:
         return list(dict.keys(container))[n_visited:], _VIEW_OF_FORWARD[kind]
     return list(reversed(dict.keys(container)))[n_visited:], _VIEW_OF_BACKWARD[kind]

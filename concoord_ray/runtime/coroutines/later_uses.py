@@ -56,10 +56,10 @@ def uses_after(source: AsyncSource, line: int | None) -> tuple[LaterUse, ...]:
     for nested in ast.walk(function):
         if isinstance(nested, FunctionNode) and nested is not function and nested.name in names:
             nodes += ast.walk(nested)
-    return tuple(dict.fromkeys(_uses_in(nodes, source.class_name)))
+    return tuple(dict.fromkeys(_accesses_in(nodes, source.class_name)))
 
 
-def _uses_in(nodes: list[ast.AST], class_name: str) -> Iterator[LaterUse]:
+def _accesses_in(nodes: list[ast.AST], class_name: str) -> Iterator[LaterUse]:
     """Yield a ``LaterUse`` for each called name in ``nodes``, and each required attribute of a name or ``super()``."""
     calls = {node.func: node for node in nodes if isinstance(node, ast.Call)}
     awaited = {operand for node in nodes for operand in _awaited_by(node)}
@@ -124,17 +124,17 @@ def _parts_after(function: FunctionNode, stop: ast.AST) -> Iterator[ast.AST]:
         else:
             parts = _next_in(parent, child)
         yield from parts
-        rest_of_block = _rest_of_block(parent, child)
+        following = _following_siblings(parent, child)
         # A ``break`` or ``continue`` may skip the ``return``, and a handler may continue after an exception.
-        may_jump = any(isinstance(node, (ast.Break, ast.Continue)) for part in rest_of_block for node in ast.walk(part))
+        may_jump = any(isinstance(node, (ast.Break, ast.Continue)) for part in following for node in ast.walk(part))
         if getattr(parent, "handlers", None) and child in parent.body:
             has_returned = False
-        elif not may_jump and any(isinstance(part, ast.Return) for part in (child, *rest_of_block)):
+        elif not may_jump and any(isinstance(part, ast.Return) for part in (child, *following)):
             has_returned = True
         child = parent
 
 
-def _rest_of_block(parent: ast.AST, child: ast.AST) -> list[Any]:
+def _following_siblings(parent: ast.AST, child: ast.AST) -> list[Any]:
     """Return the nodes that follow ``child`` in its list, such as the statements of its block."""
     block = next((field for _, field in ast.iter_fields(parent) if type(field) is list and child in field), [child])
     return block[block.index(child) + 1 :]
@@ -149,7 +149,7 @@ def _next_in(parent: Any, child: ast.AST) -> list[Any]:
         first = parent.generators[0]
         return [*first.ifs, *(part for part in children if part is not first)]
     if isinstance(parent, ast.If) and child is not parent.test:
-        return _rest_of_block(parent, child)
+        return _following_siblings(parent, child)
     if isinstance(child, (ast.ExceptHandler, ast.match_case)):
         return list(getattr(parent, "finalbody", ()))
     return children[children.index(child) + 1 :]

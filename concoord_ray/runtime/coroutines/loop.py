@@ -19,8 +19,8 @@ from concoord_ray.protocol.clocks import UPTIME_NS
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, Primitive, current
 from concoord_ray.runtime.coroutines.asyncio_private import TASKS, get_running_loop, set_running_loop
-from concoord_ray.runtime.coroutines.contexts import kept_for
-from concoord_ray.runtime.timer import LONGEST_DELAY_S, refuse_if_remote
+from concoord_ray.runtime.coroutines.contexts import context_to_retain
+from concoord_ray.runtime.timer import MAX_DELAY_S, refuse_if_remote
 
 
 @stored("Callback")
@@ -44,23 +44,23 @@ class Callback(Primitive):
         self.function: Callable[..., object] | None = function
         self.args = args
         if inherited := copy_context() if context is None else context:
-            self.context = kept_for(function, inherited)
+            self.context = context_to_retain(function, inherited)
 
     def set_alarm(self, delay_s: float, when_s: float) -> None:
         """Schedule the callback after a delay."""
         effects = current().effects
         self._when_s = when_s
         self.lead_ns = effects.clock_ahead_ns(self.object_id)
-        if delay_s <= LONGEST_DELAY_S:  # Programs use ``sleep(math.inf)`` to wait forever.
+        if delay_s <= MAX_DELAY_S:  # Programs use ``sleep(math.inf)`` to wait forever.
             # Round to the nanosecond, so that floating-point error cannot reorder two timers for the same instant.
             self._alarm = effects.alarm(self, (round(max(0.0, delay_s) * 1e9) + 0.5) / 1e9)
 
     def cancel(self) -> None:
         """Prevent the call."""
         effects = current().effects
-        effects.changing_tasks()
+        effects.check_tasks_writable()
         if self._alarm is not None:
-            effects.turn_off(self._alarm)
+            effects.cancel_alarm(self._alarm)
         self.function = None
         self.args = ()
         if self.context is not None:
@@ -79,7 +79,7 @@ class Callback(Primitive):
         return True
 
     @override
-    def _rings(self, alarm: Alarm) -> None:
+    def _on_alarm(self, alarm: Alarm) -> None:
         current().effects.schedule(self)
 
 

@@ -16,7 +16,7 @@ from types import CoroutineType
 from typing import Any, NoReturn
 
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.coroutines import asyncio_private, contexts, kept_values
+from concoord_ray.runtime.coroutines import asyncio_private, contexts, frame_values
 from concoord_ray.runtime.coroutines.frames import Frame, frame_for, users_frame
 from concoord_ray.runtime.coroutines.iterators import FollowingIterator
 from concoord_ray.runtime.coroutines.loop import LOOP, Callback
@@ -33,7 +33,7 @@ def drop_unpicklable(holder: Any, is_unpicklable: _Predicate) -> str:
     """
     kind = type(holder)
     if kind is Frame:
-        return holder.place if kept_values.unbind_unpicklable(holder, is_unpicklable) else ""
+        return holder.location if frame_values.unbind_unpicklable(holder, is_unpicklable) else ""
     if kind is Callback:
         return _drop_call(holder, is_unpicklable)
     if kind is FollowingIterator:  # The check of its frame has skipped it, like all objects of this package.
@@ -56,7 +56,7 @@ def _drop_iterated(iterator: FollowingIterator, is_unpicklable: _Predicate) -> s
     if not is_unpicklable(iterator.contents):
         return ""
     name = "a suspended for loop"
-    iterator.drop_contents(_complaint(f"an item of {name}"))
+    iterator.drop_contents(_error_text(f"an item of {name}"))
     return name
 
 
@@ -70,7 +70,7 @@ def _drop_call(callback: Callback, is_unpicklable: _Predicate) -> str:
     futures = [value for value in given if isinstance(value, asyncio_private.FUTURES) and not isinstance(value, Task)]
     callback.context = None
     callback.function = _fail_futures
-    callback.args = _complaint(f"an argument or a variable of {name}"), futures
+    callback.args = _error_text(f"an argument or a variable of {name}"), futures
     return name
 
 
@@ -86,7 +86,7 @@ def _drop_outcome(future: Any, is_unpicklable: _Predicate) -> str:
     if not is_unpicklable(value):
         return ""
     name = _name_of_future(future)
-    text = _complaint(f"the {'exception' if has_failed else 'result'} of {name} (a {type(value).__name__})")
+    text = _error_text(f"the {'exception' if has_failed else 'result'} of {name} (a {type(value).__name__})")
     reset_future(future, state._replace(result=None, exception=TypeError(text)))
     if not has_failed:
         asyncio_private.attributes_of(future)["lost_result"] = text  # For ``_drop_gathered``.
@@ -97,15 +97,15 @@ def _drop_done_callbacks(future: Any, is_unpicklable: _Predicate) -> str:
     """Replace each done callback that is unpicklable, or has an unpicklable context, with one that raises."""
     state = asyncio_private.state_of(future)
     name = ""
-    kept_contexts = list(state.contexts)
+    new_contexts = list(state.contexts)
     for index, callback in enumerate(state.callbacks):
         is_lost = not _holds_only_futures(callback) and is_unpicklable(callback)
-        if is_lost or _is_context_lost(kept_contexts[index], is_unpicklable):
-            kept_contexts[index] = None
+        if is_lost or _is_context_lost(new_contexts[index], is_unpicklable):
+            new_contexts[index] = None
             name = _name_of_callback(callback)
-            state.callbacks[index] = partial(_fail, _complaint(f"an argument or a variable of {name}"))
+            state.callbacks[index] = partial(_fail, _error_text(f"an argument or a variable of {name}"))
     if name:
-        reset_future(future, state._replace(contexts=kept_contexts))
+        reset_future(future, state._replace(contexts=new_contexts))
     return name
 
 
@@ -127,7 +127,7 @@ def _drop_arguments(task: Any, is_unpicklable: _Predicate) -> str:
     if not isinstance(task, Task) or type(task.coroutine) is not CoroutineType or not is_unpicklable(task.coroutine):
         return ""
     name = _name_of_future(task)
-    _fail_at_start(task, _complaint(f"an argument of {name}"))
+    _fail_at_start(task, _error_text(f"an argument of {name}"))
     return name
 
 
@@ -140,7 +140,7 @@ def _drop_context(task: Any, is_unpicklable: _Predicate) -> str:
     if not lost:
         return ""
     name = _name_of_future(task)
-    text = _complaint(f"the context variable {lost[0].name!r} of {name}")
+    text = _error_text(f"the context variable {lost[0].name!r} of {name}")
     task.context = contexts.context_with([(variable, value) for variable, value in items if variable not in lost])
     if task.frames and task.frames[0].position:
         users_frame(task.frames).refusal = text
@@ -171,7 +171,7 @@ def _name_of_callback(function: Any) -> str:
     return f"the callback {name}" + ("" if code is None else f" at {code.co_filename}:{code.co_firstlineno}")
 
 
-def _complaint(value: str) -> str:
+def _error_text(value: str) -> str:
     return (
         f"The event loop could not keep {value}, since that cannot be pickled. What the loop holds between two calls "
         f"is part of every snapshot. Use a list or other plain data instead."

@@ -19,7 +19,7 @@ from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.class_members import functions_in, nested_code
 from concoord_ray.runtime.coroutines import asyncio_private, contexts
 from concoord_ray.runtime.coroutines.compiler import compile_original
-from concoord_ray.runtime.coroutines.frames import Definition, arguments_of, has_begun
+from concoord_ray.runtime.coroutines.frames import Definition, arguments_of, has_started
 from concoord_ray.runtime.coroutines.generators import FrameGenerator
 from concoord_ray.runtime.coroutines.loop import LOOP
 from concoord_ray.runtime.coroutines.source import AsyncSource
@@ -130,10 +130,10 @@ def _installed_definition(module: str, source: AsyncSource) -> Definition:
         definition = Definition.of(code, namespace)
         if definition.source is not None and definition.source.text == source.text:
             return definition
-    return Definition.of(_former_code(source), namespace)
+    return Definition.of(_previous_code(source), namespace)
 
 
-_former_code = functools.lru_cache(compile_original)
+_previous_code = functools.lru_cache(compile_original)
 
 
 def _installed_code(module: str, qualname: str) -> CodeType | None:
@@ -155,7 +155,7 @@ def _reduce_generator(generator: FrameGenerator) -> Any:
 
 
 def _reduce_coroutine(coroutine: Any) -> Any:
-    if has_begun(coroutine):
+    if has_started(coroutine):
         if coroutine.cr_frame is not None:
             raise TypeError("only the event loop may run a coroutine that waits: await it, or give it to create_task")
         return _spent_coroutine, ()

@@ -14,11 +14,11 @@ from collections.abc import Iterable
 from typing import Any
 
 from concoord_ray.runtime.coroutines import asyncio_private
-from concoord_ray.runtime.coroutines.frames import TURN, Frame, frame_for
-from concoord_ray.runtime.coroutines.kept_values import RefusedAwait
+from concoord_ray.runtime.coroutines.frame_values import RefusedAwait
+from concoord_ray.runtime.coroutines.frames import NEXT_ITERATION, Frame, frame_for
 
 #: A loop that catches the TypeError would starve other calls. So after this many consecutive refusals, each is delayed.
-_PROMPT_REFUSALS = 20
+_REFUSALS_BEFORE_BACKOFF = 20
 _PAUSE_S = 1.0
 
 
@@ -37,11 +37,11 @@ def withdraw(refusal: RefusedAwait, frames: list[Frame], new_futures: Iterable[A
         # Up to Python 3.11, ``wait_for`` would propagate CancelledError to the future that it was given.
         with contextlib.suppress(GeneratorExit):
             innermost.run(GeneratorExit())
-        frames[-2].awaited = TURN
+        frames[-2].awaited = NEXT_ITERATION
     for frame in frames:
         frame.was_refused = True
     refusal.frame.refusal = refusal.text
-    if n_refusals > _PROMPT_REFUSALS:
+    if n_refusals > _REFUSALS_BEFORE_BACKOFF:
         # Back off: splice in a frame that sleeps after the inner frames have unwound, before the TypeError.
         pause: Any = frame_for(_pause_afterwards(_PAUSE_S))
         pause.run()

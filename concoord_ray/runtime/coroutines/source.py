@@ -27,7 +27,7 @@ from concoord_ray.runtime.class_members import nested_code
 #: Identifies the last constant of bytecode that has its lines attached: ``(MARK, ((line number, text), ...))``.
 MARK = "concoord source"
 #: The line number under which the ``AsyncSource`` of an async function is attached.
-WHOLE = 0
+FULL_SOURCE_LINE = 0
 #: A key in the globals of functions that an upgrade has replaced, and that suspended calls or stored values still use.
 #: Its value is the id of the current code with which those functions share their unchanged helpers.
 OLDER = "__concoord_older__"
@@ -71,7 +71,7 @@ class AsyncSource(NamedTuple):
     def as_constant(self) -> tuple[str, tuple[tuple[int, Any], ...]]:
         """Return the constant that attaches this source, and each of its lines, to bytecode."""
         lines = enumerate(map(str.strip, self.text.split("\n")), self.line)
-        return MARK, ((WHOLE, tuple(self)), *lines)
+        return MARK, ((FULL_SOURCE_LINE, tuple(self)), *lines)
 
 
 def has_source(code: CodeType) -> bool:
@@ -102,7 +102,7 @@ def is_imported(namespace: dict[str, Any]) -> bool:
 
 def attached_source(code: CodeType) -> AsyncSource | None:
     """Return the source that is attached to the bytecode of an async function, if any."""
-    fields = dict(code.co_consts[-1][1]).get(WHOLE) if has_source(code) else None
+    fields = dict(code.co_consts[-1][1]).get(FULL_SOURCE_LINE) if has_source(code) else None
     return None if fields is None else AsyncSource(*fields)
 
 
@@ -119,8 +119,8 @@ def read_source(code: CodeType) -> AsyncSource | None:
     lines = lines_of_file(code)
     text = "".join(lines)
     # The function may have moved in its file, and ``%autoreload`` renumbers lines. So try the nearest candidates first.
-    namesakes = _functions(text).get(code.co_name, [])
-    for function in sorted(namesakes, key=lambda function: abs(function.line - code.co_firstlineno)):
+    same_named = _functions(text).get(code.co_name, [])
+    for function in sorted(same_named, key=lambda function: abs(function.line - code.co_firstlineno)):
         source = AsyncSource(
             file=code.co_filename,
             line=function.line,
@@ -258,8 +258,8 @@ def compile_inside(
         warnings.simplefilter("ignore")
         if rewrite is not None:
             rewrite(module)
-        whole = compile(module, source.file, "exec", source.future_flags, dont_inherit=True)
-    code = next(part for part in nested_code(whole) if part.co_name == "$inner")
+        module_code = compile(module, source.file, "exec", source.future_flags, dont_inherit=True)
+    code = next(part for part in nested_code(module_code) if part.co_name == "$inner")
     renamed: CodeType = _renamed(code, prefix, source.qualname)
     return renamed.replace(co_name=source.name)
 

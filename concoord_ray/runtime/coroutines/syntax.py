@@ -21,12 +21,12 @@ COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp)
 _INLINES_COMPREHENSIONS = sys.version_info >= (3, 12)
 _STOPS = (ast.Await, ast.AsyncFor, ast.AsyncWith, ast.Yield, ast.YieldFrom)
 #: The nodes that may store the value of an operand, or pass it on.
-_KEEPING = (
+_RETAINING_NODES = (
     *(ast.AnnAssign, ast.Assign, ast.Attribute, ast.BoolOp, ast.Call, ast.Dict, ast.IfExp, ast.List, ast.NamedExpr),
     *(ast.Return, ast.Tuple, ast.Yield, ast.keyword, *COMPREHENSIONS),
 )
 #: In a template, this prefix stands for ``$``, which marks internal variables. No user's name can begin with ``$``.
-_OURS = "our_"
+_INTERNAL_PREFIX = "our_"
 
 
 class Unsupported(Exception):
@@ -39,7 +39,7 @@ class Unsupported(Exception):
         self.advice = advice
 
 
-def own_nodes(node: ast.AST) -> Iterator[ast.AST]:
+def nodes_in_scope(node: ast.AST) -> Iterator[ast.AST]:
     """Yield a node and its descendants, except those inside a nested function, class or generator expression."""
     yield node
     children = list(ast.iter_child_nodes(node))
@@ -49,12 +49,12 @@ def own_nodes(node: ast.AST) -> Iterator[ast.AST]:
     elif isinstance(node, ast.GeneratorExp):
         children = [node.generators[0].iter]
     for child in children:
-        yield from own_nodes(child)
+        yield from nodes_in_scope(child)
 
 
 def awaits(*nodes: ast.AST | None) -> bool:
     """Return whether the function may be suspended in one of these nodes."""
-    parts = (part for node in nodes if node is not None for part in own_nodes(node))
+    parts = (part for node in nodes if node is not None for part in nodes_in_scope(node))
     # ``is_async`` marks the ``async for`` of a comprehension.
     return any(isinstance(part, _STOPS) or getattr(part, "is_async", False) for part in parts)
 
@@ -103,18 +103,18 @@ class _Filler(ast.NodeTransformer):
 
     @override
     def visit_ExceptHandler(self, node: ast.ExceptHandler) -> Any:
-        node.name = node.name and node.name.replace(_OURS, "$")
+        node.name = node.name and node.name.replace(_INTERNAL_PREFIX, "$")
         return self.generic_visit(node)
 
     @override
     def visit_arg(self, node: ast.arg) -> Any:
-        node.arg = node.arg.replace(_OURS, "$")
+        node.arg = node.arg.replace(_INTERNAL_PREFIX, "$")
         return node
 
     @override
     def visit_Name(self, node: ast.Name) -> Any:
         if node.id not in self._parts:
-            node.id = node.id.replace(_OURS, "$")
+            node.id = node.id.replace(_INTERNAL_PREFIX, "$")
             return node
         part = self._parts[node.id]
         if isinstance(part, (ast.Name, ast.Attribute, ast.Subscript)):  # It may be both read and assigned.
@@ -132,7 +132,7 @@ def parameters(function: FunctionNode | ast.Lambda) -> list[str]:
 
 def local_variables(function: FunctionNode) -> set[str]:
     """Return a function's local variables, which become its frame's cells. Comprehension variables are excluded."""
-    nodes = [node for statement in function.body for node in own_nodes(statement)]
+    nodes = [node for statement in function.body for node in nodes_in_scope(statement)]
     loops = [node for node in nodes if isinstance(node, ast.comprehension)]
     of_comprehensions = {part for loop in loops for part in ast.walk(loop.target)}
     names = set(parameters(function))
@@ -155,7 +155,7 @@ def mentions(function: FunctionNode) -> list[tuple[int, int, str, bool]]:
 
     A name that Python evaluates after the text to its right, such as an assignment's target, is placed after that text.
     """
-    places: dict[ast.AST, tuple[Any, Any]] = {}
+    positions: dict[ast.AST, tuple[Any, Any]] = {}
     updated = set()
     for node in ast.walk(function):
         late = node.targets if isinstance(node, ast.Assign) else []
@@ -165,10 +165,10 @@ def mentions(function: FunctionNode) -> list[tuple[int, int, str, bool]]:
             updated.add(node.target)
         if late and not awaits(*late):
             end = vars(node)["end_lineno"], vars(node)["end_col_offset"]
-            own = loop_variables(node)
-            places |= {name: end for part in late for name in _names(part) if name.id not in own}
+            loop_names = loop_variables(node)
+            positions |= {name: end for part in late for name in _names(part) if name.id not in loop_names}
     return sorted(
-        (*places.get(name, (name.lineno, name.col_offset)), name.id, type(name.ctx) is ast.Load or name in updated)
+        (*positions.get(name, (name.lineno, name.col_offset)), name.id, type(name.ctx) is ast.Load or name in updated)
         for name in _names(function)
     )
 
@@ -227,7 +227,7 @@ class ForClosure(ast.NodeTransformer):
 def _looped_over(function: FunctionNode) -> list[ast.AST]:
     """Return all subexpressions of the iterables and context managers that are in use across an await or yield."""
     heads: list[ast.AST] = []
-    for node in (node for statement in function.body for node in own_nodes(statement)):
+    for node in (node for statement in function.body for node in nodes_in_scope(statement)):
         if isinstance(node, ast.YieldFrom):
             heads.append(node.value)
         elif isinstance(node, (ast.For, ast.AsyncFor)) and awaits(node):
@@ -236,7 +236,7 @@ def _looped_over(function: FunctionNode) -> list[ast.AST]:
             heads += node.items
         elif isinstance(node, COMPREHENSIONS) and awaits(node):
             heads += (loop.iter for loop in node.generators)
-    return [part for head in heads for part in own_nodes(head)]
+    return [part for head in heads for part in nodes_in_scope(head)]
 
 
 class ResumableResults(ast.NodeTransformer):
@@ -255,14 +255,14 @@ class ResumableResults(ast.NodeTransformer):
         self._looped = set(_looped_over(function))
         #: The variables that the heads of those loops use.
         self.variables = {node.id for node in self._looped if isinstance(node, ast.Name)}
-        self._kept = set(self._looped)
-        for node in reversed([node for statement in function.body for node in own_nodes(statement)]):
-            if isinstance(node, _KEEPING):
-                self._kept.update(ast.iter_child_nodes(node))
+        self._retained = set(self._looped)
+        for node in reversed([node for statement in function.body for node in nodes_in_scope(statement)]):
+            if isinstance(node, _RETAINING_NODES):
+                self._retained.update(ast.iter_child_nodes(node))
             if isinstance(node, (ast.Assign, ast.AnnAssign)) and node.value is not None:
                 targets = node.targets if isinstance(node, ast.Assign) else [node.target]
                 if any(type(name.ctx) is ast.Store and name.id in self.variables for name in _names(targets[0])):
-                    self._looped.update(own_nodes(node.value))
+                    self._looped.update(nodes_in_scope(node.value))
                     self.variables.update(name.id for name in _names(node.value))
 
     @override
@@ -274,7 +274,7 @@ class ResumableResults(ast.NodeTransformer):
             return node
         if getattr(node.func, "id", "") in ("locals", "vars") and not node.args:
             return expression("our_support.without_ours(CALL)", node, CALL=node)
-        if node not in self._kept:
+        if node not in self._retained:
             return node
         function = "resumable" if node in self._looped else "resumable_unless_plain"
         return expression(f"our_support.{function}([CALL])", node, CALL=node)
@@ -306,7 +306,7 @@ class ComprehensionScopes(ast.NodeTransformer):
         self, step: ast.FunctionDef, loops: dict[ast.AST, dict[str, str]], variables: set[str], class_name: str
     ) -> None:
         """``loops`` maps each compiled comprehension with an await to its variables' keys in ``Frame.cells``."""
-        self._own = {node for statement in step.body for node in own_nodes(statement)}
+        self._in_scope = {node for statement in step.body for node in nodes_in_scope(statement)}
         self._globals = {name for node in step.body if isinstance(node, ast.Global) for name in node.names}
         self._loops = loops
         self._visible = variables
@@ -320,7 +320,7 @@ class ComprehensionScopes(ast.NodeTransformer):
             node.body = self._call_of_loop(node)
             return node
         # An inlined comprehension that shadows a nonlocal variable may assign to it, or show it in ``locals()``.
-        if not _INLINES_COMPREHENSIONS or not isinstance(node, COMPREHENSIONS) or node not in self._own:
+        if not _INLINES_COMPREHENSIONS or not isinstance(node, COMPREHENSIONS) or node not in self._in_scope:
             return self.generic_visit(node)
         first = node.generators[0]
         items = self.visit(first.iter)

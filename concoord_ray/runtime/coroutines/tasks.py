@@ -34,15 +34,15 @@ from concoord_ray.runtime.context import CallContext, Primitive, Waiter, current
 from concoord_ray.runtime.coroutines import asyncio_private
 from concoord_ray.runtime.coroutines.asyncio_private import NativeFuture
 from concoord_ray.runtime.coroutines.call_queue import CallQueue
-from concoord_ray.runtime.coroutines.frames import TURN, Frame, frame_for, run_to_end, users_frame
-from concoord_ray.runtime.coroutines.kept_values import RefusedAwait, keep_context, keep_values
+from concoord_ray.runtime.coroutines.frame_values import RefusedAwait, make_context_picklable, make_frames_picklable
+from concoord_ray.runtime.coroutines.frames import NEXT_ITERATION, Frame, frame_for, run_to_end, users_frame
 from concoord_ray.runtime.coroutines.loop import LOOP, Callback, Owned, refuse_foreign_task, running
 from concoord_ray.runtime.coroutines.refused_awaits import withdraw
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.runtime.waiting import Raised, WaitQueue
 
 #: The maximum number of tasks per object. Tasks that each start two more would otherwise exhaust memory.
-_MOST_TASKS = 500_000
+_MAX_TASKS = 500_000
 
 
 @stored("CallersCancellation")
@@ -151,10 +151,10 @@ class Task(Future, Owned):
         return list(self.coroutine.chain()) if type(self.coroutine) is Frame else []
 
     @property
-    def place(self) -> str:
+    def location(self) -> str:
         """The innermost await outside of asyncio and the like, as "Class.method at file:line"."""
         frames = self.frames
-        return users_frame(frames).place if frames else self.method
+        return users_frame(frames).location if frames else self.method
 
     def dependants(self) -> Iterator[Task]:
         """Yield the tasks in this task's ``TaskGroup``s, and the tasks that it awaits through ``wait_for``."""
@@ -210,7 +210,7 @@ class Task(Future, Owned):
         """Cancel the awaited future, or if that is impossible, have the next step raise CancelledError."""
         if self.done():
             return False
-        current().effects.changing_tasks()
+        current().effects.check_tasks_writable()
         self._n_cancels += 1
         for frame in self.frames:
             frame.refusal = ""  # Otherwise its await would raise TypeError instead of CancelledError.
@@ -304,7 +304,7 @@ class Task(Future, Owned):
             raise error
         in_asyncio = _await_of_asyncio(frame) if frame.position else None
         result = frame.run(error)
-        while frame.awaited is not None and (refusal := self._keep(context, in_asyncio)) is not None:
+        while frame.awaited is not None and (refusal := self._make_picklable(context, in_asyncio)) is not None:
             in_asyncio = None
             self._n_refusals += 1
             withdraw(refusal, self.frames, self.new_futures, self._n_refusals)
@@ -314,21 +314,21 @@ class Task(Future, Owned):
         else:
             self._wait_for(self.frames[-1].awaited, context)
 
-    def _keep(self, context: Context, was_in_asyncio: Frame | None) -> RefusedAwait | None:
+    def _make_picklable(self, context: Context, was_in_asyncio: Frame | None) -> RefusedAwait | None:
         """Make the task that was just suspended picklable and return None, or return why its await must be refused.
 
         ``was_in_asyncio`` is the outermost of the asyncio frames in which the task was suspended before this step.
         """
         if context:
-            kept = keep_context(self.frames, context)
-            if isinstance(kept, RefusedAwait):
-                return kept
-            self.context = kept
+            retained = make_context_picklable(self.frames, context)
+            if isinstance(retained, RefusedAwait):
+                return retained
+            self.context = retained
         # Skip the check if no user frame has advanced, as when ``notify_all`` wakes a ``wait_for`` that waits again.
         if was_in_asyncio is not None and was_in_asyncio is _await_of_asyncio(self.coroutine):
             return None
         frames = self.frames
-        refusal = keep_values(frames)
+        refusal = make_frames_picklable(frames)
         if self._n_refusals and refusal is None and not any(frame.refusal for frame in frames):
             self._n_refusals = 0
         return refusal
@@ -341,8 +341,8 @@ class Task(Future, Owned):
 
     def _wait_for(self, awaited: Any, context: Context) -> None:
         """Schedule the next step for when ``awaited`` is ready. If it cannot be awaited, throw an error in instead."""
-        self.n_spins = self.n_spins + 1 if awaited is TURN else 0
-        if awaited is TURN:
+        self.n_spins = self.n_spins + 1 if awaited is NEXT_ITERATION else 0
+        if awaited is NEXT_ITERATION:
             LOOP.call_soon(self.step)
         elif awaited is self:
             self._advance(RuntimeError(f"Task cannot await on itself: {self!r}"), context)
@@ -383,7 +383,7 @@ class CallTask(Task):
             self.failed.pop()
         self.failed.append(task)
 
-    def take_key(self, key: CallKey) -> None:
+    def set_key(self, key: CallKey) -> None:
         """Register the suspended call under its idempotency key."""
         self.key = key
         self.owner.keyed[key.text] = self
@@ -440,7 +440,7 @@ class Tasks(Primitive):
             MARKER.extend()
         return self._last_number
 
-    def own_queue(self, limit: int) -> CallQueue:
+    def ensure_call_queue(self, limit: int) -> CallQueue:
         """Return ``call_queue``, and create it at its first use."""
         if self.call_queue is None:
             n_calls = sum(isinstance(task, CallTask) for task in self.pending.values())
@@ -461,11 +461,11 @@ class Tasks(Primitive):
         """Return a new future."""
         future = Future(loop=LOOP)
         future.number = self.next_number()
-        maker: Any = asyncio.current_task(LOOP)
-        if isinstance(maker, Task):
-            maker.new_futures.append(future)
+        creator: Any = asyncio.current_task(LOOP)
+        if isinstance(creator, Task):
+            creator.new_futures.append(future)
         else:
-            refuse_foreign_task(maker)
+            refuse_foreign_task(creator)
         return future
 
     def create_task(self, coroutine: Any, name: object, context: Context | None) -> Task:
@@ -478,9 +478,9 @@ class Tasks(Primitive):
             if wrapped is None:
                 raise TypeError(f"a coroutine was expected, got {coroutine!r}")
             coroutine = _await(wrapped)  # Up to Python 3.11, asyncio's own wrapper is a generator.
-        if len(self.pending) >= _MOST_TASKS:
+        if len(self.pending) >= _MAX_TASKS:
             coroutine.close()
-            raise inner(Overloaded(f"This object has {_MOST_TASKS} tasks, and can start no more until some end."))
+            raise inner(Overloaded(f"This object has {_MAX_TASKS} tasks, and can start no more until some end."))
         task = Task(self, coroutine, coroutine.__name__)
         starter: Any = asyncio.current_task(LOOP)
         if isinstance(starter, Task):
@@ -501,7 +501,7 @@ class Tasks(Primitive):
         task = CallTask(self, coroutine, current().method)
         task.takes = takes
         if self.call_queue is not None:
-            self.call_queue.note_task()
+            self.call_queue.on_task_start()
         with running():
             task.step()
         if not task.done():
@@ -519,7 +519,7 @@ class Tasks(Primitive):
 
     def park(self, task: CallTask) -> Any:
         """Park the current call until a task ends, and return ``PARKED``. Raises Overloaded."""
-        parked = self._queue.park_returned(self, note=task)
+        parked = self._queue.park_unchecked(self, payload=task)
         task.was_parked = True
         task.waiters.append(next(reversed(self._queue)))
         return parked
@@ -555,7 +555,7 @@ class Tasks(Primitive):
         effects = current().effects
         if not task.was_parked:
             task.outcome()  # The caller gets the exception, so it must not be reported.
-        for waiter in filter(effects.waits, task.waiters):
+        for waiter in filter(effects.is_parked, task.waiters):
             self._queue.remove(waiter)
             effects.answer(waiter, task.outcome())
         task.waiters = []
@@ -570,7 +570,7 @@ class Tasks(Primitive):
         return (self._queue,)
 
     @override
-    def _would_hold(self, waiter: Waiter) -> bool:
+    def _is_acquiring(self, waiter: Waiter) -> bool:
         return bool(waiter.note.takes)
 
     @override
@@ -604,7 +604,7 @@ class Tasks(Primitive):
 
     @override
     def _label_of(self, waiter: Waiter) -> str:
-        return f"suspended in {waiter.note.place}"
+        return f"suspended in {waiter.note.location}"
 
     @staticmethod
     def _forget(waiter: Waiter) -> None:

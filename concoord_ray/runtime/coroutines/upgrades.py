@@ -19,8 +19,8 @@ from types import CodeType, FunctionType
 from typing import Any
 
 from concoord_ray.runtime.class_members import nested_code
+from concoord_ray.runtime.coroutines.frame_values import stopped_generators
 from concoord_ray.runtime.coroutines.frames import Definition, Frame
-from concoord_ray.runtime.coroutines.kept_values import stopped_generators
 from concoord_ray.runtime.coroutines.source import OLDER, AsyncSource, attached_source
 from concoord_ray.runtime.coroutines.tasks import Task, Tasks
 
@@ -73,12 +73,12 @@ class NewCode:
             return None
         candidates = self._by_name.get(old.source.name, [])
         # The class may have been renamed. So if no qualified name matches, try the same-named functions of any class.
-        namesakes = [
+        same_named = [
             (source, new)
             for source, new in candidates
             if (source.qualname, new.module) == (old.source.qualname, old.module)
         ]
-        for source, new in namesakes or candidates:
+        for source, new in same_named or candidates:
             if _meaning(source) != _meaning(old.source):
                 continue
             behaviour = self._behaviour_of_globals(new.code, new.namespace)
@@ -110,13 +110,13 @@ def runs_older_code(task: Task) -> bool:
 
 def cancel_for_other_python(tasks: Tasks) -> list[str]:
     """Cancel an object's tasks, which were suspended under another Python version. Return their awaits' locations."""
-    places = []
+    locations = []
     for task in list(tasks.pending.values()):
         for frame in task.frames:
             frame.is_foreign = frame.definition.is_of_asyncio
-        places.append(task.place)
-        task.interrupt(f"It was suspended in {task.place}, under another version of Python.")
-    return places
+        locations.append(task.location)
+        task.interrupt(f"It was suspended in {task.location}, under another version of Python.")
+    return locations
 
 
 def with_dependants(cancelled: Iterable[Task]) -> set[Task]:

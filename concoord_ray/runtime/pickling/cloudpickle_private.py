@@ -60,10 +60,10 @@ def pickles_by_value(code: Any) -> bool:
     """Return whether cloudpickle pickles a class, function, module or other named object by value, not by name."""
     if issubclass(type(code), (type, FunctionType, ModuleType)):
         return not cloudpickle._should_pickle_by_reference(code)
-    place = cloudpickle._lookup_module_and_qualname(code, name=getattr(code, "__qualname__", code.__name__))
-    if place is None:  # It cannot be found under its name in any module.
+    location = cloudpickle._lookup_module_and_qualname(code, name=getattr(code, "__qualname__", code.__name__))
+    if location is None:  # It cannot be found under its name in any module.
         return True
-    module, _ = place
+    module, _ = location
     return bool(cloudpickle._is_registered_pickle_by_value(module))
 
 
@@ -72,14 +72,14 @@ def has_class_id(cls: type) -> bool:
     return cls in cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS
 
 
-def discarded_among(namesakes: list[type]) -> list[type]:
+def discarded_among(same_named: list[type]) -> list[type]:
     """Return which of these same-named classes may be garbage, or an empty list if Ray's internals have changed.
 
     Ray's cloudpickle creates an empty copy even of a class that it already tracks, and then discards the copy.
     """
     tracked = getattr(sys.modules.get("ray.cloudpickle.cloudpickle"), "_DYNAMIC_CLASS_TRACKER_BY_CLASS", ())
-    others = [cls for cls in namesakes if cls not in tracked]
-    return [cls for cls in others if "<locals>" not in cls.__qualname__] if len(others) < len(namesakes) else []
+    others = [cls for cls in same_named if cls not in tracked]
+    return [cls for cls in others if "<locals>" not in cls.__qualname__] if len(others) < len(same_named) else []
 
 
 def global_names(code: CodeType) -> Collection[str]:
@@ -132,7 +132,7 @@ def reduce_with_file_name(code: CodeType) -> Any:
     )
 
 
-def with_own_cells(reduction: Any, function: FunctionType) -> Any:
+def with_shared_cells(reduction: Any, function: FunctionType) -> Any:
     """Return the reduction of a function, changed to pickle the closure's cells instead of their values.
 
     Two nested functions that share a variable then still share it when they are restored.

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 
 @contextlib.contextmanager
-def without_collections() -> Iterator[None]:
+def gc_disabled() -> Iterator[None]:
     """Disable garbage collection. Pickling makes little garbage, but collections would dominate its time."""
     was_enabled = gc.isenabled()
     gc.disable()

@@ -20,8 +20,8 @@ from concoord_ray.runtime.class_members import functions_in
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
     code_used_by,
+    received_version,
     sent_functions,
-    sent_version,
     used_part,
 )
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value, is_installed
@@ -89,8 +89,10 @@ def decorator_error(cls: type, culprit: Any) -> TypeError | None:
         function = next(functions_in(wrapper))
         if function is wrapper or not is_installed(wrapper.__code__.co_filename):
             continue
-        kept = [value for value in variables_of(wrapper).bound.values() if value is not function]
-        variables = [Variable("", "", value) for value in (*kept, *map(type, kept))]  # A local class has closures too.
+        captured = [value for value in variables_of(wrapper).bound.values() if value is not function]
+        variables = [
+            Variable("", "", value) for value in (*captured, *map(type, captured))
+        ]  # A local class has closures too.
         if any(_search(variables, culprit, skipped=function)):
             code = function.__code__  # Its first line is that of its first decorator.
             lines = map(str.strip, linecache.getlines(code.co_filename)[code.co_firstlineno - 1 :])
@@ -131,7 +133,7 @@ def _shortened(path: str) -> str:
 
 def came_by_value(cls: type) -> bool:
     """Return whether this process has received or sent a class by value."""
-    return sent_version(cls) is not None or has_class_id(cls)
+    return received_version(cls) is not None or has_class_id(cls)
 
 
 def references_of(parent: Any) -> Iterator[tuple[str, Any]]:

@@ -18,11 +18,11 @@ from concoord_ray.runtime.safe_repr import identity, type_name
 TYPE_NAMES = frozenset({"Random", "RandomState", "Generator"})
 _KINDS = frozenset({"random.Random", "numpy.RandomState", "numpy.Generator", "torch.Generator"})
 #: The location of the generator behind the functions of ``random``.
-OF_RANDOM = "random:seed.__self__"
-_WELL_KNOWN = (OF_RANDOM, "numpy.random:rand.__self__", "torch:default_generator")
+STDLIB_RANDOM = "random:seed.__self__"
+_WELL_KNOWN = (STDLIB_RANDOM, "numpy.random:rand.__self__", "torch:default_generator")
 
 #: (location, generator) for each generator that ``register_shared`` has found, by the generator's identity.
-_places: dict[int, tuple[str, Any]] = {}
+_locations: dict[int, tuple[str, Any]] = {}
 
 
 def kind_of(value: Any) -> str:
@@ -34,28 +34,28 @@ def kind_of(value: Any) -> str:
 
 def well_known() -> Iterator[tuple[str, Any]]:
     """Yield (location, generator) for the global generators of ``random``, NumPy and PyTorch, where imported."""
-    for place in _WELL_KNOWN:
-        module, _, path = place.partition(":")
+    for location in _WELL_KNOWN:
+        module, _, path = location.partition(":")
         try:
             generator = attrgetter(path)(sys.modules.get(module))
         except AttributeError:  # The module is not imported, or not completely.
             continue
         if kind_of(generator):
-            yield place, generator
+            yield location, generator
 
 
-def place_of(generator: Any) -> str | None:
+def location_of(generator: Any) -> str | None:
     """Return the location of a shared generator, or None for any other value."""
-    if identity(generator) in _places:
-        place, _ = _places[identity(generator)]
-        return place
-    return next((place for place, known in well_known() if known is generator), None)
+    if identity(generator) in _locations:
+        location, _ = _locations[identity(generator)]
+        return location
+    return next((location for location, known in well_known() if known is generator), None)
 
 
-def share(module: str) -> Iterator[tuple[str, Any]]:
+def register_shared(module: str) -> Iterator[tuple[str, Any]]:
     """Register the new generators among the globals of a freshly imported module, and yield (location, generator)."""
     for name, value in list(getattr(sys.modules.get(module), "__dict__", {}).items()):
-        if kind_of(value) and not place_of(value):
-            place = f"{module}:{name}"
-            _places[identity(value)] = place, value
-            yield place, value
+        if kind_of(value) and not location_of(value):
+            location = f"{module}:{name}"
+            _locations[identity(value)] = location, value
+            yield location, value

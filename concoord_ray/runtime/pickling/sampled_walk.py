@@ -27,9 +27,9 @@ from typing import Any, TypeVar
 from concoord_ray.protocol.commands import encode_plain
 from concoord_ray.runtime.pickling.value_parts import (
     MAX_DEPTH,
+    MAX_SCAN_ITEMS,
     PLAIN,
-    REACH,
-    Instead,
+    Substitute,
     TypeInfo,
     TypeInfos,
     are_plain,
@@ -55,13 +55,13 @@ _T = TypeVar("_T")
 class SampledWalk:
     """Walks a value as a tree and collects its tokens. A subclass defines what the parts of an object are."""
 
-    def __init__(self, seed: int, describe: Callable[[type], TypeInfo], instead: Instead | None = None) -> None:
+    def __init__(self, seed: int, describe: Callable[[type], TypeInfo], substitute: Substitute | None = None) -> None:
         self.tokens: list[bytes] = []
         self._seed = seed
         self._types = TypeInfos(describe)
-        self._instead = instead
+        self._substitute = substitute
         #: The nesting level of each object on the current path, by identity.
-        self._open: dict[int, int] = {}
+        self._on_path: dict[int, int] = {}
         #: For ``_memoized``: (value, result) by (function, identity). Holding the value prevents reuse of its identity.
         self._results: dict[tuple[Any, int], tuple[Any, Any]] = {}
 
@@ -74,7 +74,7 @@ class SampledWalk:
         """Return the values that an object consists of, except for a container's items. Empty if reading them fails."""
         raise NotImplementedError
 
-    def _once(self, read: Callable[..., _T], value: Any, *more: Any) -> _T:
+    def _memoized(self, read: Callable[..., _T], value: Any, *more: Any) -> _T:
         """Return ``read(value, *more)``, computed once per walk because the budget does not cover its cost."""
         key = read, identity(value)
         if key not in self._results:
@@ -85,7 +85,7 @@ class SampledWalk:
     def _walk(self, value: Any, budget: int) -> int:
         """Replace ``tokens`` with the tokens of a value, and return how much of the budget was used."""
         self.tokens = []
-        self._open = {}
+        self._on_path = {}
         try:
             return self._add(value, max(1, budget))
         except BaseException as error:  # A user's metaclass raised. The tokens so far may depend on the order of a set.
@@ -101,18 +101,18 @@ class SampledWalk:
         if identity(type(value)) in PLAIN:
             return self._add_plain(value, budget)
         key = identity(value)
-        depth = len(self._open)
-        if key in self._open:
-            self.tokens.append(cycle_token(depth - self._open[key]))
+        depth = len(self._on_path)
+        if key in self._on_path:
+            self.tokens.append(cycle_token(depth - self._on_path[key]))
             return 1
         info = self._types.of(type(value))
         self.tokens.append(info.token)
         if depth == MAX_DEPTH:
             return 1
 
-        self._open[key] = depth
+        self._on_path[key] = depth
         left = budget - 1
-        replacement = None if self._instead is None else self._instead(value)
+        replacement = None if self._substitute is None else self._substitute(value)
         if replacement is not None:
             left -= self._add_items(list, replacement, left)
         elif info.has_only_items:
@@ -122,7 +122,7 @@ class SampledWalk:
         else:  # The attributes get at most half, so that they cannot crowd out the items.
             left -= self._add_items(list, self._parts(value, info, left), left // 2)
             left -= self._add_items(info.container, value, left)
-        del self._open[key]
+        del self._on_path[key]
         return budget - left
 
     def _add_plain(self, value: Any, budget: int) -> int:
@@ -143,11 +143,11 @@ class SampledWalk:
         size = container.__len__(value)
         if container is set or container is frozenset:
             return self._add_unordered(container, value, budget)
-        if container is OrderedDict and (size > _SET_FACTOR * budget or not self._once(can_read_in_order, value)):
+        if container is OrderedDict and (size > _SET_FACTOR * budget or not self._memoized(can_read_in_order, value)):
             return self._add_unordered(container, value, budget)
 
         self.tokens.append(encode_plain(size))
-        reach = size if container is list or container is tuple else min(size, max(budget, REACH))
+        reach = size if container is list or container is tuple else min(size, max(budget, MAX_SCAN_ITEMS))
         # The slice is for dicts, which give two values for each index.
         items = self._sample(reach, budget, functools.partial(items_between, container, value))[:budget]
         if _NUMBERS.issuperset(map(identity, map(type, items))):
@@ -172,7 +172,7 @@ class SampledWalk:
         self.tokens.append(encode_plain(size))
         if size > _SET_FACTOR * budget:
             return 0
-        members, plain_tokens = self._once(self._read_members, value, container)
+        members, plain_tokens = self._memoized(self._read_members, value, container)
         if plain_tokens is not None:
             self.tokens += plain_tokens
             return min(size, budget)
@@ -198,7 +198,7 @@ class SampledWalk:
 
     def _sample(self, size: int, count: int, cut: Callable[[int, int], Any]) -> Any:
         """Return up to ``count`` consecutive items out of ``size``, wrapping around. The seed chooses the start."""
-        start = spread(self._seed, len(self.tokens), size)
+        start = random_index(self._seed, len(self.tokens), size)
         n_wrapped = max(0, min(start, start + count - size))
         return cut(start, start + count) + cut(0, n_wrapped)
 
@@ -216,7 +216,7 @@ def hash_tokens(tokens: Iterable[bytes]) -> bytes:
     return strong_hash_of(b"".join(tokens))
 
 
-def spread(seed: int, salt: int, size: int) -> int:
+def random_index(seed: int, salt: int, size: int) -> int:
     """Return a pseudo-random index below ``size``, using SplitMix64. Evenly spaced seeds cover all indexes evenly."""
     mixed = (seed * 0x9E3779B97F4A7C15 + salt * 0xD1B54A32D192ED03) & 0xFFFFFFFFFFFFFFFF
     mixed = ((mixed ^ (mixed >> 30)) * 0xBF58476D1CE4E5B9) & 0xFFFFFFFFFFFFFFFF
@@ -224,10 +224,10 @@ def spread(seed: int, salt: int, size: int) -> int:
     return ((mixed ^ (mixed >> 31)) * size) >> 64
 
 
-def in_turn(objects: Sequence[_T], seed: int, limit: int) -> list[_T]:
+def rotating_sample(objects: Sequence[_T], seed: int, limit: int) -> list[_T]:
     """Return at most ``limit`` consecutive objects. The seed chooses the start, so all are eventually selected."""
     if len(objects) <= limit:
         return list(objects)
-    start = spread(seed, 0, len(objects))
+    start = random_index(seed, 0, len(objects))
     n_wrapped = max(0, start + limit - len(objects))
     return [*objects[start : start + limit], *objects[:n_wrapped]]

@@ -28,7 +28,7 @@ def with_source(code: CodeType) -> CodeType:
     return code if has_source(code) else _with_source(code, code.co_filename)
 
 
-def forget_sources() -> None:
+def clear_source_cache() -> None:
     """Make ``with_source`` reread the files. A file that did not match its code may have been reverted since."""
     _with_source.cache_clear()
 
@@ -40,19 +40,19 @@ def _with_source(code: CodeType, file: str) -> CodeType:
     numbers = sorted({number for _, _, number in code.co_lines() if number})
     lines = tuple((number, linecache.getline(file, number).strip()) for number in numbers)
     constants = (with_source(constant) if type(constant) is CodeType else constant for constant in code.co_consts)
-    whole = read_source(code)  # Replicas recompile an async function, so they need its full source.
-    return code.replace(co_consts=(*constants, (MARK, lines) if whole is None else whole.as_constant()))
+    full_source = read_source(code)  # Replicas recompile an async function, so they need its full source.
+    return code.replace(co_consts=(*constants, (MARK, lines) if full_source is None else full_source.as_constant()))
 
 
-def own_constants(code: CodeType) -> tuple[Any, ...]:
+def original_constants(code: CodeType) -> tuple[Any, ...]:
     """Return the constants of bytecode, without attached source lines."""
     return code.co_consts[:-1] if has_source(code) else code.co_consts
 
 
 def format_traceback(error: BaseException) -> str:
     """Format an exception and its causes as Python does, but without this package's internal frames."""
-    whole = traceback.TracebackException(type(error), error, error.__traceback__, limit=0)
-    pending: list[tuple[Any, Any]] = [(whole, error)]
+    root = traceback.TracebackException(type(error), error, error.__traceback__, limit=0)
+    pending: list[tuple[Any, Any]] = [(root, error)]
     for summary, exception in pending:  # The loop appends to it.
         frames = [
             _entry(frame, number) for frame, number in traceback.walk_tb(exception.__traceback__) if _is_shown(frame)
@@ -62,7 +62,7 @@ def format_traceback(error: BaseException) -> str:
         pending += ((of_cause, cause) for of_cause, cause in causes if of_cause is not None)
         if getattr(summary, "exceptions", None):  # An ExceptionGroup.
             pending += zip(summary.exceptions, exception.exceptions, strict=True)
-    return "".join(whole.format())
+    return "".join(root.format())
 
 
 def _is_shown(frame: FrameType) -> bool:

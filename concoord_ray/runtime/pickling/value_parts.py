@@ -45,7 +45,7 @@ MAX_DEPTH = 100
 #: from. Reaching the sample means iterating over the preceding items. That updates their reference counts, which
 #: triggers copy-on-write of pages shared with the standby process. With a million items, all calls would pause for a
 #: second.
-REACH = 10_000
+MAX_SCAN_ITEMS = 10_000
 #: Thousands of values may share one string or row. Up to these lengths, rereading it is faster than memoizing it.
 SHORT_TEXT = 1000
 SHORT_ROW = 64
@@ -71,7 +71,7 @@ Hash = Callable[[Any], bytes]
 #: Returns the parts of a value that is not read through its pickle, such as an array.
 Reader = Callable[[Any], "list[Any]"]
 #: Returns the values to hash in place of an object, or None to hash the object itself.
-Instead = Callable[[Any], "list[Any] | None"]
+Substitute = Callable[[Any], "list[Any] | None"]
 
 
 class TypeInfo(NamedTuple):
@@ -236,8 +236,8 @@ def name_parts(value: Any) -> list[Any] | None:
         return [value.__name__]
     if issubclass(cls, enum.Enum):
         return [value._name_ or value._value_]
-    if cls.__name__ in random_generators.TYPE_NAMES and (place := random_generators.place_of(value)):
-        return [place]
+    if cls.__name__ in random_generators.TYPE_NAMES and (location := random_generators.location_of(value)):
+        return [location]
     return None
 
 
@@ -307,7 +307,7 @@ def items_between(container: Any, value: Any, start: int, stop: int) -> list[Any
     """
     if container is list or container is tuple:
         return list(container.__getitem__(value, slice(start, stop)))
-    is_large = container.__len__(value) > REACH
+    is_large = container.__len__(value) > MAX_SCAN_ITEMS
     if container is deque:
         return list(islice(deque.__reversed__(value) if is_large else deque.__iter__(value), start, stop))
     pairs = container.items(value)

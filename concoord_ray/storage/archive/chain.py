@@ -44,7 +44,7 @@ _SNAPSHOTS = "snapshots"
 _FENCED = "fenced"
 _UPDATES = "updates"
 #: The number of manifests that are downloaded at once.
-AT_ONCE = 16
+MAX_CONCURRENT_READS = 16
 #: How many further manifests a search tries instead of a damaged or missing manifest.
 _NEIGHBOURS = 4
 
@@ -53,7 +53,7 @@ class ChainEnd(NamedTuple):
     """The last manifest, and whether the snapshot that it names exists in the bucket."""
 
     manifest: Manifest
-    is_whole: bool
+    is_intact: bool
 
 
 def key_of(number: int) -> str:
@@ -125,13 +125,13 @@ class Chain:
         If all manifests were deleted, the chain continues after ``known``. Without that, this raises StorageCorrupt.
         """
         if known is not None and not self.last_number():
-            return ChainEnd(known, is_whole=False)
+            return ChainEnd(known, is_intact=False)
         if (manifest := self.last()) is None:
             raise StorageCorrupt(
                 f"{self} is empty, although this run has claimed it. It was deleted, or is not the same place on every "
                 f"node: file:// needs a file system that all nodes share."
             )
-        return ChainEnd(replace(manifest, log=b""), self._is_whole(manifest))
+        return ChainEnd(replace(manifest, log=b""), self._is_intact(manifest))
 
     def oldest(self, last: Manifest) -> Manifest:
         """Return the first manifest whose state can be restored."""
@@ -175,7 +175,7 @@ class Chain:
             )
         numbers = range(manifest.first_manifest, manifest.number + 1)
         segments = []
-        pool = ThreadPool(AT_ONCE, "concoord-archive")
+        pool = ThreadPool(MAX_CONCURRENT_READS, "concoord-archive")
         try:
             snapshot = pool.submit(self._snapshot, manifest.snapshot)
             for n_read, part in enumerate(pool.map(self.read, numbers), 1):
@@ -199,11 +199,11 @@ class Chain:
         with_log = manifest if segment is None else replace(manifest, log=encode_segment(segment))
         is_written = self._create(with_log)
         # A put also succeeds under a number that retention has freed. Then the previous snapshot is gone (Rule A6).
-        if is_written and previous is not None and self._is_whole(previous):
-            return ChainEnd(manifest, is_whole=True)
+        if is_written and previous is not None and self._is_intact(previous):
+            return ChainEnd(manifest, is_intact=True)
         end = self.end()
         # If the archive was deleted and another run has started a new chain, remove our manifest from it (Rule A8).
-        if previous is not None and end == ChainEnd(manifest, is_whole=False) and self._has_begun_anew(previous):
+        if previous is not None and end == ChainEnd(manifest, is_intact=False) and self._was_recreated(previous):
             self.bucket.delete([key_of(manifest.number)])
             return self.end()
         return end
@@ -213,7 +213,7 @@ class Chain:
         run: RunInfo,
         previous: Manifest | None,
         members: tuple[Contact, ...] = (),
-        seed: bytes = b"",
+        bootstrap: bytes = b"",
         *,
         is_restart: bool = False,
     ) -> bool:
@@ -240,8 +240,8 @@ class Chain:
         if not is_restart:
             # A log is replayed on a snapshot of its own ensemble and release.
             is_same = previous and (previous.owner.ensemble, previous.owner.release) == (run.ensemble, run.release)
-            if seed and not is_same:
-                manifest = self._with_uploaded_seed(manifest, seed)
+            if bootstrap and not is_same:
+                manifest = self._with_uploaded_bootstrap(manifest, bootstrap)
             manifest = manifest.with_readings([ClockReading(manifest.next_slot, now_ns)])
         manifest = replace(manifest, members=members)
         last = self.append(manifest, previous).manifest
@@ -253,18 +253,18 @@ class Chain:
             )
         return last.owner.run_id == run.run_id
 
-    def _with_uploaded_seed(self, claim: Manifest, seed: bytes) -> Manifest:
+    def _with_uploaded_bootstrap(self, claim: Manifest, bootstrap: bytes) -> Manifest:
         """Upload the snapshot from which a run starts, and return the run's claim with a reference to that snapshot."""
         snapshot = SnapshotRef(
             first_manifest=claim.number,
-            slot=header(seed).next_slot,
+            slot=header(bootstrap).next_slot,
             run_id=claim.owner.run_id,
-            size_bytes=len(seed),
+            size_bytes=len(bootstrap),
             wall_ns=claim.wall_ns,
             effort_bytes=claim.effort_bytes,
             age_s=claim.age_s,
         )
-        self.upload(snapshot, seed, claim.owner.ensemble)
+        self.upload(snapshot, bootstrap, claim.owner.ensemble)
         return replace(claim, next_slot=snapshot.slot, snapshot=snapshot, wall_ns=time.time_ns())
 
     def upload(self, snapshot: SnapshotRef, data: bytes | ChunkedBytes, ensemble: str) -> None:
@@ -277,7 +277,7 @@ class Chain:
         self.bucket.put(key, file_pieces(data, ensemble=ensemble, slot=snapshot.slot))
         return self.bucket.url_of(key)
 
-    def keep(self, snapshot: SnapshotRef, name: str) -> str:
+    def preserve(self, snapshot: SnapshotRef, name: str) -> str:
         """Copy a snapshot to a folder that retention does not prune, and return the copy's URL (Rule A11)."""
         key = f"{_UPDATES}/{name}"
         self.bucket.put(key, [self.bucket.get(snapshot.key) or b""])
@@ -285,18 +285,22 @@ class Chain:
 
     def prune(self, last: Manifest, retention_s: float) -> None:
         """Delete the snapshots and manifests that only serve states over ``retention_s`` older than ``last``."""
-        kept = self.search(
+        oldest_retained = self.search(
             self.first_number(), last.number, lambda manifest: manifest.age_s <= last.age_s - retention_s
         )
-        if kept is None or kept.first_manifest == 1 or not self._is_whole(kept):
+        if oldest_retained is None or oldest_retained.first_manifest == 1 or not self._is_intact(oldest_retained):
             return
-        old = [key for key, first_manifest in self.snapshot_keys().items() if first_manifest < kept.first_manifest]
+        old = [
+            key
+            for key, first_manifest in self.snapshot_keys().items()
+            if first_manifest < oldest_retained.first_manifest
+        ]
         # Snapshots go before manifests, so that a paused writer can tell that its number was freed (Rule A6).
         # Manifest 1 stands for the snapshot of the manifests that name none.
         self.bucket.delete([key_of(1), *old])
         for numbers in self._folders(backwards=False):
-            self.bucket.delete([key_of(number) for number in numbers if number < kept.first_manifest])
-            if numbers and numbers[-1] >= kept.first_manifest:
+            self.bucket.delete([key_of(number) for number in numbers if number < oldest_retained.first_manifest])
+            if numbers and numbers[-1] >= oldest_retained.first_manifest:
                 return
 
     def _create(self, manifest: Manifest) -> bool:
@@ -313,11 +317,11 @@ class Chain:
                 return False
         raise failure
 
-    def _is_whole(self, manifest: Manifest) -> bool:
+    def _is_intact(self, manifest: Manifest) -> bool:
         """Return whether the snapshot that ``manifest`` names exists, or manifest 1 if it names none."""
         return self.bucket.exists(key_of(1) if manifest.snapshot is None else manifest.snapshot.key)
 
-    def _has_begun_anew(self, known: Manifest) -> bool:
+    def _was_recreated(self, known: Manifest) -> bool:
         """Return whether the chain that contained ``known`` was deleted, and another run has begun a new chain."""
         first = None if self.bucket.exists(key_of(known.number)) else self.find(1)
         return first is not None and first.founder != known.founder

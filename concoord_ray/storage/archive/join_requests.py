@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 
 _REQUEST = "guests/request"
 _ANSWER = "guests/answer"
-_OFFERS = "guests/offers"
+_JOIN_REQUESTS = "guests/offers"
 _CIPHER = HPKE.AEAD.CHACHA20_POLY1305
 
 
@@ -45,7 +45,7 @@ class _OwnerRequest(msgspec.Struct, frozen=True):
     release: str = ""
 
 
-class _Offer(Successor, frozen=True):
+class _JoinRequest(Successor, frozen=True):
     release: str = ""
 
 
@@ -67,29 +67,29 @@ def withdraw_request(bucket: Bucket) -> None:
     bucket.delete([_REQUEST])
 
 
-def offer(bucket: Bucket, run_id: str, guest: Successor) -> None:
+def submit_join_request(bucket: Bucket, run_id: str, guest: Successor) -> None:
     """Notify a run that this guest is ready to take over from it. Idempotent. Raises ArchiveUnavailable."""
-    offered = _Offer(guest.cluster, guest.run_id, guest.members, RELEASE)
-    bucket.put(f"{_OFFERS}/{run_id}-{guest.cluster}", [msgspec.msgpack.encode(offered)])
+    request = _JoinRequest(guest.cluster, guest.run_id, guest.members, RELEASE)
+    bucket.put(f"{_JOIN_REQUESTS}/{run_id}-{guest.cluster}", [msgspec.msgpack.encode(request)])
 
 
-def find_offers(bucket: Bucket, run_id: str) -> list[Successor]:
+def find_join_requests(bucket: Bucket, run_id: str) -> list[Successor]:
     """Return the guests that a run may hand over to, and delete requests to earlier runs. Raises ArchiveUnavailable."""
-    names = bucket.children(_OFFERS)
-    bucket.delete([f"{_OFFERS}/{name}" for name in names if not name.startswith(f"{run_id}-")])
+    names = bucket.children(_JOIN_REQUESTS)
+    bucket.delete([f"{_JOIN_REQUESTS}/{name}" for name in names if not name.startswith(f"{run_id}-")])
     guests = []
-    for key in [f"{_OFFERS}/{name}" for name in names if name.startswith(f"{run_id}-")]:
+    for key in [f"{_JOIN_REQUESTS}/{name}" for name in names if name.startswith(f"{run_id}-")]:
         try:
-            offered = msgspec.msgpack.decode(bucket.get(key) or b"", type=_Offer)
+            request = msgspec.msgpack.decode(bucket.get(key) or b"", type=_JoinRequest)
         except ValueError as error:
             logger.warning("%s is damaged: %s", bucket.url_of(key), error)
             continue
-        if not is_older(offered.release, RELEASE):
-            guests.append(Successor(offered.cluster, offered.run_id, offered.members))
+        if not is_older(request.release, RELEASE):
+            guests.append(Successor(request.cluster, request.run_id, request.members))
     return guests
 
 
-class JoinRequest:
+class SecretRequest:
     """The guest's side: one request for the secret of one run."""
 
     def __init__(self, bucket: Bucket, run_id: str) -> None:
@@ -151,7 +151,7 @@ class JoinHandler:
             if request.run_id != self._run_id:
                 return None
             if request.successor is not None:
-                self._note_hand_over(request)
+                self._record_hand_over_request(request)
                 return None
             cipher = HPKE.new(
                 receiver_key=DH.import_x25519_public_key(request.public_key), aead_id=_CIPHER, info=encoded
@@ -161,7 +161,7 @@ class JoinHandler:
             return None
         return _SealedSecret(encoded, cipher.enc, cipher.seal(self._secret), socket.gethostname())
 
-    def _note_hand_over(self, request: _OwnerRequest) -> None:
+    def _record_hand_over_request(self, request: _OwnerRequest) -> None:
         if is_older(request.release, RELEASE):
             text = "%s is not handed over to a cluster with release %s, which cannot read what %s has written"
             logger.warning(text, self._bucket.url, request.release, RELEASE)

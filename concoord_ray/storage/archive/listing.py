@@ -12,11 +12,11 @@ import msgspec
 from concoord_ray.errors import StorageCorrupt
 from concoord_ray.interpreter.thread_pool import ThreadPool
 from concoord_ray.storage.archive.bucket import Bucket
-from concoord_ray.storage.archive.chain import AT_ONCE, Chain, time_text
+from concoord_ray.storage.archive.chain import MAX_CONCURRENT_READS, Chain, time_text
 from concoord_ray.storage.archive.manifest import NO_STATE, Manifest, ManifestKind
 
 #: A listing names at most this many missing objects that the latest state needs.
-_MOST_MISSING = 5
+_MAX_MISSING = 5
 
 
 class ListedSnapshot(msgspec.Struct, frozen=True):
@@ -77,7 +77,7 @@ def _contents(name: str, chain: Chain, last: Manifest) -> Contents:
 
     first_numbers = chain.snapshot_keys()
     oldest = chain.oldest(last)
-    with ThreadPool(AT_ONCE, "concoord-archive") as pool:
+    with ThreadPool(MAX_CONCURRENT_READS, "concoord-archive") as pool:
         first_manifests = dict(zip(first_numbers, pool.map(read, first_numbers.values()), strict=True))
     # A gap in the log ends at a snapshot, so only the first manifest after each snapshot needs to be checked.
     after_gaps = {after.number: after for after in first_manifests.values() if after and after.follows_gap}
@@ -85,7 +85,7 @@ def _contents(name: str, chain: Chain, last: Manifest) -> Contents:
     for number, after in after_gaps.items():
         if number > oldest.number and (before := read(number - 1)):
             gaps.append((time_text(before.as_of_ns), time_text(after.as_of_ns)))
-    faults += (f"{chain.bucket.url_of(key)} is missing." for key in islice(chain.missing(last), _MOST_MISSING))
+    faults += (f"{chain.bucket.url_of(key)} is missing." for key in islice(chain.missing(last), _MAX_MISSING))
     has_state = last.next_slot != NO_STATE
     return Contents(
         name=name,

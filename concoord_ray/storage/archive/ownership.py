@@ -469,7 +469,7 @@ def _following(record: OwnershipRecord, run_id: str, members: tuple[Contact, ...
     return None if is_known else Follow(owner)
 
 
-def _is_own(record: OwnershipRecord, manifest: Manifest | None) -> bool:
+def _is_from_local_run(record: OwnershipRecord, manifest: Manifest | None) -> bool:
     return manifest is not None and record.run is not None and manifest.owner.run_id == record.run.run_id
 
 
@@ -492,7 +492,7 @@ def _while_releasing(record: OwnershipRecord, seen: Facts) -> Step:
     """Choose the next step during a release. The members stay until their state is in the bucket (Rule S4)."""
     last = seen.last
     if last is not None:
-        if not _is_own(record, last):  # Another run has claimed the archive.
+        if not _is_from_local_run(record, last):  # Another run has claimed the archive.
             if _shares_clients(record, last.owner) and (step := _following(record, last.owner.run_id, last.members)):
                 return step
         elif last.kind is ManifestKind.RELEASE:
@@ -506,7 +506,7 @@ def _while_releasing(record: OwnershipRecord, seen: Facts) -> Step:
 def _while_claiming(record: OwnershipRecord, seen: Facts) -> Step:
     """Choose the next step of a cluster that has started to claim, and may have been interrupted or overtaken since."""
     last = seen.last
-    if _is_own(record, last):
+    if _is_from_local_run(record, last):
         return ClaimAfter(record.after_manifest, is_written=True)
     number = 0 if last is None else last.number
     is_vacant = number == record.after_manifest or (last is not None and last.owner.run_id == record.deposed)

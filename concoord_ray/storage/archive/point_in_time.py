@@ -52,13 +52,13 @@ class _Search:
         self._wall_ns = wall_ns
         self._first = chain.first_number()
         self._last = chain.last_number()
-        self._timeline = Timeline(self._stretches())
+        self._timeline = Timeline(self._collect_spans())
 
     def result(self) -> _Cut:
         """Return the one state that the archive has for the time. Raises ConfigurationError."""
-        if all(self._wall_ns < stretch.begin_ns for stretch in self._timeline.stretches):
+        if all(self._wall_ns < span.begin_ns for span in self._timeline.spans):
             raise self._too_early_error()
-        indices = self._timeline.stretches_with(self._wall_ns)
+        indices = self._timeline.spans_containing(self._wall_ns)
         if not indices:
             raise self._ambiguous_error("was wrong at that time, or has skipped it")
         cut = self._cut(indices[0])
@@ -66,9 +66,9 @@ class _Search:
             raise self._ambiguous_error("has shown that time more than once")
         return cut
 
-    def _stretches(self) -> list[Stretch]:
+    def _collect_spans(self) -> list[Stretch]:
         """Collect the spans from the last manifest backwards, jumping to each span's start: one request per span."""
-        stretches: list[Stretch] = []
+        spans: list[Stretch] = []
         number = self._last
         while number >= self._first:
             manifest = self._find(number)
@@ -77,18 +77,16 @@ class _Search:
             elif not manifest.stretches:  # The archive has no times up to here.
                 break
             else:
-                known = stretches[0] if stretches else None
-                stretches[:0] = [
-                    stretch for stretch in manifest.stretches if known is None or not stretch.is_same(known)
-                ]
-                number = min(number - 1, stretches[0].first_manifest)
-        return stretches
+                known = spans[0] if spans else None
+                spans[:0] = [span for span in manifest.stretches if known is None or not span.is_same(known)]
+                number = min(number - 1, spans[0].first_manifest)
+        return spans
 
     def _cut(self, index: int) -> _Cut:
         """Return the state at the wall time, within the span that has this index. Raises if that is in a log gap."""
-        stretch, *later = self._timeline.stretches[index : index + 2]
-        next_stretch = later[0] if later else None
-        manifest, following = self._manifests_around(stretch, next_stretch)
+        span, *later = self._timeline.spans[index : index + 2]
+        next_span = later[0] if later else None
+        manifest, following = self._manifests_around(span, next_span)
         if following is None:
             return _Cut(manifest, [], manifest.next_slot)
         if following.follows_gap:
@@ -102,21 +100,21 @@ class _Search:
 
         # The state ends with that log, or with the span, or before the span's first slot that is too late.
         ends = [segments[-1].next_slot]
-        if next_stretch is not None and next_stretch.first_manifest == following.number:
-            ends.append(next_stretch.first_slot)
+        if next_span is not None and next_span.first_manifest == following.number:
+            ends.append(next_span.first_slot)
         readings = [reading for segment in segments for reading in readings_in(segment)]
-        ends += [slot for slot, at_ns, _ in readings if slot >= stretch.first_slot and at_ns > self._wall_ns]
+        ends += [slot for slot, at_ns, _ in readings if slot >= span.first_slot and at_ns > self._wall_ns]
         # The digests of the last slots before the cut follow a moment later (Rule R25), perhaps in the next manifest.
         return _Cut(manifest, segments + self._log_after(following), min(ends))
 
-    def _manifests_around(self, stretch: Stretch, next_stretch: Stretch | None) -> tuple[Manifest, Manifest | None]:
+    def _manifests_around(self, span: Stretch, next_span: Stretch | None) -> tuple[Manifest, Manifest | None]:
         """Find by bisection the span's last manifest that ends by the wall time. Return it and the next, if any.
 
         If the span has no such manifest, the first of the two is the manifest before the span.
         """
         chain = self._chain
-        low = max(self._first, stretch.first_manifest)
-        high = self._last if next_stretch is None else next_stretch.first_manifest - 1
+        low = max(self._first, span.first_manifest)
+        high = self._last if next_span is None else next_span.first_manifest - 1
         manifest = chain.search(low, high, self._is_early)
         if manifest is None and low > self._first:
             manifest = chain.read(low - 1)
@@ -155,8 +153,8 @@ class _Search:
     def _ambiguous_error(self, finding: str) -> ConfigurationError:
         text = f"at={time_text(self._wall_ns)} is ambiguous in {self._chain}: the leader's clock {finding}."
         text += " Nothing was changed."
-        if jumps := [stretch for stretch in self._timeline.stretches if stretch.jump_ns][-2:]:
-            named = ", and ".join(f"{jump_text(stretch.jump_ns)} to {time_text(stretch.begin_ns)}" for stretch in jumps)
+        if jumps := [span for span in self._timeline.spans if span.jump_ns][-2:]:
+            named = ", and ".join(f"{jump_text(span.jump_ns)} to {time_text(span.begin_ns)}" for span in jumps)
             text += f" The clock last jumped {named}."
         choices = " or ".join(f"at={time_text(wall_ns)}" for wall_ns in self._timeline.nearest(self._wall_ns))
         advice = f"The nearest that can be restored is {choices}." if choices else "Choose another time."

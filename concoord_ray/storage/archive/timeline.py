@@ -72,14 +72,14 @@ def continued(
     ``manifest`` is the number of the archive object that contains the readings. With ``may_have_stopped``, wall time
     that has run ahead of ensemble time is attributed to a stop, and not to a jump.
     """
-    stretches = [copy(stretch) for stretch in before[-1:]]
+    spans = [copy(span) for span in before[-1:]]
     for slot, wall_ns, time_ns in readings:
         offset_ns = None if time_ns is None else wall_ns - time_ns
         new = Stretch(first_manifest=manifest, first_slot=slot, begin_ns=wall_ns, end_ns=wall_ns, offset_ns=offset_ns)
-        if not stretches or offset_ns is None:
-            stretches.append(new)
+        if not spans or offset_ns is None:
+            spans.append(new)
             continue
-        last = stretches[-1]
+        last = spans[-1]
         jump_ns = wall_ns - last.end_ns if last.offset_ns is None else offset_ns - last.offset_ns
         if abs(jump_ns) <= SKEW_NS:
             last.end_ns = max(last.end_ns, wall_ns)
@@ -89,8 +89,8 @@ def continued(
             last.end_ns, new.begin_ns = _edges_of_jump(last.end_ns, wall_ns, jump_ns)
             is_stop = may_have_stopped and jump_ns > 0
             new.jump_ns = 0 if is_stop else jump_ns
-        stretches.append(new)
-    return tuple(stretches)
+        spans.append(new)
+    return tuple(spans)
 
 
 def _edges_of_jump(before_ns: int, after_ns: int, jump_ns: int) -> tuple[int, int]:
@@ -111,57 +111,57 @@ def _edges_of_jump(before_ns: int, after_ns: int, jump_ns: int) -> tuple[int, in
 class Timeline:
     """The spans of an archive, in the order of the log."""
 
-    def __init__(self, stretches: Sequence[Stretch]) -> None:
-        self.stretches = stretches
+    def __init__(self, spans: Sequence[Stretch]) -> None:
+        self.spans = spans
         #: The indexes of the spans whose clock is not known to have been wrong.
-        self._trusted = set(range(len(stretches))) - _mistakes(stretches)
+        self._trusted = set(range(len(spans))) - _mistakes(spans)
 
-    def stretches_with(self, wall_ns: int) -> list[int]:
+    def spans_containing(self, wall_ns: int) -> list[int]:
         """Return the indexes of the spans that contain a wall time, which is ambiguous unless they agree on the state.
 
         The time of a stop, and all time after the archive's end, belongs to the span before it. The result is empty
         if only a wrong clock has shown the time, or if a jump has skipped it.
         """
-        stretches = self.stretches
-        showing = [index for index, stretch in enumerate(stretches) if stretch.begin_ns <= wall_ns <= stretch.end_ns]
+        spans = self.spans
+        showing = [index for index, span in enumerate(spans) if span.begin_ns <= wall_ns <= span.end_ns]
         if showing:
             return [] if self._trusted.isdisjoint(showing) else showing
-        ends = [(stretches[index].end_ns, index) for index in self._trusted if stretches[index].end_ns < wall_ns]
+        ends = [(spans[index].end_ns, index) for index in self._trusted if spans[index].end_ns < wall_ns]
         if not ends:
             return []
         _, index = max(ends)
-        if index == len(stretches) - 1:
+        if index == len(spans) - 1:
             return [index]
-        restart = stretches[index + 1]
+        restart = spans[index + 1]
         # If a later clock went back to before the restart, the ensemble may really have restarted before ``wall_ns``.
-        is_sure = all(stretches[later].begin_ns >= restart.begin_ns for later in self._trusted if later > index)
+        is_sure = all(spans[later].begin_ns >= restart.begin_ns for later in self._trusted if later > index)
         is_during_stop = not restart.jump_ns and wall_ns < restart.begin_ns
         return [index] if is_during_stop and is_sure else []
 
     def nearest(self, wall_ns: int) -> list[int]:
         """Return the nearest whole milliseconds before and after an ambiguous time that are not ambiguous, if any."""
-        edges = {edge // _MILLISECOND_NS for stretch in self.stretches for edge in (stretch.begin_ns, stretch.end_ns)}
+        edges = {edge // _MILLISECOND_NS for span in self.spans for edge in (span.begin_ns, span.end_ns)}
         candidates = sorted((edge + step) * _MILLISECOND_NS for edge in edges for step in (-1, 1))
         earlier = (at_ns for at_ns in reversed(candidates) if at_ns < wall_ns and self._is_clear(at_ns))
         later = (at_ns for at_ns in candidates if at_ns > wall_ns and self._is_clear(at_ns))
         return [*islice(earlier, 1), *islice(later, 1)]
 
     def _is_clear(self, wall_ns: int) -> bool:
-        return len(self.stretches_with(wall_ns)) == 1
+        return len(self.spans_containing(wall_ns)) == 1
 
 
-def _mistakes(stretches: Sequence[Stretch]) -> set[int]:
+def _mistakes(spans: Sequence[Stretch]) -> set[int]:
     """Return the indexes of the spans in which the clock was wrong: it briefly left its final setting and returned.
 
     A wall time that only such spans contain must not be restored, since the state there is from another moment.
     """
     # How far each span's clock was set away from that of the first span.
-    settings = list(accumulate(stretch.jump_ns for stretch in stretches))
+    settings = list(accumulate(span.jump_ns for span in spans))
     mistakes: set[int] = set()
     last_right = None
     for index, setting_ns in enumerate(settings):
         if abs(setting_ns - settings[-1]) <= SKEW_NS:
-            if last_right is not None and stretches[index].begin_ns - stretches[last_right].end_ns < _MISTAKE_NS:
+            if last_right is not None and spans[index].begin_ns - spans[last_right].end_ns < _MISTAKE_NS:
                 mistakes.update(range(last_right + 1, index))
             last_right = index
     return mistakes

@@ -54,7 +54,7 @@ _MANIFESTS = 512
 #: The log that is retained for the archive is at most ``max_log_bytes`` divided by this number.
 _PART_OF_FULL_LOG = 4
 #: The owner writes at least this many manifests within ``archive_takeover_s``, so that it never counts as silent.
-_SIGNS_OF_LIFE = 3
+_HEARTBEATS = 3
 #: The time between two checks that everything that a restore needs exists, if no ``flush`` asks for a check.
 _CHECK_INTERVAL_S = 30.0
 #: Callers stop waiting for a hand-over once this many uploads in a row have failed.
@@ -115,7 +115,7 @@ class NextSnapshot:
         if has_failed:
             self.failed_uploads += 1
             self._failed_at_s = now_s
-            self._forget()
+            self._reset()
         else:
             self.failed_uploads = 0
             self._stage = _Stage.UPLOADED
@@ -131,14 +131,14 @@ class NextSnapshot:
         if self._stage is not _Stage.UPLOADED or self.ref is None or named is None:
             return
         if self.ref.first_manifest <= named.first_manifest or self.ref.slot < named.slot:
-            self._forget()
+            self._reset()
 
     def abandon(self) -> None:
         """Discard the snapshot, unless it is being uploaded: the end of that upload is still to be recorded."""
         if self._stage is not _Stage.UPLOADING:
-            self._forget()
+            self._reset()
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self.ref = None
         self._stage = _Stage.NONE
 
@@ -238,10 +238,10 @@ class ChainWriter:
     @property
     def next_slot(self) -> int:
         """The archive can restore every slot below this one."""
-        return self.last.next_slot if self.last is not None and self.successor is None and self.is_whole else NO_STATE
+        return self.last.next_slot if self.last is not None and self.successor is None and self.is_intact else NO_STATE
 
     @property
-    def is_whole(self) -> bool:
+    def is_intact(self) -> bool:
         """Whether nothing that a restore of the last manifest needs is known to be missing."""
         return self.last is None or self.last.first_manifest > self._missing_manifest
 
@@ -278,8 +278,8 @@ class ChainWriter:
             return False
         if self._has_failed:
             return since_s >= _INTERVAL_S
-        needs_sign_of_life = not self.has_written or since_s >= self._config.archive_takeover_s / _SIGNS_OF_LIFE
-        if needs_sign_of_life or self._is_due_for_end(replica, now_s):
+        needs_heartbeat = not self.has_written or since_s >= self._config.archive_takeover_s / _HEARTBEATS
+        if needs_heartbeat or self._is_due_for_end(replica, now_s):
             return True
         applied_slot = replica.progress.applied_slot
         has_snapshot = self.next_snapshot.to_name(applied_slot) is not None
@@ -337,7 +337,7 @@ class ChainWriter:
 
         if snapshot is not None and snapshot.slot <= manifest.next_slot:
             manifest = replace(manifest, snapshot=snapshot)
-        if _has_all(replica, manifest) and (self.is_whole or manifest.snapshot is snapshot):
+        if _has_final_state(replica, manifest) and (self.is_intact or manifest.snapshot is snapshot):
             manifest = replace(manifest, kind=ManifestKind.RELEASE, successor=self.hands_over_to)
         self._written_at_s = now_s
         is_wanted = self.wanted_slot and manifest.snapshot != last.snapshot
@@ -352,17 +352,17 @@ class ChainWriter:
 
     def _effort_bytes(self, values: tuple[bytes, ...]) -> int:
         """Return what a manifest with these values adds to the cost of a restore. Even an empty one adds something."""
-        least_bytes = self._config.snapshot_log_bytes
-        return sum(map(len, values)) + len(values) * (least_bytes // _SLOTS) + least_bytes // _MANIFESTS
+        min_bytes = self._config.snapshot_log_bytes
+        return sum(map(len, values)) + len(values) * (min_bytes // _SLOTS) + min_bytes // _MANIFESTS
 
-    def record_end(self, last: Manifest, *, is_whole: bool, was_writing: bool) -> None:
+    def record_end(self, last: Manifest, *, is_intact: bool, was_writing: bool) -> None:
         """Record the chain's last manifest, as found by a read or an attempted write, and update the progress.
 
         ``is_intact`` says that its snapshot still exists. If not, the chain has to continue from a new snapshot.
         """
         self.last = last
         self._has_failed = False
-        if not is_whole:
+        if not is_intact:
             self._missing_manifest = max(self._missing_manifest, last.first_manifest)
         self.has_written |= was_writing and self.successor is None
         if was_writing and not self.is_over and self.next_snapshot.failed_uploads < _AWAITED_UPLOADS:
@@ -384,10 +384,10 @@ class ChainWriter:
 
     def _continues(self, log: Learner) -> bool:
         """Return whether the chain can continue with this replica's log, without a new snapshot."""
-        return self.last is not None and self.is_whole and self.last.next_slot >= log.first_slot
+        return self.last is not None and self.is_intact and self.last.next_slot >= log.first_slot
 
     def _may_release(self, replica: Replica) -> bool:
-        return self.last is not None and self.is_whole and _has_all(replica, self.last)
+        return self.last is not None and self.is_intact and _has_final_state(replica, self.last)
 
     # Checks. A part of the archive may be deleted externally, and the owner then rewrites it (Rule A8).
 
@@ -469,8 +469,8 @@ class ChainWriter:
             slot = self.last.next_slot
         else:
             slot = NEVER if self.next_snapshot.ref is None else self.next_snapshot.ref.slot
-        most_bytes = self._config.max_log_bytes // _PART_OF_FULL_LOG
-        is_affordable = log.log_bytes <= most_bytes or self._unarchived_log.measure(log, slot) <= most_bytes
+        max_bytes = self._config.max_log_bytes // _PART_OF_FULL_LOG
+        is_affordable = log.log_bytes <= max_bytes or self._unarchived_log.measure(log, slot) <= max_bytes
         return slot if is_affordable else NEVER
 
     def is_behind(self, replica: Replica) -> bool:
@@ -488,7 +488,7 @@ class ChainWriter:
         return batch.stamp_ns if batch.wall_ns else None
 
 
-def _has_all(replica: Replica, manifest: Manifest) -> bool:
+def _has_final_state(replica: Replica, manifest: Manifest) -> bool:
     """Return whether the snapshot that ``manifest`` names holds the run's final state, as a release must (Rule A4)."""
     snapshot = manifest.snapshot
     view = replica.view

@@ -95,7 +95,7 @@ class AcceptorState:
         if isinstance(record, Accepted):
             # A vote is a promise too, which still holds when the vote is truncated.
             self._promise(record.epoch, record.pvalue.ballot)
-            if self._is_kept(record.pvalue.slot, record.epoch):
+            if self._is_retained(record.pvalue.slot, record.epoch):
                 self.votes[record.pvalue.slot, record.epoch] = record
         elif isinstance(record, Promised):
             self._promise(record.epoch, record.ballot)
@@ -130,7 +130,7 @@ class AcceptorState:
         if epoch >= self.truncated.first_epoch and ballot > self.promised.get(epoch, BOTTOM):
             self.promised[epoch] = ballot
 
-    def _is_kept(self, slot: int, epoch: int) -> bool:
+    def _is_retained(self, slot: int, epoch: int) -> bool:
         return slot >= self.truncated.below and epoch >= self.truncated.first_epoch
 
     def _truncate(self, record: Truncated) -> None:
@@ -138,4 +138,4 @@ class AcceptorState:
         self.truncated = Truncated(max(record.below, self.truncated.below), first_epoch)
         self.joined = {epoch: view for epoch, view in self.joined.items() if epoch >= first_epoch}
         self.promised = {epoch: ballot for epoch, ballot in self.promised.items() if epoch >= first_epoch}
-        self.votes = {key: vote for key, vote in self.votes.items() if self._is_kept(*key)}
+        self.votes = {key: vote for key, vote in self.votes.items() if self._is_retained(*key)}

@@ -33,7 +33,7 @@ from concoord_ray.paxos.messages import Ballot, Record, Role, Truncated, View, f
 from concoord_ray.protocol.older_saved_state import OlderLog
 from concoord_ray.storage.disk.acceptor_state import AcceptorState, DataIdentity, EnsembleMetadata, Reach, Stored
 from concoord_ray.storage.disk.data_directories import DirectoryLock, is_locked, refuse_stale_copy
-from concoord_ray.storage.disk.durable_writes import machine_faults, make_directory, sync_directory
+from concoord_ray.storage.disk.durable_writes import make_directory, sync_directory, wrap_os_errors
 from concoord_ray.storage.disk.snapshot_format import FILE_FORMAT, OtherFormat
 from concoord_ray.storage.disk.vote_log import (
     LogContents,
@@ -53,7 +53,7 @@ from concoord_ray.storage.disk.watermark import (
 #: A truncation begins a new segment, and so deletes old ones, if the log is larger than this.
 _GROWTH_BYTES = 1 << 20
 #: The number of directories renamed by ``stash_directory`` that are retained. Older ones are deleted.
-_KEPT_ASIDE = 8
+_MAX_STASHED = 8
 
 
 class DurableStorage:
@@ -74,15 +74,15 @@ class DurableStorage:
         self.directory = directory
         self._failure: Exception | None = None
         self._is_closed = False
-        with machine_faults(directory), ExitStack() as opened:  # An error closes all that was opened so far.
+        with wrap_os_errors(directory), ExitStack() as opened:  # An error closes all that was opened so far.
             make_directory(directory)
             self._lock = DirectoryLock(directory)
             opened.callback(self._lock.release)
-            mark = _served_mark(directory) or _create(directory, asked)
+            mark = _read_active_watermark(directory) or _create(directory, asked)
             if mark.format != FILE_FORMAT:
                 raise OtherFormat(f"{directory} has the votes of an earlier release, which only that one may open.")
-            contents = _read_sound_log(directory)
-            _refuse_strangers(directory, asked, contents.state.identity, mark.identity)
+            contents = _read_valid_log(directory)
+            _check_owner(directory, asked, contents.state.identity, mark.identity)
             _check_mark(directory, contents.state.identity, contents.end, mark)
             self.incarnation = mark.identity.incarnation
             refuse_stale_copy(directory, contents.end, partial(_known_end, self.incarnation))
@@ -119,7 +119,7 @@ class DurableStorage:
         """
         if self._is_closed:
             return True
-        return self._lock.is_in_place() and self._log.is_intact and os.path.exists(self.directory / WATERMARK_FILE)
+        return self._lock.is_at_path() and self._log.is_intact and os.path.exists(self.directory / WATERMARK_FILE)
 
     def write_copy(self) -> Path:
         """After files were removed, write all records into a new directory beside this one, and return its path.
@@ -128,11 +128,11 @@ class DurableStorage:
         moved and not deleted: there would be two copies, and the older would miss later promises (Rule P2).
         """
         directory = self.directory
-        if not self._lock.is_in_place() and (not self._lock.is_removed() or is_locked(directory)):
+        if not self._lock.is_at_path() and (not self._lock.is_removed() or is_locked(directory)):
             raise StorageError(f"{directory} was moved, or other files have taken its place")
         copy = directory.with_name(f"{directory.name}.copy")
         shutil.rmtree(copy, ignore_errors=True)
-        with machine_faults(copy):
+        with wrap_os_errors(copy):
             make_directory(copy)
             # A restart picks the copy with the highest end position. Starting at 0 again would let a stale copy of the
             # directory win, and the acceptor would forget promises.
@@ -146,9 +146,9 @@ class DurableStorage:
         starts as a new acceptor. Raises ``StorageError``.
         """
         self.close()
-        with machine_faults(self.directory):
+        with wrap_os_errors(self.directory):
             if self.directory.exists():
-                set_aside(self.directory, "incomplete")
+                stash_directory(self.directory, "incomplete")
             copy.rename(self.directory)
             sync_directory(self.directory.parent)
         return type(self)(self.directory, **msgspec.structs.asdict(self._identity))
@@ -177,8 +177,8 @@ class DurableStorage:
 
     def _append(self, records: Sequence[Stored]) -> None:
         """Sync one frame, raise the watermark, and begin a new segment if a truncation makes that worthwhile."""
-        start, rest, end = frame_of(records, self._end)
-        self._log.append(self._end, (start, rest))
+        start, remainder, end = frame_of(records, self._end)
+        self._log.append(self._end, (start, remainder))
         self._end = end
         self._watermark.raise_to(end)
         if self._is_segment_new:
@@ -197,7 +197,7 @@ class DurableStorage:
         """Close the files, and unlock the directory. Appended records are durable even without this call."""
         if not self._is_closed:
             self._is_closed = True
-            with machine_faults(self.directory), self._opened:
+            with wrap_os_errors(self.directory), self._opened:
                 if self._failure is None:
                     self._watermark.sync()
 
@@ -242,11 +242,11 @@ def read_votes(directory: Path) -> Votes | None:
     Changes nothing and takes no lock. Damaged or stale data raise the same errors as in ``DurableStorage``. These
     may also be raised if an acceptor is writing at the same time.
     """
-    with machine_faults(directory):
-        mark = _served_mark(directory)
+    with wrap_os_errors(directory):
+        mark = _read_active_watermark(directory)
         if mark is None:
             return None
-        _, state, end = _read_sound_log(directory)
+        _, state, end = _read_valid_log(directory)
         _check_mark(directory, state.identity, end, mark)
         refuse_stale_copy(directory, end, partial(_known_end, mark.identity.incarnation))
     proposed = []
@@ -272,26 +272,26 @@ def read_votes(directory: Path) -> Votes | None:
     )
 
 
-def set_aside(directory: Path, label: str = "corrupt") -> Path:
+def stash_directory(directory: Path, label: str = "corrupt") -> Path:
     """Rename a directory whose data must not be used any more to ``NAME.LABEL-N``, and return its new path.
 
     The last few renamed directories are retained, but no more, so that repeated damage does not fill the disk. Raises
     ``StorageError`` if a process has locked the directory, ``StorageFailed`` if the directory cannot be renamed.
     """
     prefix = f"{directory.name}.{label}-"
-    with machine_faults(directory):
+    with wrap_os_errors(directory):
         lock = DirectoryLock(directory)
         try:
             names = (path.name.removeprefix(prefix) for path in directory.parent.glob(f"{prefix}*"))
             numbers = sorted(int(name) for name in names if name.isdecimal())
-            aside = directory.with_name(f"{prefix}{max(numbers, default=0) + 1}")
-            directory.rename(aside)
+            stashed = directory.with_name(f"{prefix}{max(numbers, default=0) + 1}")
+            directory.rename(stashed)
             sync_directory(directory.parent)
-            for number in numbers[: 1 - _KEPT_ASIDE]:  # The directory just renamed counts too.
+            for number in numbers[: 1 - _MAX_STASHED]:  # The directory just renamed counts too.
                 shutil.rmtree(directory.with_name(f"{prefix}{number}"), ignore_errors=True)
         finally:
             lock.release()
-    return aside
+    return stashed
 
 
 def retire_data(root: Path, role: Role, indices: Collection[int]) -> None:
@@ -300,17 +300,17 @@ def retire_data(root: Path, role: Role, indices: Collection[int]) -> None:
     ``role`` and ``indices`` select the members, and ``root`` contains their directories. Every move of a member leaves
     such a directory, so only the last few are retained. Raises ``StorageError``.
     """
-    with machine_faults(root):
+    with wrap_os_errors(root):
         for directory in sorted(root.glob(f"{role}-*")):
             match = re.fullmatch(rf"{role}-(?P<index>\d+)(\.\d+)?", directory.name)
             if match is not None and int(match["index"]) in indices and not is_locked(directory):
-                set_aside(directory, "retired")
+                stash_directory(directory, "retired")
         retired = sorted(root.glob(f"{role}-*.retired-*"), key=lambda path: path.stat().st_ctime_ns)
-        for directory in retired[:-_KEPT_ASIDE]:
+        for directory in retired[:-_MAX_STASHED]:
             shutil.rmtree(directory)
 
 
-def _served_mark(directory: Path) -> WatermarkRecord | None:
+def _read_active_watermark(directory: Path) -> WatermarkRecord | None:
     """Return a directory's watermark. Returns None if it has no data, or if their creation was never finished."""
     mark = read_watermark(directory)
     if mark is None and segment_paths(directory):
@@ -348,13 +348,13 @@ def _refuse_other_data(directory: Path) -> None:
     mark = read_watermark(directory)
     if mark is not None:
         try:
-            contents = _read_sound_log(directory)
+            contents = _read_valid_log(directory)
         except StorageCorrupt:
             return
         _check_mark(directory, contents.state.identity, contents.end, mark)
 
 
-def _read_sound_log(directory: Path) -> LogContents:
+def _read_valid_log(directory: Path) -> LogContents:
     """Read the log of a directory that must have one. Raises ``StorageCorrupt`` if it is damaged or gone."""
     with _as_corruption(directory):
         contents = read_log(directory)
@@ -399,7 +399,7 @@ def _corrupt(directory: Path, reason: str) -> StorageCorrupt:
     )
 
 
-def _refuse_strangers(directory: Path, asked: DataIdentity, *stored: DataIdentity | None) -> None:
+def _check_owner(directory: Path, asked: DataIdentity, *stored: DataIdentity | None) -> None:
     """Raise ``StorageError`` if any of the stored identities is another member's.
 
     The files are left in place, because that other member may need them, and the mistake can then be corrected.

@@ -41,7 +41,7 @@ class QueuedConsole:
         self._dropped_bytes = 0
         self._changed = threading.Condition()
 
-    def take_over(self) -> None:
+    def install(self) -> None:
         """Permanently redirect ``sys.stdout``, ``sys.stderr`` and the log handlers that use them into the queue."""
         self._is_active = True
         threading.Thread(target=self._run, name="concoord-console", daemon=True).start()
@@ -69,7 +69,7 @@ class QueuedConsole:
         reading, writing = os.pipe()
         try:
             threading.Thread(
-                target=self._pass_on, args=(reading, descriptor), name="concoord-pipe", daemon=True
+                target=self._forward, args=(reading, descriptor), name="concoord-pipe", daemon=True
             ).start()
             yield writing
         finally:
@@ -93,7 +93,7 @@ class QueuedConsole:
     def _stream(self, descriptor: int) -> io.TextIOWrapper:
         return io.TextIOWrapper(_QueuedStream(self, descriptor), "utf-8", "backslashreplace", write_through=True)
 
-    def _pass_on(self, reading: int, descriptor: int) -> None:
+    def _forward(self, reading: int, descriptor: int) -> None:
         with open(reading, "rb", buffering=0) as pipe:
             while data := pipe.read(_READ_BYTES):
                 self.write(descriptor, data)
@@ -118,11 +118,11 @@ class QueuedConsole:
 
 def _write_all(descriptor: int, data: bytes) -> int:
     """Write as much as possible, and return the number of bytes that are left."""
-    rest = memoryview(data)
+    remainder = memoryview(data)
     with contextlib.suppress(OSError):
-        while rest:
-            rest = rest[os.write(descriptor, rest) :]
-    return len(rest)
+        while remainder:
+            remainder = remainder[os.write(descriptor, remainder) :]
+    return len(remainder)
 
 
 class _QueuedStream(io.RawIOBase):

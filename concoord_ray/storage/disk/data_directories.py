@@ -28,8 +28,8 @@ logger = logging.getLogger(__name__)
 LOCK_NAME = "lock"
 #: How long to wait if other processes have locked all of a member's directories. A process that was told to exit may
 #: need a moment.
-_PATIENCE_S = 2.0
-_LOOK_AGAIN_S = 0.1
+_LOCK_TIMEOUT_S = 2.0
+_POLL_INTERVAL_S = 0.1
 
 
 def is_locked(directory: Path) -> bool:
@@ -96,13 +96,13 @@ class DirectoryLock:
                 f"{path.parent} is in use by process {holder or 'unknown'}: a data directory belongs to one process. "
                 "End that process. A directory of its own would let this one start, but without those data."
             ) from error
-        if not self.is_in_place():
+        if not self.is_at_path():
             raise StorageError(f"{path.parent} was set aside while it was being opened. Open it again.")
         with suppress(OSError):  # The pid is only for messages, and the disk may be full.
             os.ftruncate(self._descriptor, 0)
             os.pwrite(self._descriptor, b"%d\n" % os.getpid(), 0)
 
-    def is_in_place(self) -> bool:
+    def is_at_path(self) -> bool:
         """Return whether the lock file is still at its path. If not, another process can lock the directory."""
         try:
             return os.path.samestat(os.fstat(self._descriptor), self._path.stat())
@@ -156,37 +156,38 @@ def directories_of(directory: Path) -> list[DataDirectory]:
     return [DataDirectory(1, directory), *sorted(more)]
 
 
-def locked_by_others(mine: Path) -> list[Path]:
+def locked_by_others(current: Path) -> list[Path]:
     """Return the member's directories that other processes have locked. This process has locked ``current``."""
-    return [path for _, path in directories_of(mine.with_suffix("")) if path != mine and is_locked(path)]
+    return [path for _, path in directories_of(current.with_suffix("")) if path != current and is_locked(path)]
 
 
 class StaleCopy(StorageBusy):
     """Another directory has the votes of the same incarnation, and is in use or has later ones."""
 
 
-def refuse_stale_copy(mine: Path, end: int, end_in: Callable[[Path], int | None]) -> None:
+def refuse_stale_copy(current: Path, end: int, end_in: Callable[[Path], int | None]) -> None:
     """Raise ``StaleCopy`` unless an acceptor may resume from ``current``, which it has locked and not written to.
 
     It may not if another directory of the same incarnation is in use or has a longer log. The local log ends at
     ``end``. ``end_in`` returns the incarnation's end in another directory, or None. A directory that was stashed as
     corrupt counts too, since its promises were made nonetheless (Rule P2).
     """
-    first = mine.with_suffix("")
+    first = current.with_suffix("")
     others = [path for _, path in directories_of(first)] + sorted(first.parent.glob(f"{first.name}.*corrupt-*"))
     for other in others:
-        if other == mine or not other.is_dir():
+        if other == current or not other.is_dir():
             continue
         is_in_use = is_locked(other)  # Test this before reading the log, which may grow until its process ends.
         other_end = end_in(other)
         if other_end is not None and (is_in_use or other_end > end):
             raise StaleCopy(
-                f"{mine} is a copy of {other}, which {'another process has open' if is_in_use else 'has later votes'}. "
-                f"With the copy, the acceptor would take back promises. Move it out of {mine.parent}."
+                f"{current} is a copy of {other}, which "
+                f"{'another process has open' if is_in_use else 'has later votes'}. With the copy, the acceptor would "
+                f"take back promises. Move it out of {current.parent}."
             )
 
 
-def open_furthest(directory: Path, opener: Callable[[Path], T], patience_s: float = _PATIENCE_S) -> T:
+def open_most_recent(directory: Path, opener: Callable[[Path], T], timeout_s: float = _LOCK_TIMEOUT_S) -> T:
     """Call ``opener`` on a member's unlocked data directories, and return the most recent data (highest ``reach``).
 
     If other processes keep all the directories locked for ``timeout_s``, create and open a new directory. But if a
@@ -194,11 +195,11 @@ def open_furthest(directory: Path, opener: Callable[[Path], T], patience_s: floa
 
     If ``opener`` raises ``StorageBusy`` for an existing directory, that directory is skipped. Other errors propagate.
     """
-    until_s = time.monotonic() + patience_s
+    until_s = time.monotonic() + timeout_s
     while True:
-        furthest, stale = _open_free(directories_of(directory), opener)
-        if furthest is not None:
-            return furthest
+        most_recent, stale = _open_free(directories_of(directory), opener)
+        if most_recent is not None:
+            return most_recent
         if time.monotonic() >= until_s:
             if stale is not None:
                 raise stale
@@ -206,7 +207,7 @@ def open_furthest(directory: Path, opener: Callable[[Path], T], patience_s: floa
             fresh = directory.with_name(f"{directory.name}.{last_number + 1}")
             logger.warning("other processes have every directory of this member; it starts with %s", fresh)
             return opener(fresh)
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def _open_free(candidates: list[DataDirectory], opener: Callable[[Path], T]) -> tuple[T | None, StaleCopy | None]:

@@ -18,7 +18,7 @@ from pathlib import Path
 from concoord_ray.errors import StorageCorrupt
 from concoord_ray.protocol.log_segments import Segment, decode_segments, encode_segment
 from concoord_ray.protocol.saved_state import SavedState
-from concoord_ray.storage.disk.durable_writes import machine_faults, open_privately, sync, sync_directory
+from concoord_ray.storage.disk.durable_writes import open_privately, sync, sync_directory, wrap_os_errors
 from concoord_ray.storage.disk.snapshot_files import newest_first, slot_of
 from concoord_ray.storage.disk.snapshot_format import read_file
 
@@ -49,7 +49,7 @@ class LogFiles:
 
         Files that begin at that slot or later do not continue the log, and are deleted.
         """
-        with machine_faults(self._directory):
+        with wrap_os_errors(self._directory):
             segments = _segments(self._directory, snapshot_slot)
             end = max((segment.next_slot for segment in segments), default=snapshot_slot)
             for path in _oldest_first(self._directory):
@@ -62,7 +62,7 @@ class LogFiles:
         if self._path is None or segment.first_slot != self._next_slot:
             self.end_file()
             self._path = self._directory / f"log-{segment.first_slot:020}"
-        with machine_faults(self._path), open(self._path, "ab", opener=open_privately) as file:
+        with wrap_os_errors(self._path), open(self._path, "ab", opener=open_privately) as file:
             file.write(encode_segment(segment))
             is_full = file.tell() >= _FILE_BYTES
         self._next_slot = segment.next_slot
@@ -73,7 +73,7 @@ class LogFiles:
     def sync(self) -> None:
         """Make all appended segments durable."""
         if self._path is not None and not self._is_synced and self.is_intact:
-            with machine_faults(self._path), self._path.open("ab") as file:
+            with wrap_os_errors(self._path), self._path.open("ab") as file:
                 sync(file.fileno())
                 sync_directory(self._directory)
         self._is_synced = True
@@ -86,7 +86,7 @@ class LogFiles:
     def drop_below(self, slot: int) -> None:
         """Delete the files with only slots below ``slot``. End the current file, so that a later call can delete it."""
         self.end_file()
-        with machine_faults(self._directory):
+        with wrap_os_errors(self._directory):
             for path, following in pairwise(_oldest_first(self._directory)):
                 if slot_of(following) <= slot:
                     path.unlink()
@@ -98,7 +98,7 @@ def read_saved(directory: Path) -> SavedState | None:
     Returns None if there is neither a snapshot nor a log from slot 0. The replica may be running. Raises
     ``StorageError`` if the files cannot be read, or are of another format.
     """
-    with machine_faults(directory):
+    with wrap_os_errors(directory):
         for path in newest_first(directory):
             try:
                 _, snapshot = read_file(path)

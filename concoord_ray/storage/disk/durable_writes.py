@@ -17,7 +17,7 @@ from concoord_ray.errors import StorageFailed
 
 
 @contextmanager
-def machine_faults(path: Path) -> Iterator[None]:
+def wrap_os_errors(path: Path) -> Iterator[None]:
     """Turn an ``OSError`` into a ``StorageFailed`` that names the path."""
     try:
         yield

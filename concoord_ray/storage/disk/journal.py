@@ -40,7 +40,7 @@ from concoord_ray.interpreter.thread_pool import ThreadPool
 from concoord_ray.paxos.messages import Joined, Record, Truncated
 from concoord_ray.storage.disk.acceptor_state import AcceptorState, Reach, Stored
 from concoord_ray.storage.disk.data_directories import refuse_stale_copy
-from concoord_ray.storage.disk.durable_writes import machine_faults
+from concoord_ray.storage.disk.durable_writes import wrap_os_errors
 from concoord_ray.storage.disk.journal_tail import Tail
 from concoord_ray.storage.disk.temp_storage import TempDirectory, tail_of
 from concoord_ray.storage.disk.vote_log import (
@@ -60,16 +60,16 @@ from concoord_ray.storage.disk.vote_log import (
 logger = logging.getLogger(__name__)
 
 #: A stashed segment of an incomplete log gets this suffix, followed by the next incarnation.
-_ASIDE = ".before-"
+_STASH_SUFFIX = ".before-"
 #: The longest wait for the disk, well below an election timeout; and the write speed assumed to extend it for large
 #: values.
-_PATIENCE_S = 0.5
+_DISK_TIMEOUT_S = 0.5
 _SLOW_BYTES_PER_S = 128 << 20
 #: The longest pause before a failed rewrite is retried, and the longest wait for the files to be closed.
 _RETRY_S = 1.0
 _CLOSE_S = 5.0
-_LEAST_RING_BYTES = 1 << 20
-_MOST_RING_BYTES = 8 << 20
+_MIN_RING_BYTES = 1 << 20
+_MAX_RING_BYTES = 8 << 20
 
 
 class Limits(NamedTuple):
@@ -80,7 +80,7 @@ class Limits(NamedTuple):
     #: How often to check that the files are still there.
     check_interval_s: float
     #: The size of the ring, which holds thousands of small calls.
-    ring_bytes: int = _LEAST_RING_BYTES
+    ring_bytes: int = _MIN_RING_BYTES
     #: The space that the file reserves beyond its end, for a moment in which the disk is full.
     reserved_bytes: int = 8 << 20
     #: The size of the ring during a fault, though never more than an eighth of the free shared memory.
@@ -95,8 +95,8 @@ def ring_bytes_in(shared_memory: str) -> int:
     try:
         total_bytes = shutil.disk_usage(shared_memory).total
     except OSError:  # This system has no shared memory.
-        return _LEAST_RING_BYTES
-    return min(max(_LEAST_RING_BYTES, total_bytes // 64), _MOST_RING_BYTES)
+        return _MIN_RING_BYTES
+    return min(max(_MIN_RING_BYTES, total_bytes // 64), _MAX_RING_BYTES)
 
 
 class _FileJob(NamedTuple):
@@ -162,30 +162,30 @@ class Journal:
         self._loaded = []
         return records
 
-    def append(self, records: Sequence[Record], everything: Callable[[], Iterable[Record]]) -> None:
+    def append(self, records: Sequence[Record], all_records: Callable[[], Iterable[Record]]) -> None:
         """Write records atomically to the tail, so that they survive this process, and queue them for the disk.
 
         ``all_records`` returns the acceptor's full state, these records included. It is needed to compact the log after
         a truncation, or to rewrite the log if the backlog has grown too large during a gap.
         """
-        start, rest, end = frame_of(records, self._end)
+        start, remainder, end = frame_of(records, self._end)
         self._end = end
-        self._backlog += start, rest
+        self._backlog += start, remainder
         if end > self._compact_at and any(type(record) is Truncated for record in records):
             self._wants_segment = True
             if self._has_gap() and self._end - self._written > self._limits.growth_bytes:  # This bounds the backlog.
                 self._backlog = []
                 self._needs_rewrite = True
         if 4 * (end - self._written) > self._tail.size_bytes:  # A quarter of the ring is not in the file yet.
-            self._make_room(everything)
-        self._tail.add(start, rest, end)
+            self._drain_ring(all_records)
+        self._tail.add(start, remainder, end)
 
-    def tick(self, everything: Callable[[], Iterable[Record]]) -> None:
+    def tick(self, all_records: Callable[[], Iterable[Record]]) -> None:
         """Write the backlog, check the files, and retry failed jobs. Call it a few times a second."""
         self._collect(0.0)
-        self._temp_dir.notice_stall()
+        self._temp_dir.check_stall()
         if self._backlog or self._needs_rewrite or time.monotonic() >= self._check_at_s:
-            self._start_job(everything)
+            self._start_job(all_records)
 
     def close(self) -> None:
         """Close the files, and unlock the directory. If the disk is stalled, the thread does that later."""
@@ -208,7 +208,7 @@ class Journal:
     def _begin_tail(self) -> None:
         """Create the tail's file. If shared memory has no space, fall back permanently to the journal's directory."""
         try:
-            self._tail.keep()
+            self._tail.persist()
         except OSError as error:
             path = tail_of(self.directory, "")
             if self._tail.path == path:
@@ -217,17 +217,17 @@ class Journal:
                 "%s cannot be written (%s), so a stall of the disk will hold up calls", self._tail.path, error
             )
             self._tail = Tail(path, self._tail.incarnation, self._limits.ring_bytes)
-            self._tail.keep()
+            self._tail.persist()
 
     def _resume(self, shared_memory: str) -> bool:
         """Resume a previous process's incarnation from its log and tail. Return False if absent or incomplete."""
-        with machine_faults(self.directory):
+        with wrap_os_errors(self.directory):
             try:
                 contents = read_journal(self.directory, self._tail.path)
             except ValueError as error:
                 logger.critical("%s is incomplete: %s. This acceptor comes back as a new one.", self.directory, error)
                 for path in segment_paths(self.directory):
-                    path.rename(path.with_suffix(f"{_ASIDE}{self._tail.incarnation}"))
+                    path.rename(path.with_suffix(f"{_STASH_SUFFIX}{self._tail.incarnation}"))
                 return False
             if contents is None:
                 return False
@@ -247,18 +247,18 @@ class Journal:
         """Return whether the ring has overwritten frames that may be missing from the file."""
         return self._tail.end - self._written > self._tail.size_bytes
 
-    def _make_room(self, everything: Callable[[], Iterable[Record]]) -> None:
+    def _drain_ring(self, all_records: Callable[[], Iterable[Record]]) -> None:
         """Keep the thread draining the ring. If the newest frame would overwrite unwritten frames, wait for the thread.
 
         If the wait times out, set ``fault`` and enlarge the ring: the acceptor must not stall for long.
         """
         if self._collect(0.0) or not self._temp_dir.fault:  # After an error, the next attempt waits for a tick.
-            self._start_job(everything)
+            self._start_job(all_records)
         if self._has_gap():  # Waiting is only worth it while the journal is still complete.
             return
-        until_s = time.monotonic() + _PATIENCE_S + (self._end - self._written) / _SLOW_BYTES_PER_S
+        until_s = time.monotonic() + _DISK_TIMEOUT_S + (self._end - self._written) / _SLOW_BYTES_PER_S
         while self._end - self._written > self._tail.size_bytes:
-            self._start_job(everything)
+            self._start_job(all_records)
             if not self._collect(max(0.0, until_s - time.monotonic())):
                 if not self._temp_dir.fault:
                     self._temp_dir.failed(TimeoutError("the disk does not keep up"))
@@ -275,7 +275,7 @@ class Journal:
                 if self._end - self._written <= size_bytes:
                     tail.resize(size_bytes, self._written)
 
-    def _start_job(self, everything: Callable[[], Iterable[Record]]) -> None:
+    def _start_job(self, all_records: Callable[[], Iterable[Record]]) -> None:
         """Start the thread's next job, unless one is running: rewrite the log, compact it, or append the backlog."""
         now_s = time.monotonic()
         if self._job is not None or (self._needs_rewrite and now_s < self._rewrite_at_s):
@@ -283,9 +283,9 @@ class Journal:
         pieces = self._backlog
         self._backlog = []
         if self._needs_rewrite:
-            future = self._thread.submit(self._file.replace, self._tail.incarnation, self._end, list(everything()))
+            future = self._thread.submit(self._file.replace, self._tail.incarnation, self._end, list(all_records()))
         elif self._wants_segment:
-            future = self._thread.submit(self._file.compact, self._written, pieces, self._end, list(everything()))
+            future = self._thread.submit(self._file.compact, self._written, pieces, self._end, list(all_records()))
         else:
             future = self._thread.submit(self._file.append, self._written, pieces)
         begins_segment = self._needs_rewrite or self._wants_segment
@@ -333,7 +333,7 @@ class Journal:
         if job.begins_segment:
             self._plan_segment()
         try:
-            self._tail.keep()  # Only now: the job has shown that the directory is this process's.
+            self._tail.persist()  # Only now: the job has shown that the directory is this process's.
             is_enlarged = self._tail.size_bytes > self._limits.ring_bytes
             has_caught_up = 2 * (self._end - self._written) <= self._limits.ring_bytes
             if is_enlarged and has_caught_up:
@@ -370,9 +370,9 @@ class _JournalFile:
         self.append(position, pieces)
         with self._temp_dir.timed():
             # The ensemble has continued without these stashed votes.
-            for aside in self._temp_dir.path.glob(f"{SEGMENT_PREFIX}*{_ASIDE}*"):
-                aside.unlink()
-            self._temp_dir.require_room(self._reserved_bytes)
+            for stashed in self._temp_dir.path.glob(f"{SEGMENT_PREFIX}*{_STASH_SUFFIX}*"):
+                stashed.unlink()
+            self._temp_dir.require_capacity(self._reserved_bytes)
             self.log.begin_segment(end, state)
             self._reserve()
 
@@ -381,7 +381,7 @@ class _JournalFile:
         with self._temp_dir.timed():
             self.log.close()
             self._temp_dir.lock()
-            self._temp_dir.require_room(size_of_votes(state))
+            self._temp_dir.require_capacity(size_of_votes(state))
             self.rewrite(incarnation, position, state)
 
     def rewrite(self, incarnation: int, position: int, state: Sequence[Record]) -> None:
@@ -398,7 +398,7 @@ class _JournalFile:
     def _reserve(self) -> None:
         """Preallocate space after the end, unless that would fill the disk. Without it, writes may still succeed."""
         with contextlib.suppress(OSError):
-            self._temp_dir.require_room(self._reserved_bytes)
+            self._temp_dir.require_capacity(self._reserved_bytes)
             self.log.reserve(self._reserved_bytes)
 
 
@@ -451,7 +451,7 @@ def read_all_votes(run: Path) -> list[set[Stored]]:
     """Return the records that each acceptor of a run has in its files on this node, even if later ones are missing."""
     by_incarnation: dict[int, set[Stored]] = {}
     for path in run.glob(f"*/{SEGMENT_PREFIX}*"):
-        with machine_faults(path), contextlib.suppress(FileNotFoundError, ValueError):  # Just deleted, or just begun.
+        with wrap_os_errors(path), contextlib.suppress(FileNotFoundError, ValueError):  # Just deleted, or just begun.
             segment, records, _ = read_segment(path)
             by_incarnation.setdefault(segment.start.incarnation, set()).update(records)
     return list(by_incarnation.values())

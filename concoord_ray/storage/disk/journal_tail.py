@@ -58,19 +58,19 @@ class Tail:
         self.end: int = self._numbers[_END]
         self.size_bytes = len(self._ring)
 
-    def add(self, first: bytes, rest: bytes, end: int) -> None:
+    def add(self, first: bytes, remainder: bytes, end: int) -> None:
         """Append the two parts of the frame that ends at ``end``. A frame larger than the ring only moves the end."""
         length = end - self.end
         start = self.end % self.size_bytes
-        room = self.size_bytes - start
-        if length <= room:
+        until_wrap = self.size_bytes - start
+        if length <= until_wrap:
             middle = start + len(first)
             self._ring[start:middle] = first
-            self._ring[middle : start + length] = rest
+            self._ring[middle : start + length] = remainder
         elif length <= self.size_bytes:
-            frame = memoryview(first + rest)
-            self._ring[start:] = frame[:room]
-            self._ring[: length - room] = frame[room:]
+            frame = memoryview(first + remainder)
+            self._ring[start:] = frame[:until_wrap]
+            self._ring[: length - until_wrap] = frame[until_wrap:]
         self._numbers[_END] = self.end = end  # Last, so that a frame that fits is there before the end covers it.
 
     def move_to(self, end: int) -> None:
@@ -82,7 +82,7 @@ class Tail:
         start = position % self.size_bytes
         return b"".join((self._ring[start:], self._ring[:start]))
 
-    def keep(self) -> None:
+    def persist(self) -> None:
         """Write the tail to its path if it is missing there, or else touch it, so ``temp_storage.sweep`` spares it."""
         if self._file is not None and is_at(self._file, self.path):
             os.utime(self.path)

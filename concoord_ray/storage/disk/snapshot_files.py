@@ -21,7 +21,7 @@ from pathlib import Path
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.storage.disk.data_directories import DirectoryLock
-from concoord_ray.storage.disk.durable_writes import machine_faults, make_directory, replace_file, sync_directory
+from concoord_ray.storage.disk.durable_writes import make_directory, replace_file, sync_directory, wrap_os_errors
 from concoord_ray.storage.disk.snapshot_format import (
     BLOCK_BYTES,
     FileHeader,
@@ -34,15 +34,15 @@ from concoord_ray.storage.disk.snapshot_format import (
 logger = logging.getLogger(__name__)
 
 #: An empty file that a replica creates once the first view is decided.
-HAS_BEGUN = "executing"
+STARTED_MARKER = "executing"
 _KINDS = "snapshot", "seed", "spare"
 _NAME = re.compile(rf"(?:{'|'.join(_KINDS)})-\d{{20}}")
-_SEED = "seed-"
+_BOOTSTRAP_PREFIX = "seed-"
 #: The suffix that damaged or wrong snapshot files are renamed with, and how many such files are retained.
-_ASIDE = ".corrupt"
-_KEPT_ASIDE = 4
+_CORRUPT_SUFFIX = ".corrupt"
+_MAX_CORRUPT_FILES = 4
 #: How many valid snapshot files are retained: the newest, and a fallback in case that gets damaged.
-_KEPT = 2
+_N_RETAINED = 2
 #: The snapshot before the newest is not retained if it is larger by this many bytes, and by an eighth.
 _WASTED_BYTES = 4 << 20
 
@@ -68,9 +68,9 @@ def slot_of(path: Path) -> int:
     return int(path.name.partition("-")[2])
 
 
-def is_seed(path: Path) -> bool:
+def is_bootstrap(path: Path) -> bool:
     """Return whether the file is a bootstrap snapshot, which a recovered ensemble is to start from."""
-    return path.name.startswith(_SEED)
+    return path.name.startswith(_BOOTSTRAP_PREFIX)
 
 
 def _check_name(path: Path, header: FileHeader) -> None:
@@ -93,7 +93,7 @@ class SnapshotFiles:
         self._ensemble = ensemble
         #: The snapshot file that was last written or read.
         self._last: Path | None = None
-        with machine_faults(directory), ExitStack() as opened:
+        with wrap_os_errors(directory), ExitStack() as opened:
             make_directory(directory)
             self._lock = DirectoryLock(directory)
             opened.callback(self._lock.release)
@@ -114,15 +114,15 @@ class SnapshotFiles:
 
         The log below this slot is no longer needed.
         """
-        with machine_faults(self.directory):
+        with wrap_os_errors(self.directory):
             paths = newest_first(self.directory)
-        return slot_of(paths[-1]) if len(paths) >= _KEPT else 0
+        return slot_of(paths[-1]) if len(paths) >= _N_RETAINED else 0
 
     @property
     def is_intact(self) -> bool:
         """Whether the directory and the last snapshot are still there."""
         last = self._last
-        if not self._lock.is_in_place():
+        if not self._lock.is_at_path():
             return False
         # The other thread may have written a newer snapshot meanwhile, and deleted this one.
         return last is None or os.path.exists(last) or last is not self._last
@@ -130,13 +130,13 @@ class SnapshotFiles:
     def lock_again(self) -> None:
         """Recreate and lock the directory after files were removed. Raises ``StorageFailed`` or ``StorageBusy``."""
         self._last = None  # That file may be among those removed, and ``is_intact`` must not report its loss again.
-        with machine_faults(self.directory):
-            if not self._lock.is_in_place():
+        with wrap_os_errors(self.directory):
+            if not self._lock.is_at_path():
                 make_directory(self.directory)
                 lost = self._lock
                 self._lock = DirectoryLock(self.directory)
                 lost.release()  # Only now, so that ``close`` has a lock to release if the line above raises.
-            (self.directory / HAS_BEGUN).touch()
+            (self.directory / STARTED_MARKER).touch()
 
     def write(self, slot: int, data: bytes | ChunkedBytes) -> Path:
         """Write the snapshot at ``slot`` durably, and delete all but the newest two. Raises ``StorageFailed``.
@@ -147,26 +147,26 @@ class SnapshotFiles:
         path = snapshot_path(self.directory, slot)
         write_file(path, data, ensemble=self._ensemble, slot=slot)
         self._last = path
-        with machine_faults(self.directory):
+        with wrap_os_errors(self.directory):
             enough_bytes = len(data) + max(_WASTED_BYTES, len(data) // 8)
-            kept_before = newest_first(self.directory)[1:_KEPT]
-            if any(older.stat().st_size > enough_bytes for older in kept_before):
+            retained_older = newest_first(self.directory)[1:_N_RETAINED]
+            if any(older.stat().st_size > enough_bytes for older in retained_older):
                 write_file(self.directory / f"spare-{slot:020}", data, ensemble=self._ensemble, slot=slot)
-            for old in newest_first(self.directory)[_KEPT:]:
+            for old in newest_first(self.directory)[_N_RETAINED:]:
                 old.unlink()
         return path
 
-    def write_seed(self, slot: int, data: bytes) -> None:
+    def write_bootstrap(self, slot: int, data: bytes) -> None:
         """Durably write the snapshot that the ensemble is to start from. Raises ``StorageFailed``."""
-        write_file(self.directory / f"{_SEED}{slot:020}", data, ensemble=self._ensemble, slot=slot)
+        write_file(self.directory / f"{_BOOTSTRAP_PREFIX}{slot:020}", data, ensemble=self._ensemble, slot=slot)
 
-    def adopt_seed(self) -> None:
+    def adopt_bootstrap(self) -> None:
         """Rename the file from ``write_bootstrap`` to an ordinary snapshot file. Raises ``StorageFailed``.
 
         Call this once the ensemble's first view is decided.
         """
-        with machine_faults(self.directory):
-            for path in filter(is_seed, newest_first(self.directory)):
+        with wrap_os_errors(self.directory):
+            for path in filter(is_bootstrap, newest_first(self.directory)):
                 path.rename(snapshot_path(self.directory, slot_of(path)))
                 sync_directory(self.directory)
 
@@ -175,10 +175,10 @@ class SnapshotFiles:
 
         ``known`` is the bootstrap snapshot, if the caller has just written it and still has it in memory.
         """
-        self.adopt_seed()
+        self.adopt_bootstrap()
         # If all acceptors lose their data, this marker file prevents the next start from creating an empty ensemble.
-        with machine_faults(self.directory):
-            (self.directory / HAS_BEGUN).touch()
+        with wrap_os_errors(self.directory):
+            (self.directory / STARTED_MARKER).touch()
         if known is None:
             return self.newest()
         # Reading the file again would only lengthen the pause of a restart. But ``is_intact`` has to watch it.
@@ -196,41 +196,41 @@ class SnapshotFiles:
                 header, data = read_file(path)
                 _check_name(path, header)
             except StorageCorrupt as error:
-                aside = self._set_aside(path)
-                logger.warning("%s It is now %s; the snapshot before it is tried.", error, aside.name)
+                stashed = self._stash_corrupt(path)
+                logger.warning("%s It is now %s; the snapshot before it is tried.", error, stashed.name)
             else:
-                self._refuse_strangers(path, header)
+                self._check_compatible(path, header)
                 self._last = path
                 return header.slot, data
         return None
 
     def preserve_newest(self, prefix: str) -> None:
         """Copy the newest snapshot, if any, to ``PREFIX-SLOT``, which is never deleted. Used before a quarantine."""
-        with machine_faults(self.directory):
+        with wrap_os_errors(self.directory):
             paths = newest_first(self.directory)
             if not paths:
                 return
             newest = paths[0]
-            kept = self.directory / f"{prefix}-{slot_of(newest)}"
-            if not kept.exists():
+            copy = self.directory / f"{prefix}-{slot_of(newest)}"
+            if not copy.exists():
                 with newest.open("rb") as file:
-                    replace_file(kept, iter(lambda: file.read(BLOCK_BYTES), b""))
+                    replace_file(copy, iter(lambda: file.read(BLOCK_BYTES), b""))
 
     def close(self) -> None:
         """Unlock the directory."""
         self._lock.release()
 
-    def _set_aside(self, path: Path) -> Path:
+    def _stash_corrupt(self, path: Path) -> Path:
         """Rename a damaged file, so that an operator can inspect it. Only a few stay, or they could fill the disk."""
-        aside = path.with_name(path.name + _ASIDE)
-        with machine_faults(path):
-            path.rename(aside)
-            for old in sorted(self.directory.glob(f"*{_ASIDE}"), key=_renamed_at)[:-_KEPT_ASIDE]:
+        stashed = path.with_name(path.name + _CORRUPT_SUFFIX)
+        with wrap_os_errors(path):
+            path.rename(stashed)
+            for old in sorted(self.directory.glob(f"*{_CORRUPT_SUFFIX}"), key=_renamed_at)[:-_MAX_CORRUPT_FILES]:
                 old.unlink()
             sync_directory(self.directory)
-        return aside
+        return stashed
 
-    def _refuse_strangers(self, path: Path, header: FileHeader) -> None:
+    def _check_compatible(self, path: Path, header: FileHeader) -> None:
         """Raise StorageError for a valid file of another ensemble or Python. Skipping it would hide the mistake."""
         if header.ensemble != self._ensemble:
             raise StorageError(

@@ -22,7 +22,7 @@ from concoord_ray.protocol.batches import RULES_VERSION
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.snapshots import OLDEST_FORMAT
 from concoord_ray.protocol.version_compatibility import too_old_error
-from concoord_ray.storage.disk.durable_writes import machine_faults, replace_file
+from concoord_ray.storage.disk.durable_writes import replace_file, wrap_os_errors
 
 #: The first bytes of snapshot files and watermarks.
 MAGIC = b"CONCOORD"
@@ -67,7 +67,7 @@ def write_file(path: Path, data: bytes | ChunkedBytes, *, ensemble: str, slot: i
 
     ``version`` chooses an earlier format. Raises ``StorageFailed``. A retry writes a new file, so it may succeed.
     """
-    with machine_faults(path):
+    with wrap_os_errors(path):
         replace_file(path, blocks_of(file_pieces(data, ensemble=ensemble, slot=slot, version=version)))
 
 
@@ -117,7 +117,7 @@ def read_file(path: Path) -> tuple[FileHeader, bytes]:
     Raises ``StorageCorrupt`` unless every byte is as written, ``StorageFailed`` if it cannot be read, and the errors of
     ``check_format``.
     """
-    with machine_faults(path), path.open("rb") as file:
+    with wrap_os_errors(path), path.open("rb") as file:
         return _read(path, file)
 
 
@@ -127,7 +127,7 @@ def verify_file(path: Path, until_s: float) -> FileHeader:
     The check stops when the monotonic clock reaches ``until_s``. The rest of the file is then assumed to be intact.
     """
     state = blake2b(digest_size=_DIGEST_BYTES)
-    with machine_faults(path), path.open("rb") as file:
+    with wrap_os_errors(path), path.open("rb") as file:
         header = _read_header(path, file)
         while block := file.read(BLOCK_BYTES):
             state.update(block)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from concoord_ray.errors import StorageCorrupt, StorageError
-from concoord_ray.storage.disk.durable_writes import machine_faults, replace_file
+from concoord_ray.storage.disk.durable_writes import replace_file, wrap_os_errors
 from concoord_ray.storage.disk.snapshot_files import newest_first, slot_of, snapshot_path
 from concoord_ray.storage.disk.snapshot_format import blocks_of, file_pieces, read_file
 from concoord_ray.storage.disk.temp_storage import TempDirectory
@@ -56,7 +56,7 @@ class TempSnapshots:
         self._last = path, len(data)
         blocks = blocks_of(file_pieces(data, ensemble=self._ensemble, slot=slot))
         try:
-            with temp_dir.timed(), machine_faults(path):
+            with temp_dir.timed(), wrap_os_errors(path):
                 temp_dir.lock()
                 replace_file(path, temp_dir.with_progress(blocks), is_synced=False)
                 self._delete_all_but(path)
@@ -66,42 +66,42 @@ class TempSnapshots:
         temp_dir.fault = ""
         return True
 
-    write_seed = write
+    write_bootstrap = write
 
     def needs_repair(self) -> bool:
         """Return whether the last snapshot is missing, and there is space to rewrite it. Call it regularly."""
         temp_dir = self.temp_dir
         with temp_dir.timed():
             if self._last is None:
-                if temp_dir.fault and self._has_room(0):
+                if temp_dir.fault and self._has_capacity(0):
                     temp_dir.fault = ""
                 return False
             path, size_bytes = self._last
             if not temp_dir.fault and not os.path.exists(path):
                 temp_dir.failed(FileNotFoundError("it was removed"))
-            return bool(temp_dir.fault) and self._has_room(size_bytes)
+            return bool(temp_dir.fault) and self._has_capacity(size_bytes)
 
     def close(self) -> None:
         """Unlock the directory."""
         self.temp_dir.close()
 
-    def _has_room(self, size_bytes: int) -> bool:
+    def _has_capacity(self, size_bytes: int) -> bool:
         """Return whether the directory can be used again, and its disk has ``size_bytes`` free."""
         try:
             self.temp_dir.lock()
-            self.temp_dir.require_room(size_bytes)
+            self.temp_dir.require_capacity(size_bytes)
         except (StorageError, OSError) as error:
             self.temp_dir.failed(error)
             return False
         return True
 
     def _newest_first(self) -> list[Path]:
-        with machine_faults(self.directory):
+        with wrap_os_errors(self.directory):
             return newest_first(self.directory) if self.temp_dir.is_locked_here else []
 
-    def _delete_all_but(self, kept: Path) -> None:
+    def _delete_all_but(self, retained: Path) -> None:
         """Delete snapshots, and the partial files of a process that died while it wrote one."""
-        with machine_faults(self.directory):
+        with wrap_os_errors(self.directory):
             for path in self.directory.glob("snapshot-*"):
-                if path != kept:
+                if path != retained:
                     path.unlink(missing_ok=True)

@@ -27,7 +27,7 @@ from pathlib import Path
 
 from concoord_ray.errors import StorageFailed
 from concoord_ray.storage.disk.data_directories import LOCK_NAME, DirectoryLock, is_locked
-from concoord_ray.storage.disk.durable_writes import machine_faults
+from concoord_ray.storage.disk.durable_writes import wrap_os_errors
 
 logger = logging.getLogger(__name__)
 
@@ -129,11 +129,11 @@ class TempDirectory:
     @property
     def is_locked_here(self) -> bool:
         """Whether the directory is there, and this process has locked it."""
-        return self._lock is not None and self._lock.is_in_place()
+        return self._lock is not None and self._lock.is_at_path()
 
     def lock(self) -> None:
         """Create and lock the directory, unless this process already holds its lock. Raises ``StorageError``."""
-        with machine_faults(self.path):
+        with wrap_os_errors(self.path):
             if self.is_locked_here:
                 return
             self.close()
@@ -154,7 +154,7 @@ class TempDirectory:
             self._lock.release()
             self._lock = None
 
-    def require_room(self, size_bytes: int) -> None:
+    def require_capacity(self, size_bytes: int) -> None:
         """Raise ``OSError`` unless the disk has ``size_bytes`` free, plus a safety margin."""
         if shutil.disk_usage(self.path).free <= size_bytes + _SPARE_BYTES:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -174,7 +174,7 @@ class TempDirectory:
             self._busy_since_s = time.monotonic()
             yield block
 
-    def notice_stall(self) -> None:
+    def check_stall(self) -> None:
         """Set ``fault`` if the operation in progress takes too long. Call it regularly."""
         since_s = self._busy_since_s
         if since_s is not None and time.monotonic() - since_s > _STALLED_S:
@@ -189,7 +189,7 @@ class TempDirectory:
         self.fault = f"{path or self.path}: {reason}"
 
     def _has_data(self) -> bool:
-        with machine_faults(self.path):
+        with wrap_os_errors(self.path):
             if not os.path.isdir(self.path):
                 return False
             return any(path.name != LOCK_NAME and path.stat().st_size > 0 for path in self.path.iterdir())

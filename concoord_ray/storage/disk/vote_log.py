@@ -72,10 +72,10 @@ decode_records = msgspec.msgpack.Decoder(list[Stored]).decode
 
 def frame_of(records: Sequence[Stored], position: int) -> tuple[bytes, bytes, int]:
     """Return the frame that begins at ``position`` in two parts, and the position of its end."""
-    start, rest = _encode_in_two(records)
-    length = len(start) + len(rest)
+    start, remainder = _encode_in_two(records)
+    length = len(start) + len(remainder)
     end = position + HEADER_BYTES + length
-    return _FRAME.pack(length, end, crc32(rest, crc32(start))) + start, rest, end
+    return _FRAME.pack(length, end, crc32(remainder, crc32(start))) + start, remainder, end
 
 
 def _encode_in_two(records: Sequence[Stored]) -> tuple[bytes, bytes]:
@@ -96,9 +96,9 @@ def frames_in(data: memoryview, position: int) -> Iterator[memoryview]:
         content_offset = offset + HEADER_BYTES
         offset = content_offset + length
         content = data[content_offset:offset]
-        is_in_place = end == position + offset
+        is_at_position = end == position + offset
         is_cut = offset > len(data)
-        if not is_in_place or is_cut or crc32(content) != checksum:
+        if not is_at_position or is_cut or crc32(content) != checksum:
             return
         yield content
 
@@ -199,15 +199,15 @@ def end_of_later_frames(contents: LogContents) -> int | None:
     last = contents.segments[-1]
     with last.path.open("rb") as file:
         file.seek(last.offset_of(contents.end))
-        rest = file.read()
+        remainder = file.read()
     # If the bad frame's header is valid, its content is not searched: a vote's value may look like anything.
-    offset = _end_by_header(rest, 0, contents.end) or 0
-    for candidate in _LIKE_A_FRAME.finditer(rest, offset, len(rest.rstrip(b"\0"))):
+    offset = _end_by_header(remainder, 0, contents.end) or 0
+    for candidate in _LIKE_A_FRAME.finditer(remainder, offset, len(remainder.rstrip(b"\0"))):
         position = contents.end + candidate.start()
-        if frames := list(frames_in(memoryview(rest)[candidate.start() :], position)):
+        if frames := list(frames_in(memoryview(remainder)[candidate.start() :], position)):
             return position + length_of(frames)
-    is_next_begun = offset > 0 and _end_by_header(rest, offset, contents.end) is not None
-    return contents.end + offset if is_next_begun else None
+    is_next_started = offset > 0 and _end_by_header(remainder, offset, contents.end) is not None
+    return contents.end + offset if is_next_started else None
 
 
 def _end_by_header(data: bytes, offset: int, position: int) -> int | None:

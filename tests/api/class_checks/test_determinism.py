@@ -74,7 +74,7 @@ def findings(cls: type) -> list[Finding]:
 def found(method: Callable[..., Any], **members: Any) -> list[tuple[str, bool]]:
     """Return the findings in a class with this one method, and whether they are certain."""
     cls = type("Ledger", (), {"__module__": __name__, "act": method, **members})
-    return [(finding.code_text, finding.rule.is_sure) for finding in _findings(cls, {"act": 0})]
+    return [(finding.code_text, finding.rule.is_certain) for finding in _findings(cls, {"act": 0})]
 
 
 # Certain errors.

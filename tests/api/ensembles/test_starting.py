@@ -85,10 +85,10 @@ def test_an_interrupted_start_keeps_an_ensemble_that_another_finished(cluster: C
 def test_the_first_init_that_returns_ends_the_jobs_of_former_clusters(
     monkeypatch: pytest.MonkeyPatch, first_outcome: type[BaseException] | None
 ) -> None:
-    monkeypatch.setattr(starting, "report_former_clusters", report := Mock())
+    monkeypatch.setattr(starting, "report_previous_clusters", report := Mock())
     monkeypatch.setattr(starting, "_await_leader", Mock(side_effect=[first_outcome, None]))
-    monkeypatch.setattr(starting, "adopt_calls", dispatchers.note_starter)
-    monkeypatch.setattr(dispatchers, "_own_runtime_env", dict)
+    monkeypatch.setattr(starting, "adopt_calls", dispatchers.record_starter)
+    monkeypatch.setattr(dispatchers, "_current_runtime_env", dict)
     with pytest.raises(first_outcome) if first_outcome else nullcontext():
         ensemble.init("here", storage="/x")
     ensemble.init("here", storage="/x")

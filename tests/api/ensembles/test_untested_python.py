@@ -21,8 +21,8 @@ def test_a_newer_python_or_a_special_build_is_named(
 ) -> None:
     monkeypatch.setattr(status_warnings, "NEWEST_TESTED_PYTHON", newest)
     monkeypatch.setattr("sysconfig.get_config_var", lambda name: name == build)
-    monkeypatch.setattr("concoord_ray.on_ray.cluster.records.gcs_notes.find_losses", list)
-    assert sum(sys.version in note for note in status_warnings.notes_on_versions()) == warnings
+    monkeypatch.setattr("concoord_ray.on_ray.cluster.records.gcs_entries.find_ray_failures", list)
+    assert sum(sys.version in note for note in status_warnings.version_notices()) == warnings
 
 
 def test_each_way_to_start_is_refused_until_the_variable_is_set(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,7 +15,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.cli.inspect import report_as_text
-from concoord_ray.cli.ps import uses_as_text
+from concoord_ray.cli.ps import lock_table_as_text
 from concoord_ray.testing import LocalEnsemble
 from tests.executor.state_machine.log import result
 from tests.runtime.coroutines.restored import RebornLog
@@ -83,7 +83,7 @@ def test_a_running_order_finishes_with_its_code(release: Release, concoord_local
     with pytest.warns(concoord.EditedClassWarning, match=r"2 calls of order, suspended in Shop.order at .*shop.py:22"):
         concoord.upgrade(shop, release(SHOP, *edits, '"shipped"', '"sent"').Shop)
     concoord_local.restart()
-    for text in (uses_as_text(concoord.ps()), report_as_text(concoord.inspect("shop"))):
+    for text in (lock_table_as_text(concoord.ps()), report_as_text(concoord.inspect("shop"))):
         assert "Running older code:\n  shop (Shop)  2 calls of order, suspended in Shop.order at shop.py:22" in text
     orders.append(shop.order.remote("jam"))
     concoord_local.advance(60)

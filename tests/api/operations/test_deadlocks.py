@@ -152,7 +152,7 @@ def test_too_large_a_graph_is_cut_without_a_false_alarm(monkeypatch: pytest.Monk
     scene = Scene(a=(Lock,), b=(Lock,))
     scene.cross()
     assert scene.graph().is_complete
-    monkeypatch.setattr(holders_and_waiters, "MOST_ROWS", 3)
+    monkeypatch.setattr(holders_and_waiters, "MAX_ROWS", 3)
     assert (scene.graph().is_complete, scene.found()) == (False, [])
 
 

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 import concoord_ray as concoord
-from concoord_ray.api.ensembles.status_warnings import restart_notes
+from concoord_ray.api.ensembles.status_warnings import restart_notices
 from concoord_ray.api.operations import restart_members
 from concoord_ray.on_ray.cluster import member_requests, members, named_actors
 from concoord_ray.on_ray.cluster.records import gcs
@@ -26,12 +26,12 @@ def runs(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> tuple[Plan, Plan]
     concoord.init("here")
     old = restart_members._serving_run("here")
     new = restart_members._next_plan(old, {"max_objects": 5, "replicas": None}, new_secret=False)
-    assert gcs.replace_beside("here", None, Run(new))
+    assert gcs.replace_secondary("here", None, Run(new))
     members.await_members(new, math.inf)
     monkeypatch.setattr(named_actors, "find_actor", lambda _: None)
     monkeypatch.setattr(restart_members, "_await_leader", lambda *_: None)
-    monkeypatch.setattr(restart_members, "_TIDY_S", 0.0)
-    monkeypatch.setattr(restart_members, "_LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(restart_members, "_CLEANUP_S", 0.0)
+    monkeypatch.setattr(restart_members, "_POLL_INTERVAL_S", 0.0)
     return old.plan, new
 
 
@@ -41,9 +41,9 @@ def test_the_new_run_wins_only_if_it_has_a_view(cluster: Cluster, runs: tuple[Pl
     view = gcs.find_view(old)
     assert view is not None
     if last_step == "put aside":
-        assert gcs.replace_beside("here", Run(new), gcs.find_run(old))
+        assert gcs.replace_secondary("here", Run(new), gcs.find_run(old))
     elif last_step != "started":
-        restart_members._change_places(old, new, lambda run: replace(run, phase=Phase.RUNNING))
+        restart_members._swap_runs(old, new, lambda run: replace(run, phase=Phase.RUNNING))
         assert gcs.find_valid_view(old) is None, "a replica of the old run that restarts must not serve"
         members.sweep("here")
         assert cluster.runs_of("here") == {old.run_id, new.run_id}
@@ -52,7 +52,7 @@ def test_the_new_run_wins_only_if_it_has_a_view(cluster: Cluster, runs: tuple[Pl
 
     restart_members._finish_last_restart("here", math.inf)
     winner = new if last_step == "decided the view" else old
-    assert (holder(), cluster.runs_of("here"), gcs.find_beside("here")) == (winner, {winner.run_id}, None)
+    assert (holder(), cluster.runs_of("here"), gcs.find_secondary("here")) == (winner, {winner.run_id}, None)
     assert gcs.find_valid_view(winner) == view
 
 
@@ -69,10 +69,10 @@ def test_the_last_release_can_read_both_records_throughout_an_update(
     def releases_as_the_old_members_read_them() -> list[str]:
         with monkeypatch.context() as patched:
             patched.setattr(gcs, "RELEASE", LAST_RELEASE)
-            return [run.release for run in (gcs.find_record("here").run, gcs.find_beside("here")) if run is not None]
+            return [run.release for run in (gcs.find_record("here").run, gcs.find_secondary("here")) if run is not None]
 
     assert releases_as_the_old_members_read_them() == [LAST_RELEASE, RELEASE]
-    restart_members._change_places(old, new, lambda run: replace(run, phase=Phase.RUNNING))
+    restart_members._swap_runs(old, new, lambda run: replace(run, phase=Phase.RUNNING))
     assert releases_as_the_old_members_read_them() == [RELEASE, LAST_RELEASE]
     if not is_undone:
         gcs.propose_view(new, view)
@@ -85,18 +85,18 @@ def test_the_last_release_can_read_both_records_throughout_an_update(
 def test_the_status_tells_of_a_restart_only_while_it_lacks_its_process(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patched:
         patched.setattr(named_actors, "find_actor", {"restart of here": object()}.get)
-        assert restart_notes("here") == []
-    (note,) = restart_notes("here")
+        assert restart_notices("here") == []
+    (note,) = restart_notices("here")
     assert "concoord restart --ensemble here" in note
     restart_members._finish_last_restart("here", math.inf)
-    assert restart_notes("here") == []
+    assert restart_notices("here") == []
 
 
 def test_a_shutdown_ends_a_restart(cluster: Cluster, runs: tuple[Plan, Plan]) -> None:
-    assert not gcs.replace_beside("here", None, Run(runs[0])), "there is one restart at a time"
+    assert not gcs.replace_secondary("here", None, Run(runs[0])), "there is one restart at a time"
     assert gcs.plan_names() == ["here"]
     concoord.shutdown("here")
-    assert (cluster.running, gcs.find_beside("here"), cluster.store.keys("origin:")) == (set(), None, [])
+    assert (cluster.running, gcs.find_secondary("here"), cluster.store.keys("origin:")) == (set(), None, [])
 
 
 def test_the_state_for_the_trial_comes_from_the_leader_if_the_followers_differ(

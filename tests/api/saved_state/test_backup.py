@@ -124,7 +124,7 @@ def test_backup_tries_again_while_members_die(monkeypatch: pytest.MonkeyPatch, t
     leader = replica(0, 10, is_leader=True)
     summaries = [QuorumLost("No leader was found."), OutgoingSummary(), OutgoingSummary()]
     snapshots = [ray.exceptions.ActorDiedError(), bytes(StateMachine("e").snapshot())]
-    monkeypatch.setattr(backups, "_TRY_AGAIN_S", 0.0)
+    monkeypatch.setattr(backups, "_RETRY_INTERVAL_S", 0.0)
     monkeypatch.setattr(backups, "status", lambda _: EnsembleStatus("here", "e", 0, leader, (leader,), (), (), ()))
     monkeypatch.setattr(backups, "read_summary", Mock(side_effect=summaries))
     monkeypatch.setattr(member_requests, "snapshot_of", Mock(side_effect=snapshots))

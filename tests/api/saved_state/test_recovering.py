@@ -140,7 +140,7 @@ def test_an_ensemble_that_is_only_electing_a_leader_is_not_replaced(
     write_file(tmp_path / "backup", state(OLD, 300), ensemble=OLD, slot=300)
     looks = iter([False, False, True])
     monkeypatch.setattr(EnsembleStatus, "is_healthy", property(lambda _: next(looks)))
-    monkeypatch.setattr(recovery, "_PATIENCE_ELECTIONS", 10)
+    monkeypatch.setattr(recovery, "_GRACE_ELECTIONS", 10)
     with pytest.raises(ConfigurationError, match="has a majority and a leader"):
         recovery.recover("here", source=tmp_path / "backup" if has_source else None)
     assert holder().ensemble == OLD

@@ -154,14 +154,14 @@ def test_a_command_does_not_join_another_users_cluster_by_itself(monkeypatch: py
     own: dict[str, bool] = {}
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setattr("concoord_ray.on_ray.caller.ray_connection.cluster_address", lambda _: "192.0.2.1:1")
-    monkeypatch.setattr(ray_connection, "_check_that_somebody_listens", lambda _: None)
-    monkeypatch.setattr(ray_connection, "own_clusters", lambda: own)
+    monkeypatch.setattr(ray_connection, "_check_reachable", lambda _: None)
+    monkeypatch.setattr(ray_connection, "user_clusters", lambda: own)
     with pytest.raises(ConfigurationError, match=r"no node of yours.*--address 192\.0\.2\.1:1"):
         ray_connection.find_cluster("auto")
     assert ray_connection.find_cluster("192.0.2.1:1") == "192.0.2.1:1"
-    assert not starting_ray._has_own_cluster()
+    assert not starting_ray._has_local_cluster()
     own.update({"192.0.2.1:2": True, "192.0.2.1:3": True})
-    assert starting_ray._has_own_cluster()
+    assert starting_ray._has_local_cluster()
     assert ray_connection.find_cluster("auto") in own
 
 
@@ -203,7 +203,7 @@ def test_start_ray_demands_a_private_token_and_uses_a_private_directory(
 
 def test_ctrl_c_is_an_orderly_end_as_soon_as_the_prompt_offers_it(monkeypatch: pytest.MonkeyPatch) -> None:
     ending = terminal_signals.EndSignals()
-    monkeypatch.setattr(terminal_signals, "say", lambda _: ending._hear(signal.SIGINT, None))
+    monkeypatch.setattr(terminal_signals, "say", lambda _: ending._on_signal(signal.SIGINT, None))
     assert ending.wait("Ctrl-C leaves.") == ""
 
 

@@ -334,7 +334,7 @@ def test_a_listing_lasts_until_it_is_closed(ensemble: LocalEnsemble) -> None:
 def test_a_listing_is_renewed_after_the_session_was_lost(
     ensemble: LocalEnsemble, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("concoord_ray.cli.classic.endpoints._LOOK_AGAIN_S", 0.05)
+    monkeypatch.setattr("concoord_ray.cli.classic.endpoints._POLL_INTERVAL_S", 0.05)
     listing = Listing(lambda: ensemble.client, "192.0.2.1", 14000)
     until(lambda: find_endpoints(ensemble.client))
     ensemble.expire()

@@ -258,7 +258,7 @@ def ensemble() -> Iterator[Members]:
 def test_answers_follow_the_endpoints_and_members_of_an_ensemble(
     ensemble: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(nameserver, "_LOOK_S", 0.02)
+    monkeypatch.setattr(nameserver, "_POLL_INTERVAL_S", 0.02)
     first = Terminal(ensemble)
     server, other = NameServer(DOMAIN, "127.0.0.1", 0), NameServer(DOMAIN, "127.0.0.2", 0)
     followers = [EnsembleWatch(DOMAIN, first.where, None, dns_host, dns_host.address) for dns_host in (server, other)]
@@ -301,7 +301,7 @@ def test_answers_follow_the_endpoints_and_members_of_an_ensemble(
 def test_answers_switch_to_the_ensemble_that_replaces_the_first(
     ensemble: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(nameserver, "_LOOK_S", 0.02)
+    monkeypatch.setattr(nameserver, "_POLL_INTERVAL_S", 0.02)
     begun, other = Terminal(ensemble), Terminal(ensemble)
     server = NameServer(DOMAIN, "127.0.0.1", 0)
     watch, is_ended = EnsembleWatch(DOMAIN, begun.where, None, server, server.address), threading.Event()

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from concoord_ray.config import Config
-from concoord_ray.on_ray.dispatcher.ledger import Ledger
+from concoord_ray.on_ray.dispatcher.exchange_buffer import ExchangeBuffer
 from concoord_ray.protocol.commands import Attach, Entry
 from concoord_ray.protocol.execution_marker import MARKER, Position
 from concoord_ray.protocol.outgoing import RefResult, ResultKind
@@ -44,8 +44,8 @@ def deliver(log: JudgedLog, kind: ResultKind) -> tuple[Client, int, Entry]:
     """Create a ``Reader``, and return the entry that brings it a fatal result and a harmless one."""
     client = log.open()
     reader = client.create(Reader)
-    ledger = Ledger("", result(client.ask(Attach("", "here"))), Config())
-    first, second = ledger.take_answer(result(client.ask(ledger.next_exchange()))).orders
+    ledger = ExchangeBuffer("", result(client.ask(Attach("", "here"))), Config())
+    first, second = ledger.apply_reply(result(client.ask(ledger.next_exchange()))).orders
     ledger.add_result(reader, first.call_id, 0, RefResult(kind, _FATAL))
     ledger.add_result(reader, second.call_id, 0, RefResult(ResultKind.VALUE, _HARMLESS))
     return client, reader, client.entry(ledger.next_exchange())

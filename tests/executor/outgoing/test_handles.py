@@ -413,7 +413,7 @@ def test_open_calls_are_bounded_but_a_release_is_sent(monkeypatch: pytest.Monkey
             while True:
                 store.save.remote(bytes(60_000))
 
-    monkeypatch.setattr(mailbox, "MOST_BYTES", 1 << 18)
+    monkeypatch.setattr(mailbox, "MAX_BYTES", 1 << 18)
     lock, store = concoord.Lock.remote(), Store.remote()
     with pytest.raises(concoord.OutcomeUnknown, match="Overloaded"):
         run(flood, lock, store)

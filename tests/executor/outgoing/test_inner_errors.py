@@ -258,9 +258,9 @@ def test_the_limits_on_an_objects_calls_and_tasks(monkeypatch: pytest.MonkeyPatc
     async def start_task(_: Any) -> None:
         await asyncio.create_task(asyncio.sleep(0))
 
-    monkeypatch.setattr(mailbox, "MOST_BYTES", 0)
-    monkeypatch.setattr(outbox, "MOST_CALLS", 0)
-    monkeypatch.setattr(tasks, "_MOST_TASKS", 0)
+    monkeypatch.setattr(mailbox, "MAX_BYTES", 0)
+    monkeypatch.setattr(outbox, "MAX_CALLS", 0)
+    monkeypatch.setattr(tasks, "_MAX_TASKS", 0)
     assert isinstance(cause_of(call_twice, Purse.remote(), method="do"), concoord.Overloaded)
     assert isinstance(cause_of(lambda _: fail_in_task.remote(None, None), method="do"), concoord.Overloaded)
     assert isinstance(cause_of(start_task), concoord.Overloaded)

@@ -18,7 +18,7 @@ from concoord_ray.executor.state_machine.effects.effects import LogEffects
 from concoord_ray.executor.state_machine.effects.outgoing_calls import find_outbox
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.objects import Map
-from concoord_ray.on_ray.dispatcher.ledger import Ledger
+from concoord_ray.on_ray.dispatcher.exchange_buffer import ExchangeBuffer
 from concoord_ray.protocol.applied import DispatchersMissing
 from concoord_ray.protocol.callers import Creator, JobEnvironment
 from concoord_ray.protocol.commands import (
@@ -109,14 +109,14 @@ class Term:
 
     def __init__(self, log: RestoredLog, job: str, environment: JobEnvironment) -> None:
         self._client = log.open()
-        self.ledger = Ledger(job, result(self._client.ask(Attach(job, "site", environment))), Config())
+        self.ledger = ExchangeBuffer(job, result(self._client.ask(Attach(job, "site", environment))), Config())
         self.code: dict[bytes, bytes] = {}
         self.deleted: list[int] = []
 
     def exchange(self, *finished: Order) -> list[Order]:
         for order in finished:
             self.ledger.add_result(order.object_id, order.call_id, 0, DONE)
-        orders = self.ledger.take_answer(result(self._client.ask(self.ledger.next_exchange())))
+        orders = self.ledger.apply_reply(result(self._client.ask(self.ledger.next_exchange())))
         self.code |= orders.code
         self.deleted += orders.deleted
         return orders.orders
@@ -423,7 +423,7 @@ def test_a_copy_is_held_although_its_original_has_never_called_ray(is_recovery: 
         copy = result(jobs.caller.ask(copy_of(jobs.log, "workflow"))).object_id
         jobs.caller.ask(Resume(copy))
     assert "Workflow" not in jobs.summary.held
-    with mock.patch.object(LogEffects, "take_output") as take_output:
+    with mock.patch.object(LogEffects, "capture_output") as take_output:
         jobs.caller.call(copy, "run")
     assert b"wait until you resume it" in take_output.call_args.args[1]
     dispatcher = jobs.attach("", SHELL)

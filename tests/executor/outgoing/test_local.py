@@ -16,10 +16,10 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.cli.inspect import report_as_text
-from concoord_ray.cli.ps import uses_as_text
+from concoord_ray.cli.ps import lock_table_as_text
 from concoord_ray.errors import ResultTooLarge, UnreadableValue
 from concoord_ray.executor.outgoing import outbox
-from concoord_ray.on_ray.dispatcher import loop, shelf
+from concoord_ray.on_ray.dispatcher import loop, ref_store
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.pickling.class_versions.code_versions import required_packages
 from concoord_ray.testing import LocalEnsemble, local
@@ -105,8 +105,8 @@ def test_the_caller_gets_the_tasks_own_exception(ensemble: LocalEnsemble) -> Non
 
 
 def test_only_the_error_of_a_dropped_ref_is_reported(ensemble: LocalEnsemble, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shelf, "GRACE_S", 0.0)
-    monkeypatch.setattr(loop, "_SURVEY_S", 0.0)
+    monkeypatch.setattr(ref_store, "GRACE_S", 0.0)
+    monkeypatch.setattr(loop, "_SCAN_S", 0.0)
     runner = Runner.options(name="runner").remote()
     runner.start(refuse, 1)
     runner.drop(refuse, 2)
@@ -157,7 +157,7 @@ def test_an_upgrade_replaces_the_task_for_later_calls(ensemble: LocalEnsemble) -
     ref = handle.run.remote()
     until(lambda: concoord.ps().outgoing[0].state == "submitted")
     ensemble.restart()
-    for text in (uses_as_text(concoord.ps()), report_as_text(concoord.inspect("versioned"))):
+    for text in (lock_table_as_text(concoord.ps()), report_as_text(concoord.inspect("versioned"))):
         assert "calls work  submitted, 0.0 s old  attempt 1  test_local.py:" in text
     concoord.upgrade(handle, _version(2, gate.wait), migrate=lambda _: None)
     gate.set()
@@ -248,7 +248,7 @@ def test_the_pending_refs_of_a_wait_can_be_cancelled(ensemble: LocalEnsemble, tm
 
 
 def test_an_objects_calls_are_bounded(ensemble: LocalEnsemble, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(outbox, "MOST_CALLS", 1)
+    monkeypatch.setattr(outbox, "MAX_CALLS", 1)
     runner = Runner.remote()
     runner.start(await_file, str(tmp_path / "open"))
     with pytest.raises(concoord.OutcomeUnknown, match="Overloaded") as caught:

@@ -16,7 +16,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.cli.inspect import report_as_text
-from concoord_ray.on_ray.dispatcher import created_actors, loop, shelf
+from concoord_ray.on_ray.dispatcher import created_actors, loop, ref_store
 from concoord_ray.on_ray.dispatcher.created_actors import died, limit_restarts
 from concoord_ray.protocol.outgoing import CallSpec
 from concoord_ray.runtime.pickling.class_versions.code_versions import required_packages, version_of
@@ -33,7 +33,7 @@ Keeper = replicated(type("Keeper", (actor_programs.Keeper,), {}))
 
 @pytest.fixture
 def ensemble(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalEnsemble]:
-    monkeypatch.setattr(loop, "_SURVEY_S", 0.01)
+    monkeypatch.setattr(loop, "_SCAN_S", 0.01)
     monkeypatch.setattr(loop, "RETRY_S", 0.01)
     with local() as started:
         yield started
@@ -116,7 +116,7 @@ def test_scaling_down_reports_no_error(ensemble: LocalEnsemble, monkeypatch: pyt
             del waiting, ending
             refuse.remote(1)  # This error is reported, and not before the others would be.
 
-    monkeypatch.setattr(shelf, "GRACE_S", 0.0)
+    monkeypatch.setattr(ref_store, "GRACE_S", 0.0)
     Scaling.options(name="scaling").remote().run()  # type: ignore[attr-defined]
     failure = until(lambda: concoord.inspect("scaling").timer_failure)
     assert (failure.count, "Refused" in failure.traceback) == (1, True)

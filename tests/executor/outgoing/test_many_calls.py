@@ -12,7 +12,7 @@ from concoord_ray.config import Config
 from concoord_ray.executor.outgoing import outbox
 from concoord_ray.executor.state_machine.effects.effects import LogEffects
 from concoord_ray.on_ray.dispatcher import loop
-from concoord_ray.on_ray.dispatcher.shelf import Shelf
+from concoord_ray.on_ray.dispatcher.ref_store import RefStore
 from concoord_ray.protocol import execution_marker
 from concoord_ray.protocol.commands import Attach, encode_message
 from concoord_ray.protocol.outgoing import Orders
@@ -62,5 +62,5 @@ def test_a_dispatcher_takes_results_between_two_exchanges_of_orders() -> None:
     def call(command: Any) -> Any:
         return 1 if type(command) is Attach else answers.pop(0)
 
-    loop.Dispatcher("", mock.Mock(config=Config(), call=call), Shelf(), mock.Mock()).turn()
+    loop.Dispatcher("", mock.Mock(config=Config(), call=call), RefStore(), mock.Mock()).run_once()
     assert len(answers) == 9

@@ -224,7 +224,7 @@ def test_an_error_that_is_awaited_passed_on_or_asked_for_is_not_reported(
 
 
 def test_the_unread_errors_are_bounded(story: Story, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outbox, "_MOST_UNREAD", 2)
+    monkeypatch.setattr(outbox, "_MAX_UNREAD", 2)
     for _ in range(3):
         story.call("start")
     orders = story.attach()

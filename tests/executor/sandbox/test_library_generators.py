@@ -8,12 +8,12 @@ import numpy as np
 
 from concoord_ray.executor.sandbox.library_generators import LibraryGenerators
 from concoord_ray.executor.sandbox.randomness import Draws
-from concoord_ray.runtime.pickling.random_generators import OF_RANDOM
+from concoord_ray.runtime.pickling.random_generators import STDLIB_RANDOM
 
 
 def test_only_new_generators_are_added_and_never_that_of_random() -> None:
     generators = LibraryGenerators()
-    assert generators.add([("lib:a", random.Random()), (OF_RANDOM, random.Random())]) == ["lib:a"]
+    assert generators.add([("lib:a", random.Random()), (STDLIB_RANDOM, random.Random())]) == ["lib:a"]
     assert generators.add([("lib:a", random.Random()), ("lib:b", np.random.default_rng())]) == ["lib:b"]
 
 
@@ -28,5 +28,5 @@ def test_a_generator_draws_by_the_seed_and_its_place_until_the_seeding_is_undone
         drawn.append((first.random(), second.random()))
     assert drawn[0] == drawn[2]
     assert len({*drawn[0], *drawn[1]}) == 4
-    generators.undo_seeding()
+    generators.restore_unseeded()
     assert first.random() == second.random() == random.Random(1).random()

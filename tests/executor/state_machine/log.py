@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, NoReturn
 
 from concoord_ray.executor.state_machine.state_machine import StateMachine
-from concoord_ray.protocol.applied import Applied, Crowded, ObjectEntries
+from concoord_ray.protocol.applied import Applied, ObjectEntries, SessionsOverQuota
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
@@ -98,7 +98,7 @@ class Log:
 
     def decide(self, *entries: Entry) -> list[Reply]:
         """Decide one slot, and return its replies."""
-        crowded = tuple(session for event in self.applied.events_of(Crowded) for session in event.sessions)
+        crowded = tuple(session for event in self.applied.events_of(SessionsOverQuota) for session in event.sessions)
         digests = tuple(self.applied.digests)
         now_ns = self.time_ns
         batch = encode_message(

@@ -7,7 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from concoord_ray.executor.state_machine.state_machine import StateMachine
-from concoord_ray.protocol.applied import Applied, CallRaised, DeadlineBurst, ObjectEntries, PollersSeen, TurnWanted
+from concoord_ray.protocol.applied import Applied, CallRaised, DeadlineBurst, ObjectEntries, PollersSeen, SliceWanted
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Entry, encode_message
@@ -16,7 +16,7 @@ from tests.executor.state_machine.log import Log, describe
 
 def _following_from_state(applied: Applied) -> Applied:
     """Return the results without the replies, and without what each process works out for itself."""
-    own = DeadlineBurst, ObjectEntries, PollersSeen, TurnWanted
+    own = DeadlineBurst, ObjectEntries, PollersSeen, SliceWanted
     events = [event for event in applied.events if type(event) not in own]
     return replace(applied, replies=[], waited_s=[], held_s=[], events=events)
 

@@ -85,7 +85,7 @@ class Register:
 
 
 def wait_and_then(operation: Callable[..., Any], then: Callable[[Any], Any], *args: Any) -> Any:
-    """Go on past an operation as a decorator may, where ``runtime.last_act`` cannot tell."""
+    """Go on past an operation as a decorator may, where ``runtime.tail_calls`` cannot tell."""
     result = operation(*args)
     return then(result)
 

@@ -10,7 +10,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, Overloaded
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.objects import Condition, Counter, Lock
-from concoord_ray.protocol.applied import Crowded
+from concoord_ray.protocol.applied import SessionsOverQuota
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Acknowledge, Cancel, CloseSession, Delete, Entry, OpenSession, encode_message
@@ -113,14 +113,14 @@ def test_small_results_count_with_their_overhead() -> None:
             log.machines[1].restore(log.machines[0].snapshot())
             log.machines[1].take_applied()
     assert 40 < len(kept) < 60
-    assert len({machine.state.sessions.kept_bytes for machine in log.machines}) == 1
+    assert len({machine.state.sessions.cached_bytes for machine in log.machines}) == 1
     client.send(Acknowledge(), (1, client.seq))
     assert client.call(register, "echo", 2) == 2
     client.send(Acknowledge(), (1, client.seq))
-    assert [machine.state.sessions[client.session].kept_bytes for machine in log.machines] == [
-        machine.state.sessions.kept_bytes for machine in log.machines
+    assert [machine.state.sessions[client.session].cached_bytes for machine in log.machines] == [
+        machine.state.sessions.cached_bytes for machine in log.machines
     ]
-    assert log.machines[0].state.sessions.kept_bytes < 500
+    assert log.machines[0].state.sessions.cached_bytes < 500
 
 
 def refused_or_not(reply: Reply) -> str | None:
@@ -159,7 +159,7 @@ def test_the_size_of_kept_results_survives_a_snapshot() -> None:
     client.ask(calling(register, "echo", "z" * 900))
     restored = StateMachine("here", TunedConfig(max_kept_bytes=10_000))
     restored.restore(bytes(log.machines[0].snapshot()))
-    assert restored.take_applied().events_of(Crowded) == [Crowded((client.session,))]
+    assert restored.take_applied().events_of(SessionsOverQuota) == [SessionsOverQuota((client.session,))]
     log.machines[1] = restored
     assert refused(client.ask(calling(register, "echo", 1))) == "Overloaded"
     log.decide(client.entry(Acknowledge(), (1, client.seq)))
@@ -173,7 +173,7 @@ def test_replicas_refuse_calls_by_the_batch_not_by_their_own_count() -> None:
     register = client.create(Register)
     client.ask(calling(register, "echo", "y" * 12_000))
     leader, follower = log.machines
-    follower.state.sessions[client.session].kept_bytes -= 5_000
+    follower.state.sessions[client.session].cached_bytes -= 5_000
     for crowded, told in (((), None), ((client.session,), "Overloaded")):
         batch = encode_message(
             Batch(log.time_ns, log.time_ns, (client.entry(calling(register, "append", 1)),), b"", crowded)
@@ -193,7 +193,7 @@ def test_large_results_beyond_the_limit_are_dropped_within_one_batch() -> None:
     replies = log.decide(*calls, counted)
     assert [refused_or_not(reply) for reply in replies[:5]] == [None] * 3 + ["OutcomeUnknown"] * 2
     assert result(replies[5]) == 1  # Small results are still kept.
-    assert all(machine.state.sessions.kept_bytes < 21_000 for machine in log.machines)
+    assert all(machine.state.sessions.cached_bytes < 21_000 for machine in log.machines)
 
 
 def test_results_larger_than_a_frame_are_refused_and_not_kept() -> None:
@@ -201,7 +201,7 @@ def test_results_larger_than_a_frame_are_refused_and_not_kept() -> None:
     client = log.open()
     register = client.create(Register)
     assert refused(client.ask(calling(register, "echo", "y" * (64 << 10)))) == "ResultTooLarge"
-    assert all(machine.state.sessions.kept_bytes < 2000 for machine in log.machines)  # Only the error is kept.
+    assert all(machine.state.sessions.cached_bytes < 2000 for machine in log.machines)  # Only the error is kept.
 
 
 # Sessions and objects.

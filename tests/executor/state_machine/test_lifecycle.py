@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from concoord_ray.client.pagination import all_uses
+from concoord_ray.client.pagination import read_lock_table
 from concoord_ray.objects import Lock
 from concoord_ray.protocol.commands import Construct, Delete, EndSession, ListObjects, ListUses
 from concoord_ray.protocol.reports import decode_session_uses, decode_uses
@@ -27,7 +27,7 @@ def test_a_held_lock_is_replaced_or_deleted_only_by_force() -> None:
 def test_a_report_has_the_uses_of_all_sessions_or_of_one(log: Log, client: Client, other: Client) -> None:
     for each in (client, other, other):
         each.call(each.create(Lock), "acquire")
-    report: Any = partial(all_uses, lambda command: result(log.look(command)))
+    report: Any = partial(read_lock_table, lambda command: result(log.look(command)))
     own = report(ListUses(9, other.session), decode_session_uses)
     whole = report(ListUses(9), decode_uses)
     assert [[use.object_id for use in each.used] for each in (whole, own)] == [[1, 2, 3], [2, 3]]

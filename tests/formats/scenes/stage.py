@@ -66,7 +66,7 @@ def _start_from(snapshot: bytes, ensemble: LocalEnsemble) -> None:
         machine.restore(snapshot)
         assert machine.state.unreadable == {}, machine.state.unreadable
         ensemble._clock.time_ns = machine.state.clock.time_ns
-        ensemble._clock.began_ns = machine.state.clock.wall_ns - machine.state.clock.time_ns
+        ensemble._clock.origin_ns = machine.state.clock.wall_ns - machine.state.clock.time_ns
         return machine
 
     with mock.patch.object(InProcessReplica, "_new_machine", restored):
@@ -77,4 +77,4 @@ def wake_dispatchers() -> None:
     """Let the loaded objects' calls of Ray go on."""
     started = replica()
     for job in list(started.machine.state.dispatchers.jobs):
-        started.on_orders(job)
+        started.on_requests(job)

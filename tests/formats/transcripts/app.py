@@ -82,7 +82,7 @@ def text_of_error(function: Any, *words: str) -> list[Any]:
 
 
 def shard_of(key: Any) -> str:
-    return family_keys.home_of(family_keys.text_of_key(key), ("east", "north", "west"))
+    return family_keys.shard_of(family_keys.text_of_key(key), ("east", "north", "west"))
 
 
 def report(name: str) -> dict[str, Any]:

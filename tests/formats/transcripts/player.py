@@ -303,7 +303,7 @@ class Player:
         with self._replica._executing():
             source = self._replica._new_machine()
             source.restore(self._kept_state, load=False)
-            command = source.reinstatement(source.objects.find(name), to, "elsewhere")
+            command = source.export_for_restore(source.objects.find(name), to, "elsewhere")
         reply = self._decide(self._session, command)
         assert reply is not None
         calls.unpack(reply)
@@ -438,14 +438,14 @@ def playing(backup: bytes = b"", *, saves_again: bool = False) -> Iterator[Playe
     with (
         mock.patch.dict(os.environ, {} if backup else {IS_WRITING: "1"}),
         mock.patch.object(sys.modules["__main__"], "Row", app.Row, create=True),
-        mock.patch.object(clock.Clock, "note_wait"),
+        mock.patch.object(clock.Clock, "on_wait"),
         mock.patch.object(replica_module, "next_generation", return_value=_BEGAN_NS // 1000),
         mock.patch.object(replica_module, "secrets", mock.Mock(token_bytes=bytes)),
         contextlib.redirect_stderr(io.StringIO()),  # The progress of maps.
         stage(backup, wakes_dispatchers=False) as ensemble,
     ):
         if not backup:
-            ensemble._clock.began_ns = _BEGAN_NS
+            ensemble._clock.origin_ns = _BEGAN_NS
             replica()
             ensemble.advance(_UPTIME_S)
         if saves_again:

@@ -132,8 +132,8 @@ def test_a_call_that_is_held_back_can_be_cancelled() -> None:
 
 
 def test_a_loop_of_writes_and_reads_leaves_few_calls_ahead_of_other_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pacing, "_PATIENCE_S", PATIENCE_S)
-    monkeypatch.setattr(pacing, "_MOST_CALLS", 16)  # Else the machine's speed would decide.
+    monkeypatch.setattr(pacing, "_MAX_WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(pacing, "_MAX_CALLS", 16)  # Else the machine's speed would decide.
     history = new()
     monkeypatch.setattr(connection_to("default").client.pacer, "_lengths", {})
     reads = []

@@ -16,7 +16,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.on_ray.cluster.actors import start_rays_tasks_at_once
+from concoord_ray.on_ray.cluster.actors import start_ray_tasks_eagerly
 from concoord_ray.on_ray.ray_private.worker import ReadyRef
 from tests.integration.drivers import Drivers
 from tests.integration.samples import Call, every_path
@@ -86,7 +86,7 @@ def test_a_ref_resolves_if_it_is_cancelled_before_its_task_has_begun() -> None:
     @ray.remote(num_cpus=0)
     class LikeGateway:
         async def __init__(self) -> None:  # type: ignore[misc]
-            start_rays_tasks_at_once()
+            start_ray_tasks_eagerly()
 
         async def stall(self) -> None:
             asyncio.get_running_loop().call_later(0.1, time.sleep, 2)

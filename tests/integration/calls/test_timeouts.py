@@ -89,7 +89,7 @@ def test_a_call_that_times_out_behind_a_slow_one_fails_with_outcome_unknown(slee
     connection_to(sleeping).gateway()  # Its start is no part of the calls' times.
     with ThreadPoolExecutor(1) as pool:
         call = pool.submit(slow.sleep, 11.0)
-        until(lambda: connection_to(sleeping).client.tracker.requests.in_the_way == "SleeperState.sleep")
+        until(lambda: connection_to(sleeping).client.tracker.requests.slow_method == "SleeperState.sleep")
         own = [functools.partial(path, lock.acquire, True, LIMIT_S) for path in PATHS]
         # Not all at once: a write behind an unanswered pipelined read is never sent, so its outcome would be known.
         of_reads = outcomes_of(limited(slow.get))

@@ -16,7 +16,7 @@ from concoord_ray.on_ray.caller.ensemble_connection import detach
 from concoord_ray.on_ray.ray_private import (
     actor_handles,
     key_value_store,
-    object_places,
+    object_locations,
     ref_counts,
     refs_without_tasks,
     running_task,
@@ -43,7 +43,7 @@ import ray
 
 from concoord_ray.on_ray import ray_private
 from concoord_ray.on_ray.ray_private import cluster, key_value_store, ref_counts, refs_without_tasks, running_task
-from concoord_ray.on_ray.ray_private import actor_handles, object_places, self_test, shutdown, worker
+from concoord_ray.on_ray.ray_private import actor_handles, object_locations, self_test, shutdown, worker
 
 
 class Changed:
@@ -77,7 +77,7 @@ def find(module, path):
 worker.ray = refs_without_tasks.ray = Public()
 for changed in (cluster, key_value_store, ref_counts, refs_without_tasks, running_task, self_test, shutdown, worker):
     changed.find = find
-actor_handles.find = object_places.find = find
+actor_handles.find = object_locations.find = find
 if how == "removed":
     running_task._LOOP = None
 '''
@@ -146,7 +146,7 @@ def change(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> I
     """
     finding = (of_cluster, key_value_store, ref_counts, refs_without_tasks, running_task, self_test, shutdown, worker)
     others = ((worker, "ray"), (refs_without_tasks, "ray"), (running_task, "_LOOP"))
-    for module, name in (*others, *((module, "find") for module in (*finding, actor_handles, object_places))):
+    for module, name in (*others, *((module, "find") for module in (*finding, actor_handles, object_locations))):
         monkeypatch.setattr(module, name, getattr(module, name))
 
     def apply() -> None:
@@ -162,7 +162,7 @@ def test_the_trial_passes_on_this_ray_and_reports_each_change() -> None:
     class Trying:
         async def losses(self, source: str, how: str) -> str:
             exec(source, {"how": how})
-            return "\n".join(await asyncio.to_thread(self_test.find_losses, lambda: True))
+            return "\n".join(await asyncio.to_thread(self_test.run_self_test, lambda: True))
 
     actor = cast("Any", Trying).remote()
     assert ray.get(actor.losses.remote("", ""), timeout=120) == ""
@@ -205,13 +205,13 @@ def test_calls_work_without_the_private_names(change: Callable[[], None]) -> Non
         waiting = lock.acquire.remote(timeout=0.1)
         assert ray.get(waiting, timeout=60) is False
     assert (running_task.task_attempt(), of_cluster.draining_nodes()) == (0, set())
-    assert refs_without_tasks.own_refs() is None
+    assert refs_without_tasks.taskless_refs() is None
     assert of_cluster.cluster_address("auto") == "auto"
 
 
 def test_own_refs_are_read_by_other_processes(cluster: str) -> None:
     """Before and after their value is known, and after their owner has dropped them."""
-    own = refs_without_tasks.own_refs()
+    own = refs_without_tasks.taskless_refs()
     assert own is not None
 
     @ray.remote

@@ -15,7 +15,7 @@ import concoord_ray as concoord
 from concoord_ray.on_ray.handover.claiming import members_answer
 from concoord_ray.protocol.version_compatibility import LAST_RELEASE, OLDEST_RELEASE, RELEASE
 from concoord_ray.storage.archive.chain import Chain
-from concoord_ray.storage.archive.join_requests import find_offers
+from concoord_ray.storage.archive.join_requests import find_join_requests
 from concoord_ray.storage.archive.manifest import ManifestKind
 from tests.formats.test_older_saved_state import contents
 from tests.integration import sides
@@ -65,7 +65,7 @@ def check_noticed_nothing(old: Side, folder: Path) -> int:
 
 def has_ready_guest(chain: Chain) -> bool:
     owner = chain.end().manifest.owner
-    return any(members_answer(each.members, owner.ensemble) for each in find_offers(chain.bucket, owner.run_id))
+    return any(members_answer(each.members, owner.ensemble) for each in find_join_requests(chain.bucket, owner.run_id))
 
 
 def way_back_in(text: str) -> str:

@@ -98,7 +98,7 @@ class Reader:
 
     def __enter__(self) -> Reader:
         self._thread.start()
-        self._loop.call_soon_threadsafe(self._peers.aim, Role.REPLICA, [self._target])
+        self._loop.call_soon_threadsafe(self._peers.set_targets, Role.REPLICA, [self._target])
         assert self._is_connected.wait(30)
         return self
 
@@ -133,7 +133,7 @@ class Reader:
                 self._read.append(decode_plain(message.payload))
             self._refused += isinstance(message, NotLeader)
 
-    def peer_has_room(self, then: Callable[[], None]) -> None:
+    def peer_drained(self, then: Callable[[], None]) -> None:
         """See ``PeerHandler``."""
 
     def peer_disconnected(self, member: Member) -> None:

@@ -10,7 +10,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.cli.ps import uses_as_text
+from concoord_ray.cli.ps import lock_table_as_text
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
@@ -39,7 +39,7 @@ def test_a_submitter_that_ends_before_its_children_makes_no_permit(*, detach: bo
         children = ray.get(submit.remote(semaphore, may_end), timeout=WAIT_S)
         until(lambda: len(may_end.inspect().waiting) == 2)
         until(lambda: semaphore.value() == (0 if detach else 2))
-        assert ("detached" in uses_as_text(concoord.ps())) == detach
+        assert ("detached" in lock_table_as_text(concoord.ps())) == detach
         may_end.set()
         ray.get(children, timeout=WAIT_S)
         assert semaphore.value() == 2
@@ -126,7 +126,7 @@ def test_the_status_names_a_request_that_blocks_the_others_and_counts_the_keys_t
         note = until(lambda: next((note for note in concoord.status().notes if "four permits" in note), None))
         assert "test_hand_offs.py" in note
         assert "asks for 8 permits" in note
-        assert "asks for 8 permits" in uses_as_text(concoord.ps())
+        assert "asks for 8 permits" in lock_table_as_text(concoord.ps())
         assert any("keys with unfinished tasks: 1." in note for note in concoord.status().notes)
         assert orders[17].approve() == ["charged", "shipped"]
         until(lambda: 17 not in orders)

@@ -66,7 +66,7 @@ def noticing_nothing() -> Iterator[None]:
     assert (ray.get([parked, lost], timeout=PATIENCE_S), waiter.result()[0]) == (["item", False], True)
     assert next(watch).key == "key"
     assert counting.result() == list(range(first, counter.getvalue() + 1))
-    assert gcs.find_beside(NAME) is None
+    assert gcs.find_secondary(NAME) is None
     assert all(map(current_plan().has_actor, named_actors.all_names(NAME)))
 
 
@@ -150,7 +150,7 @@ def test_a_second_restart_waits_for_the_first(own_ensemble: MakeEnsemble) -> Non
     counter.increment()
     with ThreadPoolExecutor() as threads:
         first = threads.submit(concoord.restart, NAME, max_objects=777)
-        until(lambda: first.done() or gcs.find_beside(NAME), interval_s=0.01)
+        until(lambda: first.done() or gcs.find_secondary(NAME), interval_s=0.01)
         concoord.restart(NAME, max_sessions=888)
         first.result()
     config = current_plan().config
@@ -179,10 +179,12 @@ def test_a_restart_survives_the_deaths_of_those_who_do_it(own_ensemble: MakeEnse
             concoord.restart(NAME, new_secret=True)
         assert current_plan() == old
 
-        kill_command_when(lambda: (run := gcs.find_beside(NAME)) and named_actors.running_members(run.plan))
+        kill_command_when(lambda: (run := gcs.find_secondary(NAME)) and named_actors.running_members(run.plan))
         until(lambda: any(f"concoord restart --ensemble {NAME}" in note for note in concoord.status(NAME).notes))
         kill_command_when(lambda: current_plan() != old)
         until(
-            lambda: gcs.find_beside(NAME) is None and all(map(current_plan().has_actor, named_actors.all_names(NAME)))
+            lambda: (
+                gcs.find_secondary(NAME) is None and all(map(current_plan().has_actor, named_actors.all_names(NAME)))
+            )
         )
     assert current_plan().config.method_timeout_s == 40

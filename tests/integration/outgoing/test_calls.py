@@ -14,8 +14,8 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.on_ray.dispatcher.shelf import GRACE_S
-from concoord_ray.on_ray.ray_private.object_places import place_of
+from concoord_ray.on_ray.dispatcher.ref_store import GRACE_S
+from concoord_ray.on_ray.ray_private.object_locations import location_of
 from tests.executor.outgoing import programs
 from tests.executor.outgoing.programs import EXPECTED, Refused, await_file, echo, refuse, remote, zeros
 from tests.integration.drivers import Drivers
@@ -75,7 +75,7 @@ def test_a_value_lives_while_the_state_or_a_reader_has_its_ref(
     runner = Runner.options(name="with-ref").remote()
     reader = Worker.remote()
     refs = [ray.put(bytes(200_000 + number)) for number in range(4)]
-    ids = [place_of(ref).id for ref in refs]
+    ids = [location_of(ref).id for ref in refs]
     assert [runner.keep(refs[:1]), runner.keep(refs[:1]), runner.give() == refs[0]] == [False, True, True]
     for number in (1, 2, 3):
         queue.put([refs[number]])

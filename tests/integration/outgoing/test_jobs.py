@@ -133,7 +133,7 @@ NIGHT = """
 def test_an_ended_job_leaves_a_dispatcher_only_for_objects_other_than_finished_maps(
     cluster: str, drivers: Drivers, own_ensemble: MakeEnsemble, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(outgoing_calls, "_MANY_DISPATCHERS", 1)
+    monkeypatch.setattr(outgoing_calls, "_DISPATCHER_WARNING_THRESHOLD", 1)
     monkeypatch.setenv("CONCOORD_ENSEMBLE", "nights")
     settings: dict[str, Any] = {"storage": str(tmp_path / "state"), "acceptors": 1, "replicas": 1}
     plan = connection_to(own_ensemble("nights", **settings).name).plan

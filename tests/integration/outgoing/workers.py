@@ -12,7 +12,7 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.on_ray.cluster import named_actors
 from concoord_ray.on_ray.cluster.records import gcs
-from concoord_ray.on_ray.ray_private.worker import own_job
+from concoord_ray.on_ray.ray_private.worker import current_job
 from tests.executor.outgoing import programs
 from tests.integration.waiting import PATIENCE_S, until
 
@@ -64,7 +64,7 @@ def dispatcher_of(name: str = "default", job: str = "") -> Any:
     """Return the actor of a job's dispatcher, by default of this job's; or None."""
     plan = gcs.find_plan(name)
     assert plan is not None
-    return named_actors.find_actor(plan.dispatcher_name(job or own_job()))
+    return named_actors.find_actor(plan.dispatcher_name(job or current_job()))
 
 
 def dispatchers_pid(name: str = "default", job: str = "") -> int:

@@ -15,7 +15,7 @@ import concoord_ray as concoord
 from concoord_ray.cli.classic.join_ticket import known_token
 from concoord_ray.cli.classic.private_files import users_token
 from concoord_ray.on_ray.cluster.records.gcs import find_plan
-from concoord_ray.on_ray.ray_private.local_processes import own_clusters
+from concoord_ray.on_ray.ray_private.local_processes import user_clusters
 from concoord_ray.paxos.messages import Accepted
 from concoord_ray.storage.disk.vote_log import SEGMENT_PREFIX, read_segment
 from tests.integration.conftest import MakeEnsemble
@@ -73,4 +73,4 @@ def test_no_backup_snapshot_or_log_has_a_secret(own_ensemble: MakeEnsemble, tmp_
 
 
 def test_the_cluster_is_found_among_this_users_processes(cluster: str) -> None:
-    assert cluster in own_clusters()
+    assert cluster in user_clusters()

@@ -52,7 +52,7 @@ def test_an_item_that_arrives_while_its_await_is_being_cancelled_goes_back(monke
 
     def after_the_reply(result: AwaitedResult) -> bool:
         items.put("job")
-        until(lambda: result.call.ending is not None and items.empty())
+        until(lambda: result.call.outcome is not None and items.empty())
         return cancel_await(result)
 
     async def main() -> None:
@@ -90,7 +90,7 @@ def test_a_cancellation_that_comes_while_remote_blocks_the_loop_gives_the_item_b
 
     async def method() -> Any:
         ref = items.get.remote()
-        until(lambda: ref._result.call.ending is not None)
+        until(lambda: ref._result.call.outcome is not None)
         asyncio.get_running_loop().call_soon(cast("Any", asyncio.current_task()).cancel)
         return await ref
 

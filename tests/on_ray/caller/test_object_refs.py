@@ -104,7 +104,7 @@ def test_short_lived_objects_leave_nothing_behind(here: LocalEnsemble) -> None:
         most = max(most, len(here.executor.objects))
     assert objects(here) == []
     assert most < 250
-    assert not here.executor.state.keepers
+    assert not here.executor.state.refcounts
     assert not here.client.finalizers
 
 
@@ -198,7 +198,7 @@ def test_pickling_a_handle_without_a_leader_raises_quorum_lost(here: LocalEnsemb
 
 
 def test_a_fork_keeps_existing_objects_until_the_job_ends(here: LocalEnsemble, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reference_counting, "own_job", lambda: "blue/01")
+    monkeypatch.setattr(reference_counting, "current_job", lambda: "blue/01")
     monkeypatch.setattr(reference_counting, "watch_end", lambda *_: None)
     monkeypatch.setattr("concoord_ray.on_ray.caller.reference_counting.connections", lambda: [here])
     lock = here.make(Lock)

@@ -80,7 +80,7 @@ def test_a_member_finds_the_first_view(monkeypatch: pytest.MonkeyPatch, is_annou
 
 async def test_a_report_is_made_again_if_the_role_has_changed_what_it_reads() -> None:
     own_report = Mock(side_effect=[RuntimeError("deque mutated during iteration"), "the report"])
-    actor = Mock(_role=Mock(messenger=Mock(fault=None, own_report=own_report)))
+    actor = Mock(_role=Mock(messenger=Mock(fault=None, local_report=own_report)))
     describe: Any = actors.RoleActor.describe
     assert b"the report" in await describe(actor)
     own_report.side_effect = RuntimeError("it does not listen yet")

@@ -23,9 +23,9 @@ def test_a_shutdown_waits_for_dispatchers_only_while_members_with_disks_serve(
     monkeypatch: pytest.MonkeyPatch, storage: str, archive: str, is_owner: bool, is_awaited: bool
 ) -> None:
     parts = Mock(**{"jobs_with_dispatchers.return_value": ["job"], "find_run.return_value.is_owner": is_owner})
-    for name in ("jobs_with_dispatchers", "named_actors", "member_requests", "records", "forget_dispatcher"):
+    for name in ("jobs_with_dispatchers", "named_actors", "member_requests", "records", "delete_dispatcher_records"):
         monkeypatch.setattr(dispatchers, name, getattr(parts, name))
     monkeypatch.setattr("concoord_ray.on_ray.cluster.records.gcs.find_run", parts.find_run)
-    dispatchers.dismiss_dispatchers(Mock(config=Config(storage=storage, archive=archive)))
+    dispatchers.stop_dispatchers(Mock(config=Config(storage=storage, archive=archive)))
     assert parts.named_actors.find_actor.return_value.leave.remote.called is is_awaited
     assert parts.forget_dispatcher.called

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.api.ensembles import health as status
-from concoord_ray.api.ensembles.status_warnings import starvation_notes
+from concoord_ray.api.ensembles.status_warnings import starvation_notices
 from concoord_ray.config import Config
 from concoord_ray.objects import Counter
 from concoord_ray.on_ray.cluster.placement.placement import observed_in
@@ -87,7 +87,7 @@ def test_starved_members_are_named_by_node_with_the_remedy_that_fits() -> None:
         (Role.REPLICA, 102, nice),  # It is no member any more.
     )
     layout = replace(Layout.first(PLAN.config), nodes={0: "a", 1: "b", 2: "a"})
-    first, second = starvation_notes(Run(PLAN, layout=layout, starved=starved), {"a", "b"})
+    first, second = starvation_notices(Run(PLAN, layout=layout, starved=starved), {"a", "b"})
     assert "on node a starve acceptor 0, replica 0 of CPU" in first
     assert "RAY_worker_niceness=0" in first
     assert "on node b starve the gateway of CPU. Run less" in second

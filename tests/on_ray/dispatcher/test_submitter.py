@@ -14,9 +14,9 @@ from unittest import mock
 import pytest
 import ray
 
-from concoord_ray.on_ray.dispatcher.shelf import Shelf
+from concoord_ray.on_ray.dispatcher.poison_calls import MAX_CRASHES, MAX_UNPRODUCTIVE_LOSSES, CrashCounts
+from concoord_ray.on_ray.dispatcher.ref_store import RefStore
 from concoord_ray.on_ray.dispatcher.submitter import Submitter
-from concoord_ray.on_ray.dispatcher.suspects import MOST_CRASHES, MOST_FRUITLESS_LOSSES, CrashCounts
 from concoord_ray.on_ray.ray_private import remote_functions
 from concoord_ray.protocol.outgoing import CallSpec, Order, Orders, RefResult, ResultKind, SentRef
 from concoord_ray.runtime.pickling.values.values import encode
@@ -28,12 +28,12 @@ class Rig:
         self.ledger = mock.Mock()
         self.backend = mock.Mock(load_task=remote_functions.loads)
         self.ref = self.backend.submit.return_value = mock.Mock(spec=ray.ObjectRef)
-        self.submitter = Submitter("", self.ledger, Shelf(), self.backend, lambda step: step(), 1 << 20)
+        self.submitter = Submitter("", self.ledger, RefStore(), self.backend, lambda step: step(), 1 << 20)
 
     def run(self, code: bytes, arguments: bytes) -> Any:
         """Submit a call that nobody awaits, and run its function on the arguments that Ray would get."""
         call = CallSpec("task", b"task", arguments, [], [False], is_repeat=False, n_losses=0)
-        self.submitter.carry_out(Orders([Order(1, "call", 1, call, {}, None)], {b"task": code}))
+        self.submitter.execute(Orders([Order(1, "call", 1, call, {}, None)], {b"task": code}))
         task, args, _, _ = self.backend.submit.call_args.args
         return remote_functions.parts_of(task)[0](*args)
 
@@ -83,17 +83,17 @@ def submit_lost(crashes: CrashCounts, max_retries: int = 1, **losses: int) -> Ri
     rig.backend.crashes = crashes
     code, arguments = pickled_call(echo.options(max_retries=max_retries), 1)
     call = CallSpec("task", b"task", arguments, [], [True], is_repeat=True, **losses)  # type: ignore[arg-type]
-    rig.submitter.carry_out(Orders([Order(1, "call", 1, call, {}, None)], {b"task": code}))
+    rig.submitter.execute(Orders([Order(1, "call", 1, call, {}, None)], {b"task": code}))
     return rig
 
 
 def test_a_lost_task_keeps_its_retries_and_fails_if_it_has_none_or_was_lost_too_often() -> None:
-    rig = submit_lost(CrashCounts(), n_losses=50, n_fruitless_losses=MOST_FRUITLESS_LOSSES - 1)
+    rig = submit_lost(CrashCounts(), n_losses=50, n_fruitless_losses=MAX_UNPRODUCTIVE_LOSSES - 1)
     assert rig.backend.submit.call_args.args[3] == {}
     (error,) = submit_lost(CrashCounts(), max_retries=0, n_losses=1).backend.put.call_args.args
     assert type(error) is ray.exceptions.WorkerCrashedError
     (error,) = submit_lost(
-        CrashCounts(), n_losses=50, n_fruitless_losses=MOST_FRUITLESS_LOSSES
+        CrashCounts(), n_losses=50, n_fruitless_losses=MAX_UNPRODUCTIVE_LOSSES
     ).backend.put.call_args.args
     assert "in a row" in str(error)
 
@@ -101,7 +101,7 @@ def test_a_lost_task_keeps_its_retries_and_fails_if_it_has_none_or_was_lost_too_
 def test_a_suspect_is_given_up_only_if_dispatchers_have_died_while_they_unpickled_it() -> None:
     saved: list[bytes | None] = [None]
     survived = None
-    for _ in range(MOST_CRASHES):
+    for _ in range(MAX_CRASHES):
         assert submit_lost(CrashCounts(saved[-1], saved.append), n_losses=2).backend.submit.called
         survived = saved.pop()  # The process dies before it takes its note back.
     assert submit_lost(CrashCounts(survived), n_losses=2).backend.submit.called
@@ -112,5 +112,5 @@ def test_ray_has_taken_up_a_call_before_it_is_cancelled() -> None:
     rig = Rig()
     rig.run(*pickled_call(echo, 1))
     rig.backend.reset_mock()
-    rig.submitter.carry_out(Orders([Order(1, "call", 2, None, {}, {"force": False})], deleted=[1]))
+    rig.submitter.execute(Orders([Order(1, "call", 2, None, {}, {"force": False})], deleted=[1]))
     assert [name for name, *_ in rig.backend.mock_calls] == ["flush", "cancel", "cancel"]

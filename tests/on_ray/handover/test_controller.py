@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray.config import Config
-from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
+from concoord_ray.on_ray.cluster.records import gcs, gcs_entries
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.handover import claiming, guests, new_runs, observer
@@ -36,7 +36,7 @@ OTHER_OWNER = RunInfo(
 
 @pytest.fixture
 def config(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Config:
-    monkeypatch.setattr(observer, "is_cluster_ending", lambda _: False)
+    monkeypatch.setattr(observer, "is_cluster_shutting_down", lambda _: False)
     return Config(archive=tmp_path.as_uri())
 
 
@@ -94,7 +94,7 @@ def test_a_controller_that_dies_while_it_stops_its_guest_frees_the_name(cluster:
 
 def test_a_drained_guest_does_not_take_over(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
     written_by(config, OTHER_OWNER)
-    monkeypatch.setattr(observer, "is_cluster_ending", lambda _: True)
+    monkeypatch.setattr(observer, "is_cluster_shutting_down", lambda _: True)
     run = work(guest_with(config))
     assert run is not None
     assert (run.has_members, run.waits_for) == (False, Reason.VACANCY)
@@ -129,7 +129,7 @@ def test_a_first_use_starts_no_empty_twin_of_an_ensemble_that_has_moved_to_anoth
         concoord.Lock.options(name="lock", get_if_exists=True).remote()
     assert gcs.find_plan("default") is None
     concoord.init()
-    assert gcs_notes.find_departure("default") is None
+    assert gcs_entries.find_departure("default") is None
 
 
 @pytest.mark.parametrize(("url", "text"), [("s3://live", "is a copy of s3://live/default"), ("", "may be a copy")])

@@ -46,5 +46,5 @@ def test_an_offer_is_repeated_at_once_only_to_another_owner(tmp_path: Path, awai
     guest = plan_in(tmp_path)
     outbox = Outbox(Chain(tmp_path.as_uri(), "here"))
     for owner_run_id in ("blue", "blue", "green"):
-        outbox.offer_members(owner_run_id, guest)
+        outbox.publish_members(owner_run_id, guest)
     assert await_members.call_count == 2

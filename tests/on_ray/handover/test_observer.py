@@ -20,7 +20,7 @@ from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.handover import claiming, desired_state, observer
 from concoord_ray.on_ray.handover.observer import Observation, Observer
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.storage.archive.join_requests import offer
+from concoord_ray.storage.archive.join_requests import submit_join_request
 from concoord_ray.storage.archive.manifest import Contact, Successor
 from concoord_ray.storage.archive.ownership import DesiredState, Reason
 
@@ -52,7 +52,7 @@ def test_a_cluster_may_have_the_holders_that_are_not_listed(
 
 
 def test_a_cluster_may_hold_something_in_an_ensemble_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(observer, "all_uses", Mock(side_effect=QuorumLost))
+    monkeypatch.setattr(observer, "read_lock_table", Mock(side_effect=QuorumLost))
     assert seen().holds_here
     assert (
         seen().explain(Reason.HOLDERS, DesiredState.LEAVE)
@@ -71,10 +71,12 @@ def test_a_shutdown_waits_for_a_guest_only_if_that_is_starting_and_something_is_
     plan = replace(connection_to("default").plan, config=Config(archive=tmp_path.as_uri()))
     bucket = archive_requests.chain_of(plan).bucket
     if is_announced:
-        offer(bucket, plan.run_id, Successor("green"))
+        submit_join_request(bucket, plan.run_id, Successor("green"))
     ready = Successor("green", "guest", (Contact(Member(Role.REPLICA, 0, 1), "127.0.0.1", 1),))
     monkeypatch.setattr(
-        desired_state, "time", Mock(monotonic=lambda: 0.0, sleep=lambda _: offer(bucket, plan.run_id, ready))
+        desired_state,
+        "time",
+        Mock(monotonic=lambda: 0.0, sleep=lambda _: submit_join_request(bucket, plan.run_id, ready)),
     )
     monkeypatch.setattr(claiming, "members_answer", lambda members, _: bool(members))
     monkeypatch.setattr(Observation, "holds_here", holds)

@@ -32,6 +32,6 @@ def test_a_newer_ray_is_reported(monkeypatch: pytest.MonkeyPatch, version: str, 
 def test_only_a_failure_that_lasts_is_a_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     away = ray.exceptions.GetTimeoutError("the GCS is away")
     trials = {"passing": [away, True], "lasting": itertools.repeat(away), "changed": [TypeError("no"), True]}
-    monkeypatch.setattr(self_test, "_TRIALS", {Mock(side_effect=outcomes): name for name, outcomes in trials.items()})
+    monkeypatch.setattr(self_test, "_PROBES", {Mock(side_effect=outcomes): name for name, outcomes in trials.items()})
     monkeypatch.setattr(self_test, "_RETRY_S", 0.0)
-    assert [text.split()[3] for text in self_test.find_losses(lambda: True)] == ["lasting", "changed"]
+    assert [text.split()[3] for text in self_test.run_self_test(lambda: True)] == ["lasting", "changed"]

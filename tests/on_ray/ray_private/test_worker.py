@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import ray
 
-from concoord_ray.on_ray.ray_private.worker import RAYS_WORKER, own_job
+from concoord_ray.on_ray.ray_private.worker import RAYS_WORKER, current_job
 
 
 def test_a_driver_that_starts_a_second_cluster_is_in_another_job(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -19,6 +19,6 @@ def test_a_driver_that_starts_a_second_cluster_is_in_another_job(monkeypatch: py
         with monkeypatch.context() as patched:
             patched.setattr(f"{RAYS_WORKER}.global_worker", worker)
             patched.setattr(ray, "get_runtime_context", lambda: context)
-            return own_job()
+            return current_job()
 
     assert [job_in("monday"), job_in("tuesday")] == ["monday/01", "tuesday/01"]

@@ -131,7 +131,7 @@ class Listener(listener.Listener):
     def __init__(self, handler: Handler | None = None, *, identity: PeerIdentity = REPLICA, tls: Any = None) -> None:
         super().__init__(identity, SECRET, MAX_FRAME_BYTES, handler or Recorder(), tls=tls)
         self.refused: Counter[RefusalReason] = Counter()
-        note = self._log.note
+        note = self._log.record
 
         def count(reason: RefusalReason, *details: Any) -> None:
             self.refused[reason] += 1

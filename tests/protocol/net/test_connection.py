@@ -117,18 +117,18 @@ async def test_senders_can_wait_for_room(monkeypatch: pytest.MonkeyPatch) -> Non
     told: list[str] = []
     bench.connection.pause_writing()
     bench.connection.send(b"x" * 10)
-    room = [bench.connection.has_room]
+    room = [bench.connection.has_capacity]
     bench.connection.send(b"x" * 10)
-    room.append(bench.connection.has_room)
-    bench.connection.when_room(lambda: told.append("replaced"))
-    bench.connection.when_room(lambda: told.append("now"))
+    room.append(bench.connection.has_capacity)
+    bench.connection.when_drained(lambda: told.append("replaced"))
+    bench.connection.when_drained(lambda: told.append("now"))
     await turn()
     assert told == []
     bench.connection.resume_writing()
     assert told == []  # Not in the middle of the transport's own work.
     await turn()
     assert told == ["now"]
-    assert [*room, bench.connection.has_room] == [True, False, True]
+    assert [*room, bench.connection.has_capacity] == [True, False, True]
     bench.connection.resume_writing()
     await turn()
     assert told == ["now"]
@@ -139,8 +139,8 @@ async def test_senders_have_room_again_once_the_buffer_is_written(monkeypatch: p
     bench = Bench(Recorder())
     told: list[bool] = []
     bench.connection.send(b"x" * 30)
-    assert not bench.connection.has_room
-    bench.connection.when_room(lambda: told.append(bench.connection.has_room))
+    assert not bench.connection.has_capacity
+    bench.connection.when_drained(lambda: told.append(bench.connection.has_capacity))
     await turn()
     await turn()
     assert told == [True]

@@ -32,7 +32,7 @@ def test_a_blocking_reader_gets_the_same_payloads(values: list[bytes], read_byte
     parser = FrameParser(LIMIT)
     received: list[Payload] = []
     while data := stream.read(read_bytes):
-        received += parser.feed(data) or parser.read_rest(lambda memory: stream.readinto(memory[:read_bytes]))
+        received += parser.feed(data) or parser.read_remainder(lambda memory: stream.readinto(memory[:read_bytes]))
     assert received == [payload for value in values for payload in (value, Attached(b"head", value))]
 
 
@@ -42,7 +42,7 @@ def test_a_blocking_reader_needs_memory_for_a_large_value_only_once() -> None:
     parser = FrameParser()
     tracemalloc.start()
     try:
-        received = parser.feed(stream.read(1000)) or parser.read_rest(stream.readinto)
+        received = parser.feed(stream.read(1000)) or parser.read_remainder(stream.readinto)
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
@@ -54,7 +54,7 @@ def test_a_blocking_reader_notices_the_end_of_the_stream_within_a_frame() -> Non
     parser = FrameParser(LIMIT)
     parser.feed(frame(b"abc")[:-1])
     with pytest.raises(EOFError):
-        parser.read_rest(io.BytesIO().readinto)
+        parser.read_remainder(io.BytesIO().readinto)
 
 
 def fed(parser: FrameParser, stream: bytes, reads: list[int]) -> list[Payload]:

@@ -58,7 +58,7 @@ async def test_an_urgent_frame_overtakes_an_attached_value() -> None:
     end = connection.send_position()
     await turn()
     connection.send(b"urgent", urgent=True)
-    assert connection.left_bytes < end.position
+    assert connection.sent_bytes < end.position
     for _ in range(20):
         transport.take()
     assert FrameParser().feed(b"".join(transport.writes)) == [b"urgent", Attached(b"head", LARGE)]

@@ -84,7 +84,7 @@ async def test_a_handshake_may_arrive_byte_by_byte() -> None:
 
 async def test_unauthenticated_connections_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("concoord_ray.protocol.net.listener._MAX_HANDSHAKES", 2)
-    monkeypatch.setattr("concoord_ray.protocol.net.listener._PATIENCE_S", 60.0)
+    monkeypatch.setattr("concoord_ray.protocol.net.listener._GRACE_PERIOD_S", 60.0)
     monkeypatch.setattr(connection, "HANDSHAKE_TIMEOUT_S", 600.0)
     async with Listener() as listener:
         address = await listener.listen()
@@ -104,7 +104,7 @@ async def test_unauthenticated_connections_are_limited(monkeypatch: pytest.Monke
 
 async def test_silent_connections_make_room_for_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("concoord_ray.protocol.net.listener._MAX_HANDSHAKES", 2)
-    monkeypatch.setattr("concoord_ray.protocol.net.listener._PATIENCE_S", 0.1)
+    monkeypatch.setattr("concoord_ray.protocol.net.listener._GRACE_PERIOD_S", 0.1)
     async with Listener() as listener:
         address = await listener.listen()
         silent = [await Stranger.to(address), await Stranger.to(address)]

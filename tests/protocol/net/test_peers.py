@@ -43,7 +43,7 @@ class Recorder:
     def received_from_peer(self, member: Member, payloads: list[Any]) -> None:
         """See ``PeerHandler``."""
 
-    def peer_has_room(self, then: Callable[[], None]) -> None:
+    def peer_drained(self, then: Callable[[], None]) -> None:
         """See ``PeerHandler``."""
 
     def peer_disconnected(self, member: Member) -> None:
@@ -85,11 +85,11 @@ async def test_closing_links_accept_no_new_targets() -> None:
     """A member that is leaving may still hear of new members."""
     peers = Peers(REPLICA, SECRET, Config(), Recorder())
     first = [Target(Member(Role.ACCEPTOR, 0, 1), Address("127.0.0.1", 1))]
-    peers.aim(Role.ACCEPTOR, first)
+    peers.set_targets(Role.ACCEPTOR, first)
     await asyncio.sleep(0)
     closing = asyncio.ensure_future(peers.close())
     await asyncio.sleep(0)
-    peers.aim(Role.ACCEPTOR, [*first, Target(Member(Role.ACCEPTOR, 1, 1), Address("127.0.0.1", 1))])
+    peers.set_targets(Role.ACCEPTOR, [*first, Target(Member(Role.ACCEPTOR, 1, 1), Address("127.0.0.1", 1))])
     assert not closing.done()
     await closing
     assert [member.index for member in peers.targets(Role.ACCEPTOR)] == [0]
@@ -98,12 +98,12 @@ async def test_closing_links_accept_no_new_targets() -> None:
 async def test_a_member_that_has_moved_is_dialed_at_its_new_address() -> None:
     peers, servers = Peers(ends.CLIENT, SECRET, Config(), Recorder()), [ends.Recorder(), ends.Recorder()]
     async with ends.Listener(servers[0]) as old, ends.Listener(servers[1]) as new:
-        peers.aim(Role.REPLICA, [Target(REPLICA.member, await old.listen())])
+        peers.set_targets(Role.REPLICA, [Target(REPLICA.member, await old.listen())])
         await ends.until(lambda: bool(servers[0].connections))
         moved = Target(REPLICA.member, await new.listen())
-        peers.aim(Role.REPLICA, [moved])
+        peers.set_targets(Role.REPLICA, [moved])
         await ends.until(lambda: bool(servers[0].ended and servers[1].connections))
-        peers.aim(Role.REPLICA, [moved])  # A repetition changes nothing.
+        peers.set_targets(Role.REPLICA, [moved])  # A repetition changes nothing.
         assert peers.send(REPLICA.member, b"word")
         await peers.close()
 

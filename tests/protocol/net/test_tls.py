@@ -126,7 +126,7 @@ async def test_connections_without_tls_are_refused_by_a_tls_port(
 ) -> None:
     monkeypatch.setattr(connection, "HANDSHAKE_TIMEOUT_S", 2.0)  # All three have to connect within this time.
     monkeypatch.setattr("concoord_ray.protocol.net.listener.HANDSHAKE_TIMEOUT_S", 2.0)
-    monkeypatch.setattr("concoord_ray.protocol.net.listener._PATIENCE_S", 0.01)
+    monkeypatch.setattr("concoord_ray.protocol.net.listener._GRACE_PERIOD_S", 0.01)
     monkeypatch.setattr("concoord_ray.protocol.net.listener._MAX_HANDSHAKES", 2)
     async with Listener(tls=contexts[0]) as listener:
         address = await listener.listen()

@@ -51,7 +51,7 @@ def next_tick_s(make: Callable[[float], Any], event: Callable[[Any], object] = l
     async def main() -> float:
         role = make(now_s)
         role.messenger.tick_in = tick_in = Mock()
-        role.messenger.tell_registries = Mock()
+        role.messenger.report_to_registries = Mock()
         role.tick(now_s)
         event(role)
         return float(tick_in.call_args.args[0]) if tick_in.called else TICK_INTERVAL_S

@@ -41,7 +41,7 @@ class FakePeers:
         self.looks += 1
         return self.has_left
 
-    def has_room(self, to: Member) -> bool:
+    def has_capacity(self, to: Member) -> bool:
         return to not in self.crowded
 
     def when_room(self, to: Member, callback: Callable[[], None]) -> None:
@@ -221,9 +221,9 @@ async def test_requests_wait_until_the_connection_has_room(
     def submit(*seqs: int) -> None:
         for seq in seqs:
             client.requests.submit(Request(Entry(7, seq, (), b"")), 0.0)
-        client.perform()
+        client.flush()
 
-    monkeypatch.setattr(client.messenger.peers, "has_room", peers.has_room)
+    monkeypatch.setattr(client.messenger.peers, "has_capacity", peers.has_capacity)
     monkeypatch.setattr(client.messenger.peers, "when_room", peers.when_room)
     client.connected(LEADER)
     client.receive(LEADER, [Leading()])

@@ -19,7 +19,7 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray import Counter, Map
-from concoord_ray.api.ensembles.status_warnings import clock_notes
+from concoord_ray.api.ensembles.status_warnings import clock_notices
 from concoord_ray.api.saved_state.restore_sources import read_source
 from concoord_ray.errors import ArchiveUnavailable, ConcoordError, ConfigurationError
 from concoord_ray.executor.state_machine.state_machine import StateMachine
@@ -164,7 +164,7 @@ def test_a_clock_that_was_wrong_is_reported_and_spoils_only_that_moment(archived
     assert archived.count_in(state_at(archived.chain, after_ns)) == 80
     with pytest.raises(ConfigurationError, match="is ambiguous"):
         state_at(archived.chain, within_ns)
-    until(lambda: "by 691,200.0 s" in "".join(clock_notes(archived.ensemble.directory().members)), PATIENCE_S)
+    until(lambda: "by 691,200.0 s" in "".join(clock_notices(archived.ensemble.directory().members)), PATIENCE_S)
 
 
 @pytest.mark.parametrize(

@@ -40,7 +40,9 @@ class Disk:
         return self._write(slot, data)
 
     def keep(self, slot: int) -> None:
-        self.store.keep(Snapshot(slot, ChunkedBytes((b"at %d" % slot,))), Learner(), lambda: self.kept.append(slot))
+        self.store.write_in_background(
+            Snapshot(slot, ChunkedBytes((b"at %d" % slot,))), Learner(), lambda: self.kept.append(slot)
+        )
 
 
 async def test_close_waits_for_the_disk(tmp_path: Path) -> None:

@@ -81,7 +81,7 @@ async def test_a_role_takes_no_step_after_a_failed_one(where: str) -> None:
         messenger.peer_connected(PEER)
         messenger.received_from_peer(PEER, [encode(Leading())])
         messenger.received_from_peer(PEER, [encode(Directory(()))])
-        messenger.peer_has_room(lambda: handler.tick(0.0))
+        messenger.peer_drained(lambda: handler.tick(0.0))
         messenger.peer_disconnected(PEER)
     await messenger.stop()
     assert [str(fault) for fault in handler.faults] == [where]

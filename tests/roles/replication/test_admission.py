@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from concoord_ray.config import Config
-from concoord_ray.roles.replication.admission import _LARGEST_KEPT_S, SizeLimit
+from concoord_ray.roles.replication.admission import _PEAK_WINDOW_S, SizeLimit
 
 CONFIG = Config()
 
@@ -11,11 +11,11 @@ CONFIG = Config()
 def test_the_status_shows_the_largest_size_that_has_fitted_for_a_while() -> None:
     limit = SizeLimit(CONFIG, 0.0)
     assert not limit.check(CONFIG.max_payload_bytes + 1)
-    assert limit.share == 0
+    assert limit.utilization == 0
     assert limit.check(CONFIG.max_payload_bytes)
     assert limit.check(limit.small_bytes + 1)
-    assert limit.share == 1
-    limit.tick(_LARGEST_KEPT_S + 1)
-    assert limit.share == 0
+    assert limit.utilization == 1
+    limit.tick(_PEAK_WINDOW_S + 1)
+    assert limit.utilization == 0
     assert limit.check(limit.small_bytes + 1)
-    assert 0.5 < limit.share < 0.51
+    assert 0.5 < limit.utilization < 0.51

@@ -18,11 +18,11 @@ from concoord_ray.protocol.commands import Outcome
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.roles.replication.anti_entropy import AntiEntropy
-from concoord_ray.roles.replication.repair_pauses import RepairPauses
+from concoord_ray.roles.replication.repair_backoff import RepairBackoff
 from concoord_ray.roles.replication.snapshot_transfer import Snapshot
 from concoord_ray.roles.replication.state_replacement import StateReplacement
 from concoord_ray.roles.replication.unlogged_digests import _DIGEST_BYTES, UnloggedDigests
-from concoord_ray.runtime.pickling.sampled_walk import in_turn
+from concoord_ray.runtime.pickling.sampled_walk import rotating_sample
 from tests.paxos.pieces import follower, replica, sent
 from tests.support.cluster import Client, Cluster, entry_of
 
@@ -30,10 +30,10 @@ from tests.support.cluster import Client, Cluster, entry_of
 
 
 def test_successive_checkpoints_compare_all_objects() -> None:
-    assert in_turn([1, 2, 3], 5, 3) == [1, 2, 3]
-    assert in_turn([], 5, 3) == []
+    assert rotating_sample([1, 2, 3], 5, 3) == [1, 2, 3]
+    assert rotating_sample([], 5, 3) == []
     for step in (1, 1000, 1024, 987):
-        turns = [in_turn(range(1000), slot * step, 100) for slot in range(100)]
+        turns = [rotating_sample(range(1000), slot * step, 100) for slot in range(100)]
         assert {len(set(turn)) for turn in turns} == {100}
         assert len({number for turn in turns for number in turn}) == 1000
 
@@ -113,7 +113,7 @@ def test_a_leader_logs_its_last_digests_in_batches_that_fit_into_frames_before_i
     replied = [SlotDigests(first + at, dict.fromkeys(range(size), 0), {}) for at, size in enumerate(sizes)]
     for digests in (replied, []):
         core.executed(Applied(first, digests=digests, unchecked_slot=first + 1), now_s)
-    assert (core.checked_slot, core.is_at_rest(now_s)) == (first, False)
+    assert (core.checked_slot, core.is_quiescent(now_s)) == (first, False)
     core.end(now_s)
     cluster.settle()
     batches = [decode_batch(each.value) for each in core.replica.learner.page(first, 1 << 20)]
@@ -169,7 +169,7 @@ def test_an_object_that_differs_in_every_call_is_repaired_after_pauses_that_doub
 
 
 def test_a_follower_that_differs_lets_one_that_does_not_lead(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RepairPauses, "begin_if_due", lambda *_: False)
+    monkeypatch.setattr(RepairBackoff, "begin_if_due", lambda *_: False)
     cluster, client, careless = at_rest()
     old = cluster.leader.me
     client.call(careless, "drift", (old.index + 1) % 3)  # That replica would be the first to try.
@@ -228,15 +228,13 @@ def test_a_slot_is_unchecked_until_the_digests_of_its_comparison_are_checked() -
     digests = UnloggedDigests(Config())
     digests.executed(Applied(5, unchecked_slot=5, compare_at_ns=0, uncompared_slot=3), 0.0)
     digests.executed(Applied(7, digests=[SlotDigests(6, {}, {}, {1: (32, b"")})], unchecked_slot=6), 0.0)
-    assert min(digests.open_slots()) == 3
+    assert min(digests.unverified_slots()) == 3
     digests.executed(Applied(8, unchecked_slot=8), 0.0)
-    assert digests.open_slots() == []
+    assert digests.unverified_slots() == []
 
 
 def test_a_leader_that_is_being_stopped_compares_without_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        "concoord_ray.executor.state_machine.tables.comparison_schedule._SHORTEST_PAUSE_NS", 1_000_000_000
-    )
+    monkeypatch.setattr("concoord_ray.executor.state_machine.tables.comparison_schedule._MIN_PAUSE_NS", 1_000_000_000)
     cluster, client, careless = at_rest()
     core = cluster.leader.core
     for _ in range(3):
@@ -260,11 +258,11 @@ def test_a_replica_that_contradicts_the_log_sends_no_snapshot() -> None:
     state = StateReplacement(one, CONFIG)
     pull = SnapshotPull(10, -1, 0)
     state.receive(replica(2), pull, 0.0)
-    state.offer_snapshot(Snapshot(50, ChunkedBytes.of(b"wrong")), 0.1)
+    state.publish_snapshot(Snapshot(50, ChunkedBytes.of(b"wrong")), 0.1)
     assert any(isinstance(message, SnapshotChunk) and message.data for _, message in sent(one.outputs))
-    state.note_fault_records(LATE, 40, is_late=True, now_s=0.2)
+    state.on_fault_records(LATE, 40, is_late=True, now_s=0.2)
     state.receive(replica(2), pull, 0.3)
-    state.offer_snapshot(Snapshot(50, ChunkedBytes.of(b"wrong")), 0.3)  # Begun before the fault record.
+    state.publish_snapshot(Snapshot(50, ChunkedBytes.of(b"wrong")), 0.3)  # Begun before the fault record.
     ((_, answer),) = sent(one.outputs)
     assert isinstance(answer, SnapshotChunk)
     assert (answer.slot, answer.data) == (10, b""), "another is to be asked"
@@ -278,7 +276,7 @@ def test_a_candidate_that_contradicts_the_log_gives_up_and_asks_for_a_snapshot_w
     one = follower(0)
     one._scout(0.0)
     state = StateReplacement(one, CONFIG)
-    state.note_fault_records(LATE, 40, is_late=True, now_s=0.2)
+    state.on_fault_records(LATE, 40, is_late=True, now_s=0.2)
     assert not one.leader.is_scouting
     state.tick(0.3)
     assert [message.above for _, message in sent(one.outputs) if isinstance(message, SnapshotPull)] == [39]
@@ -291,8 +289,8 @@ def test_a_follower_that_contradicts_the_log_reports_no_difference(is_late: bool
     one.election.leader = replica(1)
     anti_entropy = AntiEntropy(CONFIG)
     difference = FaultRecord((1,), "self.total", "differs", slot=39, kind=FaultKind.STATE)
-    anti_entropy.note_differences((difference,), rollback_slot=0)
-    StateReplacement(one, CONFIG).note_fault_records(LATE, 40, is_late=is_late, now_s=0.2)
+    anti_entropy.record_divergences((difference,), rollback_slot=0)
+    StateReplacement(one, CONFIG).on_fault_records(LATE, 40, is_late=is_late, now_s=0.2)
     anti_entropy.executed(Applied(40, [], []), one, 0.2)
     anti_entropy.tick(one, None, 0.2)
     assert [to for to, _ in sent(one.outputs)] == ([] if is_late else [replica(1)])

@@ -66,12 +66,12 @@ def test_a_leader_stays_while_all_replicas_are_stuck() -> None:
 def test_clients_learn_which_method_is_in_the_way_until_another_replica_leads() -> None:
     cluster = Cluster()
     early = cluster.client()
-    cluster.leader.core.announcer.tell_slow_method("Model.predict", cluster.now_s)
+    cluster.leader.core.announcer.notify_slow_method("Model.predict", cluster.now_s)
     late = cluster.client()
-    assert early.requests.in_the_way == late.requests.in_the_way == "Model.predict"
+    assert early.requests.slow_method == late.requests.slow_method == "Model.predict"
     cluster.kill(cluster.leader.me.index)
     cluster.run(1.0)
-    assert early.requests.in_the_way == ""
+    assert early.requests.slow_method == ""
 
 
 def test_a_follower_lags_until_it_has_executed_what_the_leader_had_a_moment_ago() -> None:

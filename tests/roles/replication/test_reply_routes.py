@@ -14,8 +14,8 @@ def test_there_is_room_for_a_reply_unless_all_of_its_clients_are_crowded() -> No
     outbox = ClientOutbox()
     routes = ReplyRoutes(outbox)
     routes.by_call.update({(1, 1): [CLIENT], (1, 2): [CLIENT, GATEWAY], (1, 3): []})
-    outbox.crowded.add(CLIENT)
-    assert [routes.has_room_for((1, seq)) for seq in (1, 2, 3)] == [False, True, True]
+    outbox.congested.add(CLIENT)
+    assert [routes.has_capacity_for((1, seq)) for seq in (1, 2, 3)] == [False, True, True]
 
 
 def test_a_client_that_connects_again_is_in_none_of_its_old_routes() -> None:
@@ -34,6 +34,6 @@ def test_output_is_queued_only_for_a_client_that_is_connected_and_has_room() -> 
     assert not outbox.try_send(CLIENT, output)
     outbox.clients[CLIENT] = None
     assert outbox.try_send(CLIENT, output)
-    outbox.crowded.add(CLIENT)
+    outbox.congested.add(CLIENT)
     assert not outbox.try_send(CLIENT, output)
     assert outbox.messages == [(CLIENT, output)]

@@ -13,16 +13,16 @@ def test_only_the_sessions_that_were_not_renewed_expire() -> None:
     assert leases.renew(2, 5.0)
     assert not leases.renew(3, 5.0)
     assert leases.take_expired(9.0) == []
-    assert leases.hold_until_s == 10.0
+    assert leases.next_expiry_s == 10.0
     assert leases.take_expired(10.0) == [1]
-    assert leases.hold_until_s == 15.0
+    assert leases.next_expiry_s == 15.0
 
 
 def test_a_session_expires_again_after_another_lease_unless_the_log_has_ended_it() -> None:
     leases = Leases(0.0)
     leases.grant(1, ttl_s=10.0, now_s=0.0)
     assert [leases.take_expired(now_s) for now_s in (10.0, 19.0, 20.0)] == [[1], [], [1]]
-    leases.forget(1)
+    leases.remove(1)
     assert (leases.take_expired(99.0), len(leases)) == ([], 0)
 
 
@@ -31,7 +31,7 @@ def test_a_shorter_lease_brings_the_next_check_forward() -> None:
     leases.grant(1, ttl_s=60.0, now_s=0.0)
     leases.take_expired(0.0)
     leases.grant(2, ttl_s=1.0, now_s=2.0)
-    assert leases.hold_until_s == 3.0
+    assert leases.next_expiry_s == 3.0
 
 
 def test_the_status_counts_the_callers_that_have_described_themselves() -> None:

@@ -10,7 +10,7 @@ from concoord_ray.config import Config
 from concoord_ray.paxos.messages import SnapshotChunk, SnapshotComing, SnapshotPull
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.roles.replication import snapshot_transfer
-from concoord_ray.roles.replication.snapshot_transfer import KEEP_S, Snapshot, SnapshotSink, SnapshotSource
+from concoord_ray.roles.replication.snapshot_transfer import RETAIN_S, Snapshot, SnapshotSink, SnapshotSource
 from tests.paxos.pieces import replica
 
 CONFIG = Config()
@@ -26,7 +26,7 @@ def many_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
 def source(snapshot: Snapshot = WHOLE) -> SnapshotSource:
     made = SnapshotSource()
     made.answer(ME, SnapshotPull(0, -1, 0), 0, snapshot.slot, 0.0)
-    made.offer(snapshot, 0.0)
+    made.publish(snapshot, 0.0)
     return made
 
 
@@ -56,11 +56,11 @@ def test_a_snapshot_is_taken_on_request_and_dropped_without_requests() -> None:
     one = SnapshotSource()
     assert one.answer(ME, SnapshotPull(3, -1, 0), 0, 50, 0.0) == SnapshotComing(3)
     wanted = [one.is_wanted]
-    assert one.offer(WHOLE, 1.0) == [(ME, SnapshotChunk(50, 1, 0, 95, bytes(range(10))))]
+    assert one.publish(WHOLE, 1.0) == [(ME, SnapshotChunk(50, 1, 0, 95, bytes(range(10))))]
     wanted.append(one.is_wanted)
     assert wanted == [True, False]
     assert one.answer(OTHER, SnapshotPull(3, 1, 90), 0, 60, 2.0) == SnapshotChunk(50, 1, 90, 95, bytes(range(90, 95)))
-    one.tick(2.0 + KEEP_S + 0.1)
+    one.tick(2.0 + RETAIN_S + 0.1)
     assert one.answer(OTHER, SnapshotPull(3, 1, 90), 0, 60, 20.0) == SnapshotComing(3)
     assert one.is_wanted
 
@@ -98,9 +98,9 @@ def test_the_transfer_restarts_if_the_source_has_taken_another_snapshot(slot: in
     pull = begun(sink, one)
     assert (pull.number, pull.offset) == (1, 10)
     later = Snapshot(slot, ChunkedBytes([b"another" * 9]))
-    one.offer(later, 0.1)
+    one.publish(later, 0.1)
     assert one.answer(ME, pull, 0, 60, 0.1) == SnapshotComing(0)
-    ((_, chunk),) = one.offer(later, 0.2)
+    ((_, chunk),) = one.publish(later, 0.2)
     whole, asking = sink.receive(ONE, chunk, 0, 0.2)
     assert whole is None
     assert [pull.offset for _, pull in asking] == [0]
@@ -133,11 +133,11 @@ def test_a_source_that_is_taking_a_snapshot_is_given_time() -> None:
     asked = set()
     for step in range(1, 30):
         asked |= {to for to, _ in sink.tick(0, (ONE, OTHER), float(step))}
-        sink.wait(ONE, float(step))
+        sink.extend_timeout(ONE, float(step))
     assert asked == {ONE}
     for step in range(30, 120):  # But not forever.
         asked |= {to for to, _ in sink.tick(0, (ONE, OTHER), float(step))}
-        sink.wait(ONE, float(step))
+        sink.extend_timeout(ONE, float(step))
     assert asked == {ONE, OTHER}
 
 

@@ -32,7 +32,7 @@ def test_a_follower_that_lags_skips_to_a_snapshot_if_that_is_quicker_and_lacks_n
     one = follower(0)
     one.set_members((), (ONE,))
     state = StateReplacement(one, CONFIG)
-    state.offer_snapshot(Snapshot(0, ChunkedBytes([bytes(MB)] * state_mb)), 0.0)
+    state.publish_snapshot(Snapshot(0, ChunkedBytes([bytes(MB)] * state_mb)), 0.0)
     for slot in range(100):
         one.learner.learn(slot, NOOP, is_final=True)
         one.progress.applied_slot = int(speed * slot)
@@ -70,7 +70,7 @@ class Following:
         if "behind" in troubles:
             self.replica.receive(ONE, Behind(1, 20), 0.0)
         if "contradicts" in troubles:
-            self.state.note_fault_records([FaultRecord((), "", "", source=ONE)], 15, is_late=False, now_s=0.0)
+            self.state.on_fault_records([FaultRecord((), "", "", source=ONE)], 15, is_late=False, now_s=0.0)
         if "stopped" in troubles:
             self.state.fault_records.stopped_at(FaultRecord((1,), "it", "crashed", 14), 0.0)
         self.state.leaders_state_from = 15 if "differs" in troubles else 0
@@ -90,14 +90,14 @@ def test_a_follower_pulls_a_snapshot_beyond_its_trouble_and_goes_on_from_it(
 ) -> None:
     one, data = Following(), encode_header(SnapshotHeader("here", above + 1))
     one.state.restore_if_useful(encode_header(SnapshotHeader("here", 19)), 0.0)
-    assert (one.tick(0.0), one.state.to_restore, one.state.wants_trial) == ([], None, True)
+    assert (one.tick(0.0), one.state.to_restore, one.state.wants_dry_run) == ([], None, True)
     one.suffer(troubles)
     assert one.tick(9.0) == [(asked, SnapshotPull(above, -1, 0))]
     assert one.state.has_work == one.replica.progress.contradicts_log == (troubles == "contradicts")
     one.state.receive(asked, SnapshotChunk(above + 1, 1, 0, len(data), data), 9.0)
     assert one.state.to_restore == ChunkedBytes.of(data)
     assert [each.slot for each in one.replica.outputs.decisions] == list(range(above + 1, 20))
-    assert (one.state.wants_trial, one.replica.election.is_barred) == (False, False)
+    assert (one.state.wants_dry_run, one.replica.election.is_barred) == (False, False)
     one.replica.election.leader = OTHER
     assert one.tick(99.0) == []
 
@@ -125,7 +125,7 @@ def test_a_follower_offers_only_a_state_that_it_will_soon_have_and_says_if_it_ca
 def test_a_replica_that_contradicts_the_log_leads_only_if_nobody_else_does_and_then_its_state_counts() -> None:
     one = follower()
     state, patience_s = StateReplacement(one, CONFIG), 3 * CONFIG.election_timeout_s
-    state.note_fault_records((), 10, is_late=True, now_s=0.0)
+    state.on_fault_records((), 10, is_late=True, now_s=0.0)
     barred = []
     for now_s in (0.99 * patience_s, patience_s):
         state.tick(now_s)

@@ -22,7 +22,7 @@ async def test_a_passed_socket_is_closed_when_the_fork_has_succeeded_or_failed(i
     assert child._other_end.fileno() >= 0
     parent.kill()  # The copy that was on its way goes with it.
     if is_forked:
-        child.note_forked(0)  # There is no process to be killed.
+        child.on_forked(0)  # There is no process to be killed.
         await until_async(lambda: dead == [child])
     else:
         child.kill()

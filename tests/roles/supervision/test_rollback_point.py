@@ -14,7 +14,7 @@ from concoord_ray.roles.supervision.rollback_point import RollbackPoint
 
 def with_slots(count: int, size_bytes: int = 1) -> RollbackPoint:
     point = RollbackPoint()
-    point.note_fork(needs_another=False)
+    point.on_fork(needs_another=False)
     point.log += [bytes([slot % 256]) * size_bytes for slot in range(count)]
     return point
 
@@ -48,7 +48,7 @@ def test_without_forks_a_snapshot_is_wanted_only_if_there_is_no_state_or_a_long_
     point = with_slots(1)
 
     def wants_snapshot() -> bool:
-        point.do_without_fork()
+        point.on_unusable_fork()
         return point.wants_snapshot
 
     assert wants_snapshot()
@@ -60,7 +60,7 @@ def test_without_forks_a_snapshot_is_wanted_only_if_there_is_no_state_or_a_long_
 
 def test_an_object_that_crashes_a_restore_is_left_out_once() -> None:
     point = RollbackPoint()
-    point.begin_anew(10, ChunkedBytes.of(b"state"))
+    point.reset(10, ChunkedBytes.of(b"state"))
     point.leave_out(Mock(objects=(7,)))
     assert list(point.restore_requests()) == [Piece(b"state"), Restore([7])]
     with pytest.raises(SnapshotUnusable):

@@ -44,7 +44,7 @@ def test_a_death_is_blamed_only_if_it_repeats_in_the_same_place() -> None:
     assert watchdog.blame(process_in(7)) is None
     assert watchdog.blame(process_in(8)) is None
     assert str(watchdog.blame(process_in(8))) == "crashed"
-    watchdog.forgive()
+    watchdog.clear_last_death()
     assert watchdog.blame(process_in(8)) is None
 
 

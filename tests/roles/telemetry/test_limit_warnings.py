@@ -61,7 +61,7 @@ def test_the_status_warns_from_four_fifths_of_a_limit_and_stays_ready() -> None:
         assert warning.endswith("concoord.restart(ENSEMBLE, max_objects=10).")
         assert until(lambda: status().is_ready)
         assert warning in status().warnings
-        report = here.roles[Role.REPLICA, 0].messenger.own_report()
+        report = here.roles[Role.REPLICA, 0].messenger.local_report()
         assert with_limits(Meter(), report).gauges[LIMIT_USED, "max_objects"] == 0.8
         full = replace(report, limits=dict.fromkeys(report.limits, 1.0))
         assert len(limit_warnings([full], here.config)) == len(report.limits) == 11, "each has its remedy"
@@ -73,7 +73,7 @@ def test_a_large_result_and_the_calls_in_flight_of_a_process_are_warned_of() -> 
     with members(max_frame_bytes=1 << 20, max_calls_per_process=5, session_ttl_s=3.0) as here:
 
         def near() -> list[str]:
-            warnings = limit_warnings([here.roles[Role.REPLICA, 0].messenger.own_report()], here.config)
+            warnings = limit_warnings([here.roles[Role.REPLICA, 0].messenger.local_report()], here.config)
             return [each.split()[2].partition("=")[0] for each in warnings]
 
         queue, table = here.create(Queue).object_id, here.create(Map).object_id

@@ -35,7 +35,7 @@ def test_slow_pickling_is_not_blamed_on_a_hook_that_the_class_may_lack(hook: str
     log = SlowLog(0.1)
     run(log, hook, 2.0, kind=FaultKind.PICKLING)
     (line,) = log.take_lines()
-    assert [each.method for each in log.load().methods] == [log.in_the_way] == [f"{named} of object 7"]
+    assert [each.method for each in log.load().methods] == [log.blocker] == [f"{named} of object 7"]
     assert hook not in line
     assert "Keep that state smaller" in line
 
@@ -60,9 +60,9 @@ def test_the_load_has_the_shares_of_the_methods_and_forgets_them() -> None:
     assert [each.method for each in load.methods] == ["Model.predict", "Counter.increment"]
     assert [each.share for each in load.methods] == pytest.approx([0.4, 0.1])
     assert [each.longest_s for each in load.methods] == pytest.approx([0.2, 0.0])
-    assert log.in_the_way == "Model.predict"
+    assert log.blocker == "Model.predict"
     run(log, "", 31.0)
-    assert (log.load().busy, log.load().methods, log.in_the_way) == (0, (), "")
+    assert (log.load().busy, log.load().methods, log.blocker) == (0, (), "")
 
 
 def test_the_load_names_the_busiest_objects_and_callers_as_far_as_the_executor_has_described_them() -> None:
@@ -96,4 +96,4 @@ def test_a_wait_for_a_cpu_does_not_make_a_method_slow(cpu_share: float, is_slow:
         log.sample(at, tick * TICK_S, TICK_S, starved_s=(1 - cpu_share) * TICK_S)
     assert len(log.take_lines()) == is_slow
     assert log.load().methods[0].longest_s == pytest.approx(0.5 if is_slow else 0.0)
-    assert ("Model.predict" if is_slow else "gets no CPU") in log.in_the_way
+    assert ("Model.predict" if is_slow else "gets no CPU") in log.blocker

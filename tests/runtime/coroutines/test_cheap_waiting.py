@@ -65,7 +65,7 @@ def test_a_waiter_that_only_asyncio_has_woken_is_not_searched_again() -> None:
     scheduler = client.create(Scheduler)
     for number in range(10):
         client.park(scheduler, "by_wait_for", number)
-    with mock.patch.object(tasks, "keep_values", side_effect=AssertionError):
+    with mock.patch.object(tasks, "make_frames_picklable", side_effect=AssertionError):
         assert list(map(result, client.send(calling(scheduler, "advance")))) == [None, 0]
     assert client.log.machines[0].state.sessions.n_parked == 9
 

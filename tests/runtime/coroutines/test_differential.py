@@ -17,11 +17,11 @@ from typing import Any
 import pytest
 
 from concoord_ray.executor.state_machine.effects import async_calls
-from concoord_ray.executor.state_machine.effects.execution_notes import ExecutionNotes
+from concoord_ray.executor.state_machine.effects.execution_recorder import ExecutionRecorder
 from concoord_ray.executor.state_machine.user_code.shared_values import SharedValues
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Cancel, Outcome
-from concoord_ray.runtime.pickling.garbage_collector import without_collections
+from concoord_ray.runtime.pickling.garbage_collector import gc_disabled
 from tests.executor.state_machine.log import calling, error, result
 from tests.runtime.coroutines.data_programs import data_program
 from tests.runtime.coroutines.programs import N_METHODS, program
@@ -138,10 +138,10 @@ def outcome_of(reply: Reply) -> Any:
 def test_our_loop_does_what_asyncio_does(
     write: Callable[[int], str], seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(async_calls, "_STEPS_PER_TURN", 1)  # Each round of the loop is a slot of its own.
+    monkeypatch.setattr(async_calls, "_STEPS_PER_BURST", 1)  # Each round of the loop is a slot of its own.
     monkeypatch.setattr(async_calls, "_PAUSE_NS", 1)
     # The texts differ, since snapshots keep no tracebacks.
-    monkeypatch.setattr(ExecutionNotes, "report_background_error", lambda *_: None)
+    monkeypatch.setattr(ExecutionRecorder, "report_background_error", lambda *_: None)
     monkeypatch.setattr(SharedValues, "check", lambda *_: None)  # Each process warns for itself.
     path = tmp_path / f"generated_{write.__name__}{seed}.py"
     path.write_text(write(seed))
@@ -152,7 +152,7 @@ def test_our_loop_does_what_asyncio_does(
         warnings.simplefilter("ignore", SyntaxWarning)  # Python 3.14 warns of a ``return`` in a ``finally``.
         spec.loader.exec_module(module)
     steps = script(seed)
-    with without_collections():  # That warning must come while it is ignored, and not in the midst of other code.
+    with gc_disabled():  # That warning must come while it is ignored, and not in the midst of other code.
         outcomes, seen = on_replicas(module.Generated, steps)  # First, since it leaves the module's variables alone.
         gc.collect()
     assert (outcomes, seen) == on_asyncio(module.Generated, steps)

@@ -19,7 +19,7 @@ import concoord_ray as concoord
 from concoord_ray.errors import NotDeterministic
 from concoord_ray.executor.state_machine.effects import effects
 from concoord_ray.protocol.user_code_faults import FaultKind
-from concoord_ray.runtime.pickling.state.trial_pickling import size_of
+from concoord_ray.runtime.pickling.state.probe_pickling import size_of
 from tests.executor.state_machine.log import Client, Log, calling, error, result
 from tests.runtime.coroutines.restored import RebornLog
 from tests.runtime.coroutines.test_identities import check

@@ -25,7 +25,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from concoord_ray.executor.state_machine.user_code.code_parts import whole_digest
+from concoord_ray.executor.state_machine.user_code.code_parts import full_digest
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.runtime.pickling.digests import fingerprints
 from concoord_ray.runtime.pickling.digests.state_digests import Sampler, digest_graph
@@ -253,7 +253,7 @@ def test_the_values_of_the_standard_library_are_told_apart_and_survive_a_snapsho
     assert list(map(sampled, values)) == list(map(sampled, different()))
 
 
-@pytest.mark.parametrize("hashed", [fingerprint, sampled, whole, whole_digest])
+@pytest.mark.parametrize("hashed", [fingerprint, sampled, whole, full_digest])
 def test_a_look_at_the_attributes_of_a_value_changes_no_hash(hashed: Callable[[Any], bytes]) -> None:
     """A snapshot takes such a look, and Python then gives the value a ``__dict__``."""
     for value in (functools.partial(max, 1), io.BytesIO(b"a"), io.StringIO("a"), OSError(2, "gone"), *pythons()):

@@ -209,7 +209,7 @@ def test_a_claim_from_disks_has_no_state_that_could_pass_for_an_empty_one(tmp_pa
     with pytest.raises(StorageCorrupt, match="is empty, although"):
         chain.end()
     assert chain.claim(RUN, None, is_restart=True)
-    assert chain.end().is_whole
+    assert chain.end().is_intact
     with pytest.raises(StorageCorrupt, match="has no state"):
         chain.state(last := chain.end().manifest)
     for number in (2, 3, 4):

@@ -7,7 +7,13 @@ from pathlib import Path
 import msgspec
 
 from concoord_ray.storage.archive.bucket import Bucket
-from concoord_ray.storage.archive.join_requests import JoinHandler, JoinRequest, ask_for_hand_over, find_offers, offer
+from concoord_ray.storage.archive.join_requests import (
+    JoinHandler,
+    SecretRequest,
+    ask_for_hand_over,
+    find_join_requests,
+    submit_join_request,
+)
 from concoord_ray.storage.archive.manifest import Successor
 
 SECRET = b"the secret of the first run....."
@@ -15,7 +21,11 @@ SECRET = b"the secret of the first run....."
 
 def test_only_the_guest_that_has_asked_can_read_the_answer(tmp_path: Path) -> None:
     bucket = Bucket(tmp_path.as_uri())
-    owner, guest, reader = JoinHandler(bucket, "run", SECRET), JoinRequest(bucket, "run"), JoinRequest(bucket, "run")
+    owner, guest, reader = (
+        JoinHandler(bucket, "run", SECRET),
+        SecretRequest(bucket, "run"),
+        SecretRequest(bucket, "run"),
+    )
     assert not owner.answer()
     guest.ask()
     assert guest.secret() is None
@@ -27,7 +37,11 @@ def test_only_the_guest_that_has_asked_can_read_the_answer(tmp_path: Path) -> No
 
 def test_a_guest_whose_request_was_replaced_asks_again(tmp_path: Path) -> None:
     bucket = Bucket(tmp_path.as_uri())
-    owner, first, second = JoinHandler(bucket, "run", SECRET), JoinRequest(bucket, "run"), JoinRequest(bucket, "run")
+    owner, first, second = (
+        JoinHandler(bucket, "run", SECRET),
+        SecretRequest(bucket, "run"),
+        SecretRequest(bucket, "run"),
+    )
     first.ask()
     second.ask()
     owner.answer()
@@ -41,8 +55,8 @@ def test_an_owner_ignores_the_offers_and_requests_of_the_last_release(tmp_path: 
     bucket, old, new = Bucket(tmp_path.as_uri()), Successor("old", "guest"), Successor("new", "guest")
     owner = JoinHandler(bucket, "run", SECRET)
     bucket.put("guests/offers/run-old", [msgspec.msgpack.encode(old)])
-    offer(bucket, "run", new)
-    assert find_offers(bucket, "run") == [new]
+    submit_join_request(bucket, "run", new)
+    assert find_join_requests(bucket, "run") == [new]
     bucket.put("guests/request", [msgspec.msgpack.encode({"run_id": "run", "successor": old})])
     assert (owner.answer(), owner.asked_by) == (False, None)
     ask_for_hand_over(bucket, "run", new)
@@ -51,7 +65,7 @@ def test_an_owner_ignores_the_offers_and_requests_of_the_last_release(tmp_path: 
 
 def test_a_later_run_does_not_answer_an_old_or_damaged_request(tmp_path: Path) -> None:
     bucket = Bucket(tmp_path.as_uri())
-    owner, guest = JoinHandler(bucket, "later", SECRET), JoinRequest(bucket, "earlier")
+    owner, guest = JoinHandler(bucket, "later", SECRET), SecretRequest(bucket, "earlier")
     guest.ask()
     assert not owner.answer()
     bucket.put("guests/request", [b"damaged"])

@@ -27,7 +27,7 @@ class Writing:
         self.counter = self.client.create(Counter)
         self.replica = self.cluster.leader.core.replica
         self.writer = ChainWriter(RUN, self.cluster.config)
-        self.writer.record_end(Manifest(1, ManifestKind.CLAIM, RUN, 0, 0, next_slot), is_whole=True, was_writing=False)
+        self.writer.record_end(Manifest(1, ManifestKind.CLAIM, RUN, 0, 0, next_slot), is_intact=True, was_writing=False)
 
     def upload(self, *, has_failed: bool = False) -> bool:
         """Take and upload a snapshot if one is due. Return whether one was."""
@@ -44,7 +44,7 @@ class Writing:
     def manifest(self, ahead_ns: int = 0) -> Manifest:
         now_ns = round(self.cluster.now_s * SECOND_NS)
         manifest, self.log = self.writer.next_manifest(self.replica, (), self.cluster.now_s, now_ns + ahead_ns, now_ns)
-        self.writer.record_end(manifest, is_whole=True, was_writing=True)
+        self.writer.record_end(manifest, is_intact=True, was_writing=True)
         return manifest
 
 
@@ -86,7 +86,7 @@ def test_a_chain_that_begins_with_a_snapshot_has_the_time_of_that_snapshot() -> 
     writing.cluster.now_s += 60
     manifest = writing.manifest()
     assert (manifest.follows_gap, manifest.next_slot) == (True, writing.replica.progress.applied_slot)
-    assert [Timeline(manifest.stretches).stretches_with(each) for each in (taken_ns - 1, taken_ns)] == [[], [0]]
+    assert [Timeline(manifest.stretches).spans_containing(each) for each in (taken_ns - 1, taken_ns)] == [[], [0]]
 
 
 def test_a_clock_that_jumps_ahead_while_a_leader_writes_is_not_taken_for_a_stop() -> None:
@@ -143,7 +143,7 @@ def test_a_flush_ends_with_a_check_and_a_missing_manifest_is_made_good_by_a_snap
         assert [writer.is_check_due(each) for each in (pause_s - 0.1, pause_s)] == [False, True]
         assert writer.checked_slot == checked_slot
     assert (writer.is_behind(writing.replica), writer.progress_at_s) == (False, now_s)
-    writer.record_check(last, [1], 0.0) if by_check else writer.record_end(last, is_whole=False, was_writing=True)
+    writer.record_check(last, [1], 0.0) if by_check else writer.record_end(last, is_intact=False, was_writing=True)
     assert (writer.is_behind(writing.replica), writer.is_check_due(now_s)) == (True, False)
     assert writing.upload()
     assert (writing.manifest().follows_gap, writer.next_slot) == (False, last.next_slot)
@@ -156,7 +156,7 @@ def test_another_owner_ends_all_writes_and_may_show_a_release(ensemble: str, dis
     writer = writing.writer
     claim = Manifest(2, ManifestKind.CLAIM, RunInfo("next", ensemble, 1, disks, 1, "3"), 0, 0, 0)
     writer.has_stopped = has_stopped
-    writer.record_end(claim, is_whole=True, was_writing=True)
+    writer.record_end(claim, is_intact=True, was_writing=True)
     writer.follow(0)
     assert (writer.successor, writer.next_slot, writer.progress_at_s) == (claim, NO_STATE, None)
     assert not any((writer.has_written, writer.is_manifest_due(writing.replica, 1000.0), writing.upload()))

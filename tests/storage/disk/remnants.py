@@ -81,6 +81,6 @@ class Disk:
         """Write a replica's seed: the initial state of a recovered ensemble."""
         directory = self.directory(Role.REPLICA, index)
         files = SnapshotFiles(directory, ensemble=self.metadata.ensemble)
-        files.write_seed(slot, b"a seed")
+        files.write_bootstrap(slot, b"a seed")
         files.close()
         return directory

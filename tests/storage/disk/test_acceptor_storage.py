@@ -26,7 +26,7 @@ from concoord_ray.paxos.messages import (
     View,
 )
 from concoord_ray.storage.disk import vote_log
-from concoord_ray.storage.disk.acceptor_storage import DurableStorage, set_aside
+from concoord_ray.storage.disk.acceptor_storage import DurableStorage, stash_directory
 from concoord_ray.storage.disk.durable_writes import sync_data
 from concoord_ray.storage.disk.vote_log import segment_paths
 from tests.storage.disk.pieces import (
@@ -202,12 +202,12 @@ def test_set_aside_makes_room_for_a_new_incarnation(tmp_path: Path) -> None:
             assert storage.incarnation == run_id
             storage.append([accepted(run_id)])
             with pytest.raises(StorageError, match="in use by process"):
-                set_aside(data)
-        assert set_aside(data) == tmp_path / f"data.corrupt-{run_id}"
+                stash_directory(data)
+        assert stash_directory(data) == tmp_path / f"data.corrupt-{run_id}"
     assert records(tmp_path / "data.corrupt-1") == [accepted(1), Promised(0, LOW)]
     assert records(tmp_path / "data.corrupt-2") == [accepted(2), Promised(0, LOW)]
     with pytest.raises(StorageFailed, match="No such file"):
-        set_aside(data)
+        stash_directory(data)
 
 
 def test_only_the_last_directories_set_aside_are_kept(tmp_path: Path) -> None:
@@ -218,7 +218,7 @@ def test_only_the_last_directories_set_aside_are_kept(tmp_path: Path) -> None:
     for number in range(1, 13):
         data.mkdir()
         (data / "file").write_bytes(b"%d" % number)
-        assert set_aside(data) == tmp_path / f"data.corrupt-{number}"
+        assert stash_directory(data) == tmp_path / f"data.corrupt-{number}"
     left = {path.name: path for path in tmp_path.iterdir()}
     assert left.keys() == {f"data.corrupt-{n}" for n in range(5, 13)} | {"data.corrupt-x", "data.2", "data.retired-1"}
     assert (left["data.corrupt-12"] / "file").read_bytes() == b"12"

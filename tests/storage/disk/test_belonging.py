@@ -10,7 +10,7 @@ import pytest
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.messages import Promised, Record, Role
 from concoord_ray.storage.disk.acceptor_state import DataIdentity
-from concoord_ray.storage.disk.acceptor_storage import read_votes, set_aside
+from concoord_ray.storage.disk.acceptor_storage import read_votes, stash_directory
 from concoord_ray.storage.disk.watermark import WATERMARK_FILE as WATERMARK
 from concoord_ray.storage.disk.watermark import Watermark
 from tests.storage.disk.pieces import HIGH, START, accepted, accepted_slots, crashed, opened, records
@@ -35,7 +35,7 @@ def data(tmp_path: Path) -> Path:
         storage.append(START)
         for slot in range(20):
             storage.append([accepted(slot)])
-    set_aside(data)
+    stash_directory(data)
     with opened(data, incarnation=2) as storage:
         storage.append([*START, Promised(0, HIGH), accepted(0, b"newer", HIGH)])
     return data
@@ -48,7 +48,7 @@ def test_a_log_that_was_set_aside_is_refused_when_copied_back(data: Path) -> Non
         pass
     with pytest.raises(StorageCorrupt, match=TWO_LIVES):
         read_votes(data)
-    assert set_aside(data).name == "data.corrupt-2"
+    assert stash_directory(data).name == "data.corrupt-2"
     with opened(data, incarnation=3) as storage:
         assert (storage.incarnation, storage.load()) == (3, [])
 

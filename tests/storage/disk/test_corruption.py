@@ -14,7 +14,7 @@ import pytest
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.messages import Record, Role, Truncated
 from concoord_ray.storage.disk.acceptor_state import DataIdentity
-from concoord_ray.storage.disk.acceptor_storage import read_votes, set_aside
+from concoord_ray.storage.disk.acceptor_storage import read_votes, stash_directory
 from concoord_ray.storage.disk.vote_log import HEADER_BYTES, read_segment, segment_paths
 from concoord_ray.storage.disk.watermark import WATERMARK_FILE as WATERMARK
 from concoord_ray.storage.disk.watermark import Watermark, WatermarkRecord, read_watermark
@@ -95,7 +95,7 @@ def test_missing_files_are_detected_and_the_others_left_alone(damaged: Path, ind
         with pytest.raises(StorageCorrupt, match="Set its directory aside"), opened(damaged):
             pass
         assert contents(damaged) == left
-    set_aside(damaged)
+    stash_directory(damaged)
     assert records(damaged) == []
 
 

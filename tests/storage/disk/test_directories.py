@@ -10,8 +10,8 @@ import pytest
 
 from concoord_ray.errors import StorageBusy, StorageFailed
 from concoord_ray.paxos.messages import Promised, Role
-from concoord_ray.storage.disk.acceptor_storage import DurableStorage, retire_data, set_aside
-from concoord_ray.storage.disk.data_directories import DirectoryLock, directories_of, locked_by_others, open_furthest
+from concoord_ray.storage.disk.acceptor_storage import DurableStorage, retire_data, stash_directory
+from concoord_ray.storage.disk.data_directories import DirectoryLock, directories_of, locked_by_others, open_most_recent
 from concoord_ray.storage.disk.journal import Journal, Limits
 from tests.storage.disk import pieces
 
@@ -38,7 +38,7 @@ def own(tmp_path: Path) -> Path:
 
 
 def opened(own: Path, *, come_to: int | None = None) -> Kept:
-    found = open_furthest(own, Kept, patience_s=0.0)
+    found = open_most_recent(own, Kept, timeout_s=0.0)
     if come_to is not None:
         found.come_to(come_to)
     return found
@@ -80,9 +80,9 @@ def test_an_acceptor_whose_directory_is_locked_does_not_open_a_copy_of_it(own: P
         shutil.copytree(storage.directory, own.with_suffix(copy))
         for _ in range(5):  # No attempt may make the copy look newer.
             with pytest.raises(StorageBusy, match=r"is a copy of .* another process has open"):
-                open_furthest(own, open_storage, patience_s=0.0)
+                open_most_recent(own, open_storage, timeout_s=0.0)
         storage.append([later_promise])
-    with closing(open_furthest(own, open_storage)) as storage:
+    with closing(open_most_recent(own, open_storage)) as storage:
         assert later_promise in storage.load()
 
 
@@ -94,7 +94,7 @@ def test_the_copy_of_a_locked_journal_is_not_opened(own: Path) -> None:
         journal.append(pieces.START, lambda: pieces.START)
     shutil.copytree(own, own.with_suffix(".7"))
     with closing(open_journal(own)), pytest.raises(StorageBusy, match="is a copy of"):
-        open_furthest(own, open_journal, patience_s=0.0)
+        open_most_recent(own, open_journal, timeout_s=0.0)
 
 
 def test_a_stale_copy_does_not_take_the_place_of_a_damaged_directory(own: Path) -> None:
@@ -103,15 +103,15 @@ def test_a_stale_copy_does_not_take_the_place_of_a_damaged_directory(own: Path) 
         shutil.copytree(own, own.with_suffix(".7"))
         storage.append([Promised(0, pieces.HIGH)])
     pieces.flip(pieces.last_segment(own), 0, 1)
-    set_aside(own)
-    with closing(open_furthest(own, open_storage)) as storage:
+    stash_directory(own)
+    with closing(open_most_recent(own, open_storage)) as storage:
         assert storage.incarnation != pieces.INCARNATION
 
 
 def test_the_directory_of_another_incarnation_is_opened_beside_a_locked_one(own: Path) -> None:
     with pieces.opened(own.with_suffix(".2"), incarnation=2) as storage:
         storage.append(pieces.START)
-    with pieces.opened(own), closing(open_furthest(own, open_storage)) as storage:
+    with pieces.opened(own), closing(open_most_recent(own, open_storage)) as storage:
         assert storage.incarnation == 2
 
 
@@ -124,7 +124,7 @@ def test_a_stale_copy_beside_an_acceptors_directory_is_not_opened(own: Path) -> 
         storage.append([later_promise])
 
     for _ in range(2):  # Opening the copy must not make it look newer.
-        with closing(open_furthest(own, open_storage)) as storage:
+        with closing(open_most_recent(own, open_storage)) as storage:
             assert storage.directory == own
             assert later_promise in storage.load()
 
@@ -134,7 +134,7 @@ def test_no_new_directory_is_made_if_one_cannot_be_opened(own: Path) -> None:
         raise StorageFailed("broken")
 
     with pytest.raises(StorageFailed):
-        open_furthest(own, fail)
+        open_most_recent(own, fail)
     assert [place.number for place in directories_of(own)] == [1]
 
 

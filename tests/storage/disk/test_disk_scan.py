@@ -11,7 +11,7 @@ from concoord_ray.on_ray.cluster.node_disks import node_disk
 from concoord_ray.on_ray.cluster.node_disks.node_disk import NO_SNAPSHOT, NodeData, scan_disk
 from concoord_ray.paxos.messages import Role
 from concoord_ray.storage.disk.acceptor_state import DataIdentity
-from concoord_ray.storage.disk.acceptor_storage import Votes, set_aside
+from concoord_ray.storage.disk.acceptor_storage import Votes, stash_directory
 from concoord_ray.storage.disk.data_directories import DataDirectory, DirectoryLock, directories_of, is_locked
 from concoord_ray.storage.disk.watermark import Watermark
 from tests.storage.disk.children import child
@@ -102,7 +102,7 @@ def test_other_members_are_reported_if_one_is_set_aside_during_the_scan(
     def looked_at(directory: Path) -> bool:
         is_it = is_locked(directory)
         if directory == gone:
-            set_aside(directory)
+            stash_directory(directory)
         return is_it
 
     monkeypatch.setattr(node_disk, "is_locked", looked_at)
@@ -119,7 +119,7 @@ def test_a_replica_whose_only_directory_is_set_aside_during_the_scan_has_no_snap
 
     def set_aside_first(directory: Path) -> list[DataDirectory]:
         if directory == gone and gone.exists():
-            set_aside(gone)
+            stash_directory(gone)
         return directories_of(directory)
 
     monkeypatch.setattr(node_disk, "directories_of", set_aside_first)
@@ -171,9 +171,9 @@ def test_a_scan_reports_the_directory_that_an_acceptor_will_open(disk: Disk, joi
 
 
 def test_data_that_were_set_aside_are_not_reported(disk: Disk) -> None:
-    set_aside(disk.vote(0, FIRST))
-    set_aside(disk.vote(1, FIRST), "retired")
-    set_aside(disk.save(1, 5), "retired")
+    stash_directory(disk.vote(0, FIRST))
+    stash_directory(disk.vote(1, FIRST), "retired")
+    stash_directory(disk.save(1, 5), "retired")
     kept = scanned(disk)
     assert (kept.metadata, kept.acceptors, kept.replicas) == (None, {}, {})
     assert kept.may_have_begun, "there was something"

@@ -55,7 +55,9 @@ def test_a_majority_of_the_acceptors_is_enough(nodes: Nodes) -> None:
 
 def test_without_a_majority_the_plan_names_the_missing_acceptors(nodes: Nodes) -> None:
     three_nodes(nodes, 50)
-    assert nodes.restart_plan("n1").lack == ("epoch 0 needs 2 of its acceptors 0, 1, 2; the data of 0, 2 are not there")
+    assert nodes.restart_plan("n1").missing == (
+        "epoch 0 needs 2 of its acceptors 0, 1, 2; the data of 0, 2 are not there"
+    )
 
 
 def test_a_shrunk_ensemble_needs_the_previous_acceptors_until_a_snapshot_covers_their_log(nodes: Nodes) -> None:
@@ -63,7 +65,7 @@ def test_a_shrunk_ensemble_needs_the_previous_acceptors_until_a_snapshot_covers_
     three_nodes(nodes, 5)
     nodes["n0"].vote(0, smaller)
     assert nodes.restart_plan() == RestartPlan(Size(3, 3), {0: "n0", 1: "n1", 2: "n2"}, "")
-    assert "epoch 0 needs 2" in nodes.restart_plan("n0").lack
+    assert "epoch 0 needs 2" in nodes.restart_plan("n0").missing
     nodes["n0"].save(0, 11)
     assert nodes.restart_plan("n0") == RestartPlan(Size(1, 3), {0: "n0", 1: "", 2: ""}, "")
 
@@ -82,7 +84,7 @@ def test_a_larger_view_that_is_only_proposed_restarts_its_new_acceptors(nodes: N
     assert nodes.restart_plan().size == Size(7, 3)  # The resize may be in the log and nowhere else.
     nodes["n0"].vote(0, proposed(larger))
     assert nodes.restart_plan() == RestartPlan(Size(7, 3), {index: f"n{index}" for index in range(7)}, "")
-    assert nodes.restart_plan("n0", "n1", "n2").lack == (
+    assert nodes.restart_plan("n0", "n1", "n2").missing == (
         "epoch 1 needs 4 of its acceptors 0, 1, 2, 3, 4, 5, 6; the data of 3, 4, 5, 6 are not there"
     )
 
@@ -109,7 +111,7 @@ def test_replicas_without_an_acceptor_restart_where_their_newest_snapshots_are(n
     nodes["n4"].save(4, 50)
     nodes["n5"].save(3, 40)
     assert nodes.restart_plan() == RestartPlan(Size(3, 5), {0: "n0", 1: "n1", 2: "n2", 3: "n3", 4: "n4"}, "")
-    assert nodes.restart_plan("n0", "n1", "n2").lack == (
+    assert nodes.restart_plan("n0", "n1", "n2").missing == (
         "epoch 0 needs 2 of its acceptors 0, 1, 2; 0 has dropped the log below slot 50, and no replica's snapshot goes "
         "so far; 1 has dropped the log below slot 50, and no replica's snapshot goes so far; 2 has dropped the log "
         "below slot 50, and no replica's snapshot goes so far"
@@ -128,7 +130,7 @@ def test_a_member_restarts_with_the_only_snapshot_if_its_acceptor_is_not_needed(
     nodes["n8"].save(1, 60)
     nodes["n9"].save(2, 40)
     assert nodes.restart_plan() == RestartPlan(Size(3, 3), {0: "n0", 1: "n8", 2: "n2"}, "")
-    assert nodes.restart_plan("n0", "n1", "n8").lack  # Here they are needed.
+    assert nodes.restart_plan("n0", "n1", "n8").missing  # Here they are needed.
 
 
 def test_an_acceptor_that_joined_no_view_does_not_decide_where_a_member_restarts(nodes: Nodes) -> None:
@@ -150,7 +152,7 @@ def test_the_incarnation_in_the_newest_view_counts(nodes: Nodes) -> None:
 def test_an_earlier_incarnation_does_not_count_for_a_later_one(nodes: Nodes) -> None:
     three_nodes(nodes, 50)
     nodes["n0"].vote(0, view(1, (0, acceptor(1, run_id=2), 2), first_slot=11))
-    assert "the data of 1, 2 are not there" in nodes.restart_plan("n0", "n1").lack
+    assert "the data of 1, 2 are not there" in nodes.restart_plan("n0", "n1").missing
 
 
 def test_a_stale_copy_does_not_count_in_place_of_its_damaged_original(nodes: Nodes) -> None:
@@ -158,9 +160,9 @@ def test_a_stale_copy_does_not_count_in_place_of_its_damaged_original(nodes: Nod
     directory = nodes["n1"].directory(Role.ACCEPTOR, 1)
     shutil.copytree(directory, directory.with_suffix(".7"))
     nodes["n1"].vote(1, Promised(0, HIGH))
-    assert not nodes.restart_plan("n0", "n1").lack
+    assert not nodes.restart_plan("n0", "n1").missing
     flip(last_segment(directory), 0, 1)
-    assert nodes.restart_plan("n0", "n1").lack
+    assert nodes.restart_plan("n0", "n1").missing
 
 
 def test_the_newer_copy_of_an_acceptors_data_counts(nodes: Nodes) -> None:
@@ -190,7 +192,7 @@ def test_damaged_acceptor_data_do_not_count(nodes: Nodes) -> None:
     three_nodes(nodes, 50)
     flip(last_segment(nodes["n1"].vote(1)), 20, 0xFF)
     assert nodes.restart_plan() == RestartPlan(Size(3, 3), {0: "n0", 1: "n1", 2: "n2"}, "")
-    assert "the data of 1, 2 are not there" in nodes.restart_plan("n0", "n1").lack
+    assert "the data of 1, 2 are not there" in nodes.restart_plan("n0", "n1").missing
 
 
 def test_members_are_spread_over_nodes_that_share_a_disk(tmp_path: Path) -> None:
@@ -208,7 +210,7 @@ def test_a_recovered_ensemble_needs_its_initial_snapshot(nodes: Nodes) -> None:
         nodes[f"n{index}"].vote(index, begun)
     finds = [(f"n{index}", kept) for index in range(3) for kept in scan_disk(str(nodes[f"n{index}"].root), NAME)]
     restart_plan = plan_restart([metadata(nodes["n0"].root, first=begun).view], finds)
-    assert restart_plan.lack == "the log begins at slot 100, and no replica's snapshot of what was before is there"
+    assert restart_plan.missing == "the log begins at slot 100, and no replica's snapshot of what was before is there"
 
 
 def test_an_unfinished_move_restarts_the_old_members_and_their_successors(nodes: Nodes) -> None:

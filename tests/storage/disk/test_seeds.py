@@ -112,7 +112,7 @@ def test_a_damaged_seed_does_not_count(disk: Disk) -> None:
 def test_a_crash_while_a_seed_is_written_leaves_nothing_to_restart(disk: Disk) -> None:
     def write() -> None:
         with files_of(disk) as files:
-            files.write_seed(SLOT, b"a seed")
+            files.write_bootstrap(SLOT, b"a seed")
 
     seen = []
     for has_died in deaths(write):
@@ -129,7 +129,7 @@ def test_a_crash_while_a_seed_becomes_a_snapshot_loses_nothing(disk: Disk) -> No
 
     def begin() -> None:
         with files_of(disk) as files:
-            files.adopt_seed()
+            files.adopt_bootstrap()
 
     for has_died in deaths(begin):
         found, lack = choose_run(str(disk.root), NAME, finds(disk))

@@ -102,7 +102,7 @@ class Disk:
     def failing(self, fault: str) -> Iterator[None]:
         with self._patch.context() as patched:
             if fault == "stalled":
-                patched.setattr(journal, "_PATIENCE_S", 0.001)
+                patched.setattr(journal, "_DISK_TIMEOUT_S", 0.001)
                 self.answers.clear()
             self.is_full = fault == "full"
             try:
@@ -114,7 +114,7 @@ class Disk:
 
 @pytest.fixture
 def disk(monkeypatch: pytest.MonkeyPatch) -> Disk:
-    monkeypatch.setattr(journal, "_PATIENCE_S", 20.0)
+    monkeypatch.setattr(journal, "_DISK_TIMEOUT_S", 20.0)
     return Disk(monkeypatch)
 
 

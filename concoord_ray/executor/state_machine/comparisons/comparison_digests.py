@@ -24,11 +24,11 @@ from concoord_ray.executor.state_machine.user_code.user_code import Code
 from concoord_ray.protocol.applied import Applied
 from concoord_ray.protocol.batches import Batch, SlotDigests
 from concoord_ray.protocol.commands import PLAIN_TYPES
-from concoord_ray.runtime.pickling.digests.state_digests import WHOLE, Sampler, digest_graph
+from concoord_ray.runtime.pickling.digests.state_digests import FULL_BUDGET, Sampler, digest_graph
 
 #: The due objects share the first budget, counted in values, and each gets at least the second.
 _SHARED_BUDGET = 2000
-_LEAST_BUDGET = 32
+_MIN_BUDGET = 32
 #: A sample of all objects covers at most this many of them, and this many values in each.
 _SAMPLED_OBJECTS = 64
 _SAMPLED_BUDGET = 250
@@ -37,9 +37,9 @@ _TOO_LARGE_BUDGET = 100_000
 #: The budget for each variable, and how many items of a dict count: in a sample, and in a full checksum.
 _VARIABLE_BUDGET = 16
 _NEWEST_ITEMS = 4
-_EXAMINED_VARIABLE_BUDGET = 2000
-_EXAMINED_NEWEST_ITEMS = 32
-_MOST_VARIABLES = 256
+_CHECKSUM_VARIABLE_BUDGET = 2000
+_CHECKSUM_NEWEST_ITEMS = 32
+_MAX_VARIABLES = 256
 #: Searching one name of a code counts as reading this many values.
 _VALUES_PER_NAME = 3
 #: This budget covers all of the counters.
@@ -69,7 +69,7 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
             continue
         check = partial(state.given_up_checks.run, object_id)
         if object_id in batch.examines:
-            check(digester.examine, record)
+            check(digester.checksum, record)
             continue
         if object_id in budgets:
             check(digester.sample, record, budgets[object_id])
@@ -92,9 +92,9 @@ def sample_as_logged(state: ReplicatedState, logged: SlotDigests, object_ids: It
     """
     digester = _Digester(logged.slot)
     for object_id in object_ids:
-        budget, _ = logged.states.get(object_id, (WHOLE, b""))
+        budget, _ = logged.states.get(object_id, (FULL_BUDGET, b""))
         record = state.objects.find_usable(object_id)
-        if record is not None and budget != WHOLE:
+        if record is not None and budget != FULL_BUDGET:
             state.given_up_checks.run(object_id, digester.sample, record, budget)
     if digester.states:
         state.checks.digests_of(logged.slot, applied).add_states(digester.states, digester.names)
@@ -104,7 +104,7 @@ def _share_budgets(due: Sequence[int], sampled_ids: Iterable[int]) -> dict[int, 
     """Return how many values to read of each object, by its id."""
     budgets = dict.fromkeys(sampled_ids, _SAMPLED_BUDGET)
     for object_id in due:
-        budgets[object_id] = max(_SHARED_BUDGET // len(due), budgets.get(object_id, _LEAST_BUDGET))
+        budgets[object_id] = max(_SHARED_BUDGET // len(due), budgets.get(object_id, _MIN_BUDGET))
     return budgets
 
 
@@ -136,17 +136,17 @@ class _Digester:
 
     def sample_variables(self, record: Record) -> None:
         """Digest a few values of each variable of an object's code."""
-        self.work += self._add_variables(record, is_examined=False)
+        self.work += self._add_variables(record, is_checksum=False)
 
-    def examine(self, record: Record) -> None:
+    def checksum(self, record: Record) -> None:
         """Compute the full checksum of an object, and digest a large sample of each variable of its code."""
         digest = digest_graph(record.instance)
         if digest is None:
             self.sample(record, _TOO_LARGE_BUDGET)
         else:
             self._sampler.digest_of_state(record.instance, _SHARED_BUDGET)  # For the per-attribute checksums.
-            self._add_object(record, WHOLE, digest)
-        self._add_variables(record, is_examined=True)
+            self._add_object(record, FULL_BUDGET, digest)
+        self._add_variables(record, is_checksum=True)
 
     def _add_object(self, record: Record, budget: int, digest: bytes) -> None:
         """Add the digest of an object that has just been sampled, and after it the checksums of its attributes."""
@@ -168,13 +168,13 @@ class _Digester:
         )
         self.states[COUNTERS] = 0, self._sampler.digest(counters, _COUNTERS_BUDGET)
 
-    def _add_variables(self, record: Record, *, is_examined: bool) -> int:
+    def _add_variables(self, record: Record, *, is_checksum: bool) -> int:
         """Digest the variables of an object's code, and return how much work that was."""
         sampler = self._sampler
-        budget = _EXAMINED_VARIABLE_BUDGET if is_examined else _VARIABLE_BUDGET
-        variables, n_names = _find_variables(record, is_examined=is_examined)
+        budget = _CHECKSUM_VARIABLE_BUDGET if is_checksum else _VARIABLE_BUDGET
+        variables, n_names = _find_variables(record, is_checksum=is_checksum)
         work = _VALUES_PER_NAME * n_names
-        for name, item_key, value in _choose_values(variables, is_examined=is_examined):
+        for name, item_key, value in _choose_values(variables, is_checksum=is_checksum):
             name_digest = sampler.digest((record.info.object_id, name, item_key), _SHARED_BUDGET)
             key = key_of_variable(name_digest)
             self.states[key] = budget, sampler.digest_of_state(value, budget)
@@ -192,7 +192,7 @@ class _ComparedValue(NamedTuple):
     value: Any
 
 
-def _find_variables(record: Record, *, is_examined: bool) -> tuple[list[tuple[str, Any]], int]:
+def _find_variables(record: Record, *, is_checksum: bool) -> tuple[list[tuple[str, Any]], int]:
     """Return the name and value of each variable of an object's code, and the number of names that were searched."""
     by_name: dict[str, Any] = {}
     n_names = 0
@@ -203,25 +203,25 @@ def _find_variables(record: Record, *, is_examined: bool) -> tuple[list[tuple[st
         by_name |= found.by_name
         n_names += found.n_names
     variables = sorted(by_name.items())
-    if is_examined and record.caches:
+    if is_checksum and record.caches:
         for version, entries in record.caches.items():
             variables.append((f"{record.info.class_name}'s cache/{version!r}", entries))
     return variables, n_names
 
 
-def _choose_values(variables: Iterable[tuple[str, Any]], *, is_examined: bool) -> list[_ComparedValue]:
+def _choose_values(variables: Iterable[tuple[str, Any]], *, is_checksum: bool) -> list[_ComparedValue]:
     """Choose which values of these variables to compare.
 
     Replicas may differ harmlessly in the keys of a cache or memo, and in their order, so a dict's newest items are
     compared individually. Class instances count only in a full checksum, since a read may change them, as it does a
     decimal context.
     """
-    n_items = _EXAMINED_NEWEST_ITEMS if is_examined else _NEWEST_ITEMS
+    n_items = _CHECKSUM_NEWEST_ITEMS if is_checksum else _NEWEST_ITEMS
     chosen = []
     for name, value in variables:
         if issubclass(type(value), dict):
             for item_key, item in islice(reversed(dict.items(value)), n_items):
                 chosen.append(_ComparedValue(name, item_key, item))
-        elif value is not None and (is_examined or type(value) in _BUILTIN_TYPES):
+        elif value is not None and (is_checksum or type(value) in _BUILTIN_TYPES):
             chosen.append(_ComparedValue(name, (), value))
-    return chosen[:_MOST_VARIABLES]
+    return chosen[:_MAX_VARIABLES]

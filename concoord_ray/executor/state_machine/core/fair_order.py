@@ -16,7 +16,7 @@ from collections.abc import Collection
 from itertools import chain, islice, zip_longest
 
 #: An object counts as new for this many time slices.
-_NEW_TURNS = 8
+_NEW_FOR_SLICES = 8
 _MILLISECOND_NS = 1_000_000
 
 #: The bit length of the delay in milliseconds, and whether the objects are new.
@@ -31,15 +31,15 @@ class FairOrder:
         self._lanes: OrderedDict[_Lane, OrderedDict[int, None]] = OrderedDict()
         self._lane_of: dict[int, _Lane] = {}
         #: How often each object was queued for a time slice since ``count_as_new``.
-        self._n_turns: dict[int, int] = {}
+        self._n_slices: dict[int, int] = {}
 
     def add(self, object_id: int, delay_ns: int) -> None:
         """Queue an object in the lane for this delay, unless the object is already queued."""
         if object_id in self._lane_of:
             return
-        n_turns = self._n_turns.get(object_id, 0)
-        self._n_turns[object_id] = n_turns + 1
-        lane = (delay_ns // _MILLISECOND_NS).bit_length(), n_turns < _NEW_TURNS
+        n_slices = self._n_slices.get(object_id, 0)
+        self._n_slices[object_id] = n_slices + 1
+        lane = (delay_ns // _MILLISECOND_NS).bit_length(), n_slices < _NEW_FOR_SLICES
         self._lane_of[object_id] = lane
         self._lanes.setdefault(lane, OrderedDict())[object_id] = None
 
@@ -59,8 +59,8 @@ class FairOrder:
 
     def count_as_new(self, object_id: int) -> None:
         """Reset an object's slice count, because a timer that a call has set may start a new series of sleeps."""
-        self._n_turns.pop(object_id, None)
+        self._n_slices.pop(object_id, None)
 
-    def keep_only(self, object_ids: Collection[int]) -> None:
+    def prune_counts(self, object_ids: Collection[int]) -> None:
         """Discard the slice counts of all other objects, which may have been deleted."""
-        self._n_turns = {object_id: count for object_id, count in self._n_turns.items() if object_id in object_ids}
+        self._n_slices = {object_id: count for object_id, count in self._n_slices.items() if object_id in object_ids}

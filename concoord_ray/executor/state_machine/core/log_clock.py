@@ -31,18 +31,18 @@ class LogClock(msgspec.Struct, kw_only=True):
 
         The leads would otherwise grow with every entry, and the clocks of user code would drift away from real time.
         """
-        passed_ns = batch.stamp_ns - self.time_ns
-        wall_passed_ns = batch.wall_ns - self.wall_ns
+        elapsed_ns = batch.stamp_ns - self.time_ns
+        wall_elapsed_ns = batch.wall_ns - self.wall_ns
         self.horizon_ns = batch.horizon_ns
         # Ignore a small backward step of wall time, such as the skew between two leaders' clocks.
-        if wall_passed_ns > 0 or wall_passed_ns < -SKEW_NS:
+        if wall_elapsed_ns > 0 or wall_elapsed_ns < -SKEW_NS:
             self.wall_ns = batch.wall_ns
-        if passed_ns <= 0:
+        if elapsed_ns <= 0:
             return
         self.time_ns = batch.stamp_ns
-        if wall_passed_ns > 0:
+        if wall_elapsed_ns > 0:
             # Subtract only the time that has elapsed on both clocks, or one of them would appear to go backwards.
-            left_ns = self.lead_ns - (passed_ns if passed_ns < wall_passed_ns else wall_passed_ns)
+            left_ns = self.lead_ns - (elapsed_ns if elapsed_ns < wall_elapsed_ns else wall_elapsed_ns)
             self.lead_ns = left_ns if left_ns > 0 else 0  # Faster than min and max.
             if self.own_leads_ns and left_ns < 0:
                 # The shared lead is used up, so subtract the remainder from the per-object leads.

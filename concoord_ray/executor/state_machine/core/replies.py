@@ -14,7 +14,7 @@ from concoord_ray.runtime.context import Primitive
 
 @stored("RevocableGrant")
 class RevocableGrant(NamedTuple):
-    """The record of a grant. It is retained while a cancellation can still call ``primitive._give_back(detail)``."""
+    """The record of a grant. It is retained while a cancellation can still call ``primitive._undo_grant(detail)``."""
 
     primitive: Primitive
     detail: Any

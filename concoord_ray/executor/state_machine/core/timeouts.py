@@ -22,7 +22,7 @@ class Timeouts:
         self._state = state
         self._host = host
 
-    def fire_due(self, turn: Iterable[int] | None, ring: Callable[[Alarm], bool]) -> bool:
+    def fire_due(self, time_slice: Iterable[int] | None, fire: Callable[[Alarm], bool]) -> bool:
         """Time out the due waiters and pass the due alarms to ``fire``, in deadline order. Return whether any fired.
 
         ``time_slice`` lists the objects whose repeating timers may fire in this slot (``Deadlines.pop_due``). ``fire``
@@ -31,9 +31,9 @@ class Timeouts:
         clock = self._state.clock
         until_ns = clock.time_ns if clock.horizon_ns is None else min(clock.time_ns, clock.horizon_ns)
         has_fired = False
-        for due in self._state.timers.pop_due(clock.time_ns, until_ns, turn):
+        for due in self._state.timers.pop_due(clock.time_ns, until_ns, time_slice):
             if isinstance(due, Alarm):
-                has_fired |= ring(due)
+                has_fired |= fire(due)
             else:
                 due.deadline_ns = None  # Even if its object is gone.
                 has_fired |= self._time_out(due)

@@ -33,8 +33,8 @@ class TokenCounter:
         overlap with a chance of one in four million. So do two runs of one ensemble that start at least three months
         apart.
         """
-        place = _first_place_of(ensemble) + self.last_token * _IDS_PER_TOKEN
-        first = _IDS[place % len(_IDS)]
+        offset = _first_offset_of(ensemble) + self.last_token * _IDS_PER_TOKEN
+        first = _IDS[offset % len(_IDS)]
         self.last_token += count // _IDS_PER_TOKEN + 1
         return range(first, first + count)
 
@@ -48,5 +48,5 @@ class TokenCounter:
 
 
 @functools.lru_cache(maxsize=16)
-def _first_place_of(ensemble: str) -> int:
+def _first_offset_of(ensemble: str) -> int:
     return int.from_bytes(hashlib.sha256(ensemble.encode()).digest()[:8], "big")

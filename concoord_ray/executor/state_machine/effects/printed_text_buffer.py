@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from concoord_ray.config import Config
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import REFUSED, encode_message
-from concoord_ray.protocol.printed_text import LooseOutput, Printed, TextKind
+from concoord_ray.protocol.printed_text import Printed, TextKind, UnattachedOutput
 
 #: The limit on the output of all calls in one job. Across jobs, ``core.answer_limits`` bounds it.
 _JOB_BYTES = 16 << 20
@@ -60,8 +60,8 @@ class _CallOutput:
         """Return the output as an encoded list of ``Printed``, with a notice if some was dropped."""
         output = [Printed(source, is_stderr, bytes(data), kind) for source, is_stderr, data, kind in self.parts]
         if self.dropped_bytes:
-            note = f"{self.dropped_bytes} more bytes of output were dropped, since too much was printed at once."
-            output.append(Printed("concoord", is_stderr=True, data=note.encode()))
+            notice = f"{self.dropped_bytes} more bytes of output were dropped, since too much was printed at once."
+            output.append(Printed("concoord", is_stderr=True, data=notice.encode()))
         return encode_message(output)
 
 
@@ -84,11 +84,11 @@ class OutputBuffer:
         written = self._calls.get((session, seq))
         if written is None:
             written = self._calls[session, seq] = _CallOutput(slot)
-        room_bytes = max(0, min(self._call_limit_bytes - written.size_bytes, _JOB_BYTES - self._job_bytes))
-        kept = printed.data[:room_bytes]
-        written.dropped_bytes += len(printed.data) - len(kept)
-        if kept:
-            self._job_bytes += written.append(Printed(printed.source, printed.is_stderr, kept, printed.kind))
+        free_bytes = max(0, min(self._call_limit_bytes - written.size_bytes, _JOB_BYTES - self._job_bytes))
+        accepted = printed.data[:free_bytes]
+        written.dropped_bytes += len(printed.data) - len(accepted)
+        if accepted:
+            self._job_bytes += written.append(Printed(printed.source, printed.is_stderr, accepted, printed.kind))
 
     def add_output_of_read(self, reply: Reply | None) -> Reply | None:
         """Attach a read's output to its reply. A deferred or refused read runs again, so its output is dropped."""
@@ -97,10 +97,10 @@ class OutputBuffer:
         self.end_job()
         return reply
 
-    def end_job(self) -> tuple[LooseOutput, ...]:
+    def end_job(self) -> tuple[UnattachedOutput, ...]:
         """Remove and return the output that no reply has taken."""
         loose = tuple(
-            LooseOutput(written.slot, session, bytes(written)) for (session, _), written in self._calls.items()
+            UnattachedOutput(written.slot, session, bytes(written)) for (session, _), written in self._calls.items()
         )
         self._calls.clear()
         self._job_bytes = 0

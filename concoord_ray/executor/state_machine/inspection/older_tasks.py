@@ -20,17 +20,17 @@ class OlderCounts:
     def __init__(self) -> None:
         self._counts: Counter[tuple[int, str, bool, str]] = Counter()
 
-    def note(self, info: ObjectInfo, task: Any) -> None:
+    def add(self, info: ObjectInfo, task: Any) -> None:
         """Count a task of an object if it runs older code."""
         if coroutines.runs_older_code(task):
             is_call = isinstance(task, coroutines.CallTask)
-            self._counts[info.family or info.object_id, task.method, is_call, task.place] += 1
+            self._counts[info.family or info.object_id, task.method, is_call, task.location] += 1
 
     def report(self, objects: ObjectTable) -> tuple[OlderTasks, ...]:
         """Return the counts. Background tasks come first, since they may never end by themselves."""
         rows = [
-            OlderTasks(object_id, *names_of(objects.info(object_id)), method, is_call, place, count)
-            for (object_id, method, is_call, place), count in self._counts.items()
+            OlderTasks(object_id, *names_of(objects.info(object_id)), method, is_call, location, count)
+            for (object_id, method, is_call, location), count in self._counts.items()
         ]
         return tuple(sorted(rows, key=lambda row: row.is_call))
 
@@ -41,5 +41,5 @@ def find_older_tasks(objects: ObjectTable, records: Iterable[Record], limit: int
     for record in records:
         if record.tasks is not None and record.tasks.may_run_older_code:
             for task in record.tasks.pending.values():
-                counts.note(record.info, task)
+                counts.add(record.info, task)
     return counts.report(objects)[:limit]

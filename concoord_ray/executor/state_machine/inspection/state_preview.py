@@ -2,7 +2,7 @@
 
 This runs on the leader while all other calls wait, so the work depends on how much is shown, and not on the size of the
 state. An ``OpaqueValue``, which a container stores as bytes, is not unpickled here, since that could import a library.
-If those bytes are small, they are sent to the caller, which renders them. ``Shipped`` marks our built-in classes.
+If those bytes are small, they are sent to the caller, which renders them. ``Builtin`` marks our built-in classes.
 """
 
 from __future__ import annotations
@@ -15,29 +15,29 @@ from typing import Any
 
 from typing_extensions import override
 
-from concoord_ray.objects.bases import Shipped
+from concoord_ray.objects.bases import Builtin
 from concoord_ray.objects.values import AtomicReference, Map, Set
 from concoord_ray.protocol.reports import StateEntry
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.brief_repr import StateRepr, attributes_of, has_repr, is_repr_affordable, shown_attributes
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.runtime.pickling.state.trial_pickling import size_of
+from concoord_ray.runtime.pickling.state.probe_pickling import size_of
 from concoord_ray.runtime.pickling.values.opaque_values import OpaqueValue
 from concoord_ray.runtime.pickling.values.values import encode
 from concoord_ray.runtime.safe_repr import ADDRESS, text_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 
 #: A report has at most this many entries, whatever limit its caller gives.
-_MOST_ENTRIES = 200
+_MAX_ENTRIES = 200
 #: The pickled values in one report have at most this many bytes together.
-_MOST_PICKLED_BYTES = 128 << 10
+_MAX_PICKLED_BYTES = 128 << 10
 #: Characters shown of an object's repr.
 _REPR_CHARACTERS = 2_000
 #: The repr of a large object is used if the attributes that it reads have at most this many bytes.
-_MOST_SUMMARY_BYTES = 16 << 10
+_MAX_SUMMARY_BYTES = 16 << 10
 
 
-class _ShippedRepr(StateRepr):
+class _BuiltinRepr(StateRepr):
     """Also shows the contents of the built-in containers, whose own reprs show only counts."""
 
     @override
@@ -52,14 +52,14 @@ class _ShippedRepr(StateRepr):
             return f"<{kind.__name__} value={self.repr1(x._value, level - 1)}>"
         if kind is OpaqueValue and x.data is None:
             return self.repr1(x.parts[0], level)
-        if kind is OpaqueValue or _has_shipped_repr(kind):
+        if kind is OpaqueValue or _has_builtin_repr(kind):
             return repr(x)
         return super().repr1(x, level)
 
 
-def _has_shipped_repr(kind: type) -> bool:
+def _has_builtin_repr(kind: type) -> bool:
     """Return whether a class uses a built-in class's repr, which is a short summary except for ``AtomicReference``."""
-    return issubclass(kind, Shipped) and getattr(kind.__repr__, "__module__", "").startswith(f"{PACKAGE}.")
+    return issubclass(kind, Builtin) and getattr(kind.__repr__, "__module__", "").startswith(f"{PACKAGE}.")
 
 
 def short_repr(instance: Any, *, is_large: bool = False) -> str:
@@ -70,11 +70,11 @@ def short_repr(instance: Any, *, is_large: bool = False) -> str:
 
     def make() -> str:
         kind = type(instance)
-        if _has_shipped_repr(kind):
-            return _ShippedRepr().repr(instance) if issubclass(kind, AtomicReference) else repr(instance)
+        if _has_builtin_repr(kind):
+            return _BuiltinRepr().repr(instance) if issubclass(kind, AtomicReference) else repr(instance)
         if has_repr(instance) and (_has_summary(instance) if is_large else is_repr_affordable(instance)):
             return repr(instance)
-        shown = _ShippedRepr()
+        shown = _BuiltinRepr()
         return shown.with_attributes(instance, shown.maxlevel)
 
     text = _text_or_error(make)
@@ -102,14 +102,14 @@ def _has_summary(instance: Any) -> bool:
             ):
                 return False
             read.append(attributes[following.argval])
-    is_small = size_of(read, {}, _MOST_SUMMARY_BYTES) is not None
+    is_small = size_of(read, {}, _MAX_SUMMARY_BYTES) is not None
     return bool(read) and "super" not in code.co_names and is_small and is_repr_affordable(read)
 
 
 def preview(instance: Any, limit: int) -> tuple[tuple[StateEntry, ...], int]:
     """Return the first ``limit`` entries of an object's state, and the number of all its entries."""
-    limit = min(limit, _MOST_ENTRIES)
-    attributes = _own_attributes(instance)
+    limit = min(limit, _MAX_ENTRIES)
+    attributes = _visible_attributes(instance)
     items = _items_of(instance)
     named = list(islice(attributes.items(), limit))
     named += ((_shown(key), value) for key, value in islice(items.items(), limit - len(named)))
@@ -120,10 +120,10 @@ def preview(instance: Any, limit: int) -> tuple[tuple[StateEntry, ...], int]:
     return tuple(_entries(named)), len(attributes) + len(items)
 
 
-def _own_attributes(instance: Any) -> dict[str, Any]:
+def _visible_attributes(instance: Any) -> dict[str, Any]:
     """Return the attributes that are meaningful to the user, omitting the private attributes of a built-in class."""
     attributes = shown_attributes(instance)
-    if not isinstance(instance, Shipped):
+    if not isinstance(instance, Builtin):
         return attributes
     public = {name: value for name, value in attributes.items() if not name.startswith("_")}
     if isinstance(instance, Primitive):
@@ -141,24 +141,24 @@ def _items_of(instance: Any) -> dict[Any, Any]:
 
 
 def _entries(named: Iterable[tuple[str, Any]]) -> Iterable[StateEntry]:
-    room_bytes = _MOST_PICKLED_BYTES
+    free_bytes = _MAX_PICKLED_BYTES
     for name, value in named:
         pickled = b""
         if type(value) is OpaqueValue and value.data is not None:
-            pickled = _pickle_within(value, room_bytes)
-            room_bytes -= len(pickled)
+            pickled = _pickle_within(value, free_bytes)
+            free_bytes -= len(pickled)
         yield StateEntry(_encodable(str(name)), _shown(value), pickled)
 
 
-def _pickle_within(value: OpaqueValue, most_bytes: int) -> bytes:
+def _pickle_within(value: OpaqueValue, max_bytes: int) -> bytes:
     """Encode an opaque value for the caller. Return b"" if it is too large, or refers to objects or refs."""
-    if len(value.data or b"") > most_bytes or not value.is_self_contained or size_of(value, {}, most_bytes) is None:
+    if len(value.data or b"") > max_bytes or not value.is_self_contained or size_of(value, {}, max_bytes) is None:
         return b""
     return encode(value)
 
 
 def _shown(value: Any) -> str:
-    return _text_or_error(lambda: _ShippedRepr().line(value))
+    return _text_or_error(lambda: _BuiltinRepr().line(value))
 
 
 def _text_or_error(make: Callable[[], str]) -> str:

@@ -17,7 +17,7 @@ from typing import Any
 from typing_extensions import override
 
 from concoord_ray.errors import NoSuchObject
-from concoord_ray.executor.outgoing.actors import own_handle
+from concoord_ray.executor.outgoing.actors import find_created_actor
 from concoord_ray.executor.outgoing.handles import StoredHandle, handle_for
 from concoord_ray.executor.state_machine.tables.answers import CommandRefused
 from concoord_ray.executor.state_machine.tables.groups import Group, Record
@@ -33,7 +33,7 @@ from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle
 from concoord_ray.runtime.pickling.references import OF_ANOTHER_ENSEMBLE, proxy_of
 from concoord_ray.runtime.pickling.values.arguments import plain_arguments
 from concoord_ray.runtime.pickling.values.opaque_values import GroupTable, OpaqueValue
-from concoord_ray.runtime.pickling.values.unpickling import Makers
+from concoord_ray.runtime.pickling.values.unpickling import Factories
 
 #: The positional and the keyword arguments of a call.
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
@@ -45,17 +45,21 @@ class _ArgumentTable(GroupTable):
     record: Record
 
     @override
-    def makers(self) -> Makers:
-        return {**super().makers(), pickled_name(ActorHandle): self._actor_handle, pickled_name(proxy_of): self._proxy}
+    def factories(self) -> Factories:
+        return {
+            **super().factories(),
+            pickled_name(ActorHandle): self._actor_handle,
+            pickled_name(proxy_of): self._proxy,
+        }
 
     def _proxy(self, handle: StoredHandle, *fields: Any) -> Any:
-        is_own = self.record.instance is not None and handle.concoord_reference()[1] == self.record.info.target
-        return self.record.instance if is_own else proxy_of(handle, *fields)
+        is_self = self.record.instance is not None and handle.concoord_reference()[1] == self.record.info.target
+        return self.record.instance if is_self else proxy_of(handle, *fields)
 
     def _actor_handle(self, actor_id: bytes, *fields: Any) -> ActorHandle:
         outbox = None if self.record.tasks is None else self.record.tasks.outbox
-        if outbox is not None and (own := own_handle(outbox, actor_id)) is not None:
-            return own
+        if outbox is not None and (local := find_created_actor(outbox, actor_id)) is not None:
+            return local
         return ActorHandle(actor_id, *fields)
 
 
@@ -88,7 +92,7 @@ class ArgumentDecoder:
         arguments = classes.arguments(call.args, resolve, call.values)
         # The method may store any of these handles, locks and classes, so they become part of its object.
         if handle_ids:
-            self._objects.effects.keep_handles(record.info.object_id, handle_ids)
+            self._objects.effects.add_references(record.info.object_id, handle_ids)
         if locks:
             self._join_groups(record, locks)
         if classes.received or classes.imported:
@@ -129,18 +133,18 @@ class ArgumentDecoder:
         if for_good or self._last_read is not executing():
             self._last_read = executing()
             self._classes_of_read = {}
-        met = self._classes_of_read
-        met_by_name = {version_of(cls).full_name: cls for cls in reversed(met.values())}
-        met_by_name.pop("", None)
+        seen = self._classes_of_read
+        seen_by_name = {version_of(cls).full_name: cls for cls in reversed(seen.values())}
+        seen_by_name.pop("", None)
         codes = group.codes if record is None else (record.code, *group.codes)
         # The first mapping is empty, so that a stored value which does not match the object's classes is not refused.
-        names = [{}, *(code.names for code in codes), met_by_name]
-        classes = GroupTable(ChainMap(met, library.by_id), names, group.installed)
+        names = [{}, *(code.names for code in codes), seen_by_name]
+        classes = GroupTable(ChainMap(seen, library.by_id), names, group.installed)
         opened = opaque.load(classes.load, for_good=for_good)
         if for_good and group.objects:
             group.add_classes(classes.classes(), classes.imported, library)
         else:
-            met.update(classes.received)
+            seen.update(classes.received)
         return opened
 
     def _classes_of(self, record: Record) -> GroupTable:
@@ -181,8 +185,8 @@ class ArgumentDecoder:
         if not shares_locks(record.info.methods):
             return handle
         call = executing()
-        gives_back = call is not None and self._objects.gives_back(call)
-        is_allowed = record.group.is_running if gives_back else record.is_usable
+        is_release = call is not None and self._objects.is_release(call)
+        is_allowed = record.group.is_running if is_release else record.is_usable
         if not is_allowed:
             raise CommandRefused(refuse_unusable(record.info.object_id, record))
         locks.append(record)

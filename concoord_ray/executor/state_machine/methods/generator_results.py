@@ -12,9 +12,9 @@ from typing import Any
 
 from concoord_ray.errors import ResultTooLarge
 
-MOST_ITEMS = 100_000
+MAX_ITEMS = 100_000
 #: The limit on the total length of the items that are texts, bytes, plain containers or arrays.
-_MOST_LENGTH = 64 << 20
+_MAX_LENGTH = 64 << 20
 
 
 def read_to_end(items: Any, where: str) -> Iterator[Any]:
@@ -27,10 +27,10 @@ def read_to_end(items: Any, where: str) -> Iterator[Any]:
     for item in _without_waiting(items, where) if type(items) is AsyncGeneratorType else items:
         read.append(item)
         length += len(item) if type(item) in (str, bytes, list, tuple, dict) else _bytes_of_array(item)
-        if len(read) > MOST_ITEMS or length > _MOST_LENGTH:
+        if len(read) > MAX_ITEMS or length > _MAX_LENGTH:
             raise ResultTooLarge(
                 f"{where} was stopped after yielding {len(read):,} items, and has run up to there. A call reads a "
-                f"generator to its end, for at most {MOST_ITEMS:,} items or {_MOST_LENGTH >> 20} MiB. In a subclass, "
+                f"generator to its end, for at most {MAX_ITEMS:,} items or {_MAX_LENGTH >> 20} MiB. In a subclass, "
                 f"add a method that returns a part of the items, as list(itertools.islice(..., n)) does."
             )
     return iter(read)
@@ -45,7 +45,7 @@ def _without_waiting(generator: Any, where: str) -> Iterator[Any]:
     while True:
         step = generator.__anext__()
         try:
-            for _ in range(MOST_ITEMS):
+            for _ in range(MAX_ITEMS):
                 if step.send(None) is not None:  # It awaits a future.
                     break
         except StopIteration as yielded:

@@ -32,12 +32,12 @@ from concoord_ray.runtime.context import Effects, Primitive
 from concoord_ray.runtime.pickling.class_versions.code_versions import LruCache
 from concoord_ray.runtime.pickling.function_caches import CommandCache
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import context_of
-from concoord_ray.runtime.pickling.state.trial_pickling import TrialSeries, fault_of, pickle_contains
+from concoord_ray.runtime.pickling.state.probe_pickling import ProbeSeries, fault_of, pickle_contains
 from concoord_ray.runtime.safe_repr import identity
-from concoord_ray.runtime.stack_and_memory_limits import deep_stack, or_nothing
+from concoord_ray.runtime.stack_and_memory_limits import call_or_empty, deep_stack
 
 #: The maximum length of a ``__context__`` chain, along which pickle recurses.
-_MOST_CONTEXTS = 100
+_MAX_CONTEXTS = 100
 _LOST_CONTEXT = "A snapshot could not keep the {} that was being handled here, since that cannot be pickled."
 
 
@@ -56,7 +56,7 @@ class CacheSweeper:
         #: The group that is being swept: the id of its first object, and its records by their instances' identities.
         self._object_id = 0
         self._records: dict[int, Record] = {}
-        self._trials: TrialSeries | None = None
+        self._probes: ProbeSeries | None = None
         self._has_dropped = False
         self._is_in_code = False
 
@@ -67,7 +67,7 @@ class CacheSweeper:
         self._object_id = group.first_id
         self._records = {identity(record.instance): record for record in group.objects.values()}
         self._has_dropped = False
-        self._trials = None
+        self._probes = None
         codes = [code for code in group.codes if code not in self._swept_codes]
         self._swept_codes.update(codes)
 
@@ -75,11 +75,11 @@ class CacheSweeper:
         visitor = _Visitor(self._visit, self._effects, self._references)
         roots = [(record.tasks, record.instance) for record in group.objects.values()]
         self._is_in_code = False
-        or_nothing(visitor.write_apart_from_code, group, (roots, targets))
+        call_or_empty(visitor.write_apart_from_code, group, (roots, targets))
         visitor.exports = {}
         self._is_in_code = True
         with deep_stack(), saving(self._effects):
-            or_nothing(visitor.write, group, [list(code.classes.values()) for code in codes])
+            call_or_empty(visitor.write, group, [list(code.classes.values()) for code in codes])
             # The results that an object's calls have added to these caches are stored in the object's record.
             for record in group.objects.values():
                 for version, entries in (record.caches or {}).items():
@@ -97,8 +97,8 @@ class CacheSweeper:
             obj.cache_clear()
         elif issubclass(kind, BaseException):
             self._sweep_context(obj)
-        elif place := coroutines.drop_unpicklable(obj, self._must_drop):
-            self.swept[self._object_id] = place
+        elif location := coroutines.drop_unpicklable(obj, self._must_drop):
+            self.swept[self._object_id] = location
         for name in _cached_properties(kind):
             if self._must_drop(getattr(obj, "__dict__", {}).get(name)):
                 del vars(obj)[name]
@@ -106,7 +106,7 @@ class CacheSweeper:
     def _sweep_context(self, error: BaseException) -> None:
         """Replace an exception's ``__context__`` if it is too long or cannot be saved, and clear a foreign ``obj``."""
         context = last = error.__context__
-        for _ in range(_MOST_CONTEXTS):
+        for _ in range(_MAX_CONTEXTS):
             last = None if last is None else last.__context__
         if last is not None or (context is not None and self._must_drop(context, is_in_code=self._is_in_code)):
             object.__setattr__(error, "__context__", TypeError(_LOST_CONTEXT.format(type(context).__name__)))
@@ -127,9 +127,9 @@ class CacheSweeper:
             if self._must_drop((key, result), is_in_code=is_in_code):
                 del entries[key]
                 if version is not None:
-                    self._note_swept(version)
+                    self._mark_swept(version)
 
-    def _note_swept(self, version: bytes) -> None:
+    def _mark_swept(self, version: bytes) -> None:
         for cache in self._caches[version]:
             cache.was_swept = True
             self.swept[self._object_id] = getattr(cache, "__qualname__", "A function")
@@ -137,8 +137,8 @@ class CacheSweeper:
     def _must_drop(self, value: Any, *, is_in_code: bool = False) -> bool:
         """Return whether a value cannot be saved in a snapshot. If so, record that the caller is going to drop it."""
         mark(self._object_id, "__getstate__", FaultKind.PICKLING)
-        self._trials = self._trials or TrialSeries(self._records)
-        fault = self._trials.fault_of(value)
+        self._probes = self._probes or ProbeSeries(self._records)
+        fault = self._probes.fault_of(value)
         is_unpicklable = fault is not None and not fault.is_depth  # A snapshot writes a deep value out of order.
         must_drop = is_unpicklable or (is_in_code and self._has_idle_state(value))
         self._has_dropped |= must_drop

@@ -35,12 +35,12 @@ from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.tags import stored
 from concoord_ray.protocol.user_code_faults import FaultKind
-from concoord_ray.runtime.class_members import find_definition, written_hash
+from concoord_ray.runtime.class_members import find_definition, user_defined_hash
 from concoord_ray.runtime.context import CallContext, Effects, Primitive, entered
 from concoord_ray.runtime.pickling.class_versions.code_versions import PYTHON
 from concoord_ray.runtime.pickling.cloudpickle_private import copies_function, with_globals
 from concoord_ray.runtime.pickling.python_types.corrections import Corrections, correct, count_keys
-from concoord_ray.runtime.pickling.python_types.dropped_attributes import context_of, halves, reduce_container
+from concoord_ray.runtime.pickling.python_types.dropped_attributes import context_of, reduce_container, split_state
 from concoord_ray.runtime.pickling.python_types.set_layouts import SetRecorder
 from concoord_ray.runtime.pickling.state.state import DroppingPickler, StatePickler, runs_to_restore
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
@@ -78,21 +78,21 @@ class CodeReferences:
                 self.bytecode_names.update((identity(bytecode), name) for name, bytecode in exports.bytecode.items())
                 # Most groups have one code, whose dict may be large, and need not be copied.
                 references = references | exports.references if references else exports.references
-            self._by_codes[codes] = references | self._own_globals(codes) if len(codes) > 1 else references
+            self._by_codes[codes] = references | self._globals_by_main_code(codes) if len(codes) > 1 else references
         return self._by_codes[codes]
 
-    def _own_globals(self, codes: tuple[Code, ...]) -> _Exports:
+    def _globals_by_main_code(self, codes: tuple[Code, ...]) -> _Exports:
         """Return a reference to each dict of globals, through the code that has the most functions with those globals.
 
         Release 2 of a class may reach the globals of release 1 through a dataclass that both share. An upgrade must
         still know that a suspended frame with those globals belongs to release 1.
         """
         references: _Exports = {}
-        most: Counter[int] = Counter()
+        max_counts: Counter[int] = Counter()
         for exports in map(self._exports_of, codes):
             for address, count in Counter(identity(function.__globals__) for function in exports.functions).items():
-                if count > most[address]:
-                    most[address] = count
+                if count > max_counts[address]:
+                    max_counts[address] = count
                     references[address] = exports.references[address]
         return references
 
@@ -192,7 +192,7 @@ class DataPickler(StatePickler):
         #: The values for which only a reference is written.
         self.exports: _Exports = {}
         #: Whether unpickling the most recently written data runs user code.
-        self.restores_itself = False
+        self.runs_user_code = False
         #: The ids of the objects that the most recently written data contain.
         self.reached: set[int] = set()
         #: The ids of the objects whose primitives the most recently written data contain.
@@ -202,7 +202,7 @@ class DataPickler(StatePickler):
 
     def _hook_for_every_value(self) -> Callable[[Any], Any]:
         """Return the ``persistent_id``, which pickle calls even for lists, dicts and sets."""
-        return self._sets.note
+        return self._sets.record
 
     def write_apart_from_code(self, group: Group, value: Any) -> ChunkedBytes:
         """Like ``write``, but with references instead of everything that the group's codes export."""
@@ -219,16 +219,16 @@ class DataPickler(StatePickler):
         self._output.data = ChunkedBytes()
         self._output.object_id = group.first_id
         self._records = {identity(record.instance): record for record in group.objects.values()}
-        self.restores_itself = False
+        self.runs_user_code = False
         self.reached = set()
         self.through_primitives = set()
         try:
             self.dump(value)
-            corrections = self._corrections.of(self._sets.met, self.exports)
-            has_more = corrections or self._sets.has_met_sets
+            corrections = self._corrections.for_pickle(self._sets.seen, self.exports)
+            has_more = corrections or self._sets.has_seen_sets
             if has_more:
                 self.dump(corrections)
-            self.n_keys = count_keys(self._sets.met) if self.restores_itself else 0
+            self.n_keys = count_keys(self._sets.seen) if self.runs_user_code else 0
             if has_more:
                 self._sets.dump_layouts(self)
             else:
@@ -267,10 +267,10 @@ class DataPickler(StatePickler):
         elif issubclass(kind, Primitive):
             self.through_primitives.add(obj.object_id)
 
-        self._corrections.note(obj, kind)
+        self._corrections.record(obj, kind)
         if kind not in self._runs_to_restore:
             self._runs_to_restore[kind] = runs_to_restore(obj)
-        self.restores_itself |= self._runs_to_restore[kind] or _has_context(obj)
+        self.runs_user_code |= self._runs_to_restore[kind] or _has_context(obj)
         reduced = NotImplemented if kind in self._ordinary else super().reducer_override(obj)
         if address in self._records:
             self.reached.add(self._records[address].info.object_id)
@@ -294,7 +294,7 @@ class DataPickler(StatePickler):
         if reduced is NotImplemented or len(reduced) == 2:  # It has no state, so it is pickled by its name or tag.
             self.by_name[identity(obj)] = obj, reduced
         else:
-            self.restores_itself |= runs_to_restore(obj)
+            self.runs_user_code |= runs_to_restore(obj)
         return reduced
 
 
@@ -329,13 +329,13 @@ class CollectionPickler(DataPickler):
 
     @override
     def _hook_for_every_value(self) -> Callable[[Any], Any]:
-        return self._refer_or_note
+        return self._refer_or_record
 
-    def _refer_or_note(self, obj: Any) -> Any:
+    def _refer_or_record(self, obj: Any) -> Any:
         address = identity(obj)
         if address in self.exports and address not in self._records:
             return self._reference(address)
-        return self._sets.note(obj)
+        return self._sets.record(obj)
 
 
 class OutOfOrderPickler(CollectionPickler):
@@ -351,14 +351,14 @@ class OutOfOrderPickler(CollectionPickler):
 
     def __init__(self, effects: Effects, references: CodeReferences) -> None:
         super().__init__(effects, references)
-        self._later: deque[tuple[Any, Any]] = deque()
+        self._deferred: deque[tuple[Any, Any]] = deque()
 
     @override
     def dump(self, obj: Any) -> None:
-        self._later.clear()  # The previous attempt may have failed.
+        self._deferred.clear()  # The previous attempt may have failed.
         super().dump(obj)
-        while self._later:
-            super().dump(self._later.popleft())
+        while self._deferred:
+            super().dump(self._deferred.popleft())
 
     @override
     def reducer_override(self, obj: Any) -> Any:
@@ -369,16 +369,16 @@ class OutOfOrderPickler(CollectionPickler):
         reduced = super().reducer_override(obj)
         kind: Any = type(obj)
         is_member = identity(obj) in self._records
-        if (reduced is not NotImplemented and not is_member) or not self._can_wait(kind):
+        if (reduced is not NotImplemented and not is_member) or not self._can_defer(kind):
             return reduced
         make, args, state, *contents = reduced if is_member else obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
         if state is None:
             return reduced
-        self._later.append((obj, state))
-        has_own_hash = written_hash(kind) not in (object.__hash__, None)
-        return make, args, _hashable_part(state) if has_own_hash else None, *contents
+        self._deferred.append((obj, state))
+        has_custom_hash = user_defined_hash(kind) not in (object.__hash__, None)
+        return make, args, _hashable_part(state) if has_custom_hash else None, *contents
 
-    def _can_wait(self, kind: Any) -> bool:
+    def _can_defer(self, kind: Any) -> bool:
         """Return whether a class uses pickle's default protocol, so that ``fill`` can set the attributes later."""
         if issubclass(kind, (type, FunctionType)) or kind in self.dispatch_table or hasattr(kind, "__setstate__"):
             return False
@@ -389,7 +389,7 @@ def _hashable_part(state: Any) -> Any:
     """Return a pickled state without the attributes that cannot be hashed."""
     attributes, slots = (
         {name: value for name, value in (half or {}).items() if type(value).__hash__ is not None}
-        for half in halves(state)
+        for half in split_state(state)
     )
     return attributes or None, slots
 
@@ -405,11 +405,11 @@ class StoredCodePickler(StatePickler):
 
     def __init__(self, file: ChunkedBytes, is_of_group: Callable[[Any], bool]) -> None:
         self._sets = SetRecorder()
-        self.persistent_id = self._sets.note
+        self.persistent_id = self._sets.record
         super().__init__(file)
         self._corrections = Corrections()
         self.dispatch_table.update(self._corrections.reducers())
-        self.restores_itself = False
+        self.runs_user_code = False
         self._is_of_group = is_of_group
 
     def write(self, code: Code, unnamed: dict[str, Any]) -> None:
@@ -429,10 +429,10 @@ class StoredCodePickler(StatePickler):
         if self._is_of_group(obj):
             raise state_in_code("a class attribute or global", obj)
         if obj is _CORRECTIONS:
-            return correct, (self._corrections.of(self._sets.met, ()),)
-        self._corrections.note(obj, type(obj))
+            return correct, (self._corrections.for_pickle(self._sets.seen, ()),)
+        self._corrections.record(obj, type(obj))
         if type(obj) not in self._ordinary:
-            self.restores_itself = self.restores_itself or runs_to_restore(obj) or _has_context(obj)
+            self.runs_user_code = self.runs_user_code or runs_to_restore(obj) or _has_context(obj)
         return super().reducer_override(obj)
 
 
@@ -485,7 +485,9 @@ class _Pickling(ReadOnlyEffects):
         return self._effects.wall_ns
 
     @override
-    def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool, kind: TextKind = TextKind.PLAIN) -> bool:
+    def capture_output(
+        self, call: CallContext, data: bytes, *, is_stderr: bool, kind: TextKind = TextKind.PLAIN
+    ) -> bool:
         return False  # Each replica pickles at different times, and for no caller.
 
     @override

@@ -46,21 +46,21 @@ from concoord_ray.runtime.pickling.state.state import StatePickler
 from concoord_ray.runtime.pickling.value_parts import are_plain, consists_of_dict
 from concoord_ray.runtime.pickling.values.unpickling import Unpickler
 from concoord_ray.runtime.safe_repr import identity
-from concoord_ray.runtime.stack_and_memory_limits import deep_stack, or_nothing
+from concoord_ray.runtime.stack_and_memory_limits import call_or_empty, deep_stack
 
 #: The size range of a pack. Fewer alike groups are written individually, and more go into several packs.
-_FEWEST_GROUPS = 8
-_MOST_GROUPS = 500
+_MIN_GROUPS = 8
+_MAX_GROUPS = 500
 #: The maximum average size of an object in a pack. For a larger object, the setup costs less than its values.
-_MOST_BYTES = 8 << 10
+_MAX_OBJECT_BYTES = 8 << 10
 
 #: The fields in which alike groups may differ. The instance is in the data, and no snapshot has the last caller.
-_OWN_IN_INFO = "object_id", "name", "key_text"
-_OWN_IN_RECORD = "info", "group", "created_ns", "instance", "last_caller"
-_OWN_IN_GROUP = "objects", "deleted"
-_SHARED_IN_INFO = [name for name in ObjectInfo.__struct_fields__ if name not in _OWN_IN_INFO]
-_SHARED_IN_RECORD = [field.name for field in fields(Record) if field.name not in _OWN_IN_RECORD]
-_SHARED_IN_GROUP = [field.name for field in fields(Group) if field.init and field.name not in _OWN_IN_GROUP]
+_PER_OBJECT_IN_INFO = "object_id", "name", "key_text"
+_PER_OBJECT_IN_RECORD = "info", "group", "created_ns", "instance", "last_caller"
+_PER_OBJECT_IN_GROUP = "objects", "deleted"
+_SHARED_IN_INFO = [name for name in ObjectInfo.__struct_fields__ if name not in _PER_OBJECT_IN_INFO]
+_SHARED_IN_RECORD = [field.name for field in fields(Record) if field.name not in _PER_OBJECT_IN_RECORD]
+_SHARED_IN_GROUP = [field.name for field in fields(Group) if field.init and field.name not in _PER_OBJECT_IN_GROUP]
 _shared_by = attrgetter(
     *_SHARED_IN_RECORD, *(f"info.{name}" for name in _SHARED_IN_INFO), *(f"group.{name}" for name in _SHARED_IN_GROUP)
 )
@@ -71,7 +71,7 @@ member_of = attrgetter("info.object_id", "info.name", "info.key_text", "created_
 _IMMUTABLE = frozenset({*PLAIN_TYPES, dt.date, dt.datetime, dt.timedelta, dt.timezone, Decimal})
 _CONTAINERS = frozenset({tuple, list, dict, deque, OrderedDict, defaultdict})
 #: These types are not plain, but pickle writes them without calling ``reducer_override``.
-_UNASKED = frozenset({set, frozenset, bytearray, pickle.PickleBuffer})
+_BYPASS_REDUCER = frozenset({set, frozenset, bytearray, pickle.PickleBuffer})
 _OUR_MODULES = f"{PACKAGE}.objects.", f"{PACKAGE}.api.shipped", f"{PACKAGE}.runtime.waiting"
 
 
@@ -143,7 +143,7 @@ def write_packs(groups: Iterable[Group], references: CodeReferences) -> Iterator
     """Yield packs of the groups that are alike and plain. Sessions and timers must not refer into any of the groups."""
     for records in _find_alike(groups):
         # Whatever fails here fails again when the groups are written individually, and is then reported.
-        if len(records) >= _FEWEST_GROUPS and (pack := or_nothing(_write_plain, records, references)):
+        if len(records) >= _MIN_GROUPS and (pack := call_or_empty(_write_plain, records, references)):
             yield pack
 
 
@@ -151,11 +151,11 @@ def _write_plain(records: list[Record], references: CodeReferences) -> Pack | No
     """Return a pack of the plain objects among the alike ``records``, or None. Try all at once before filtering."""
     first = records[0]
     mark(first.info.object_id, "__getstate__", FaultKind.PICKLING)
-    if not (first.code.is_shipped or _is_plain_outside(first)):
+    if not (first.code.is_shipped or _pickles_as_attributes(first)):
         return None
     pickler = _PlainPickler(first.code.id, None if first.code.is_shipped else first.code.cls)
     write = partial(pickler.write_pack, references.of(first.group.codes))
-    if not any(write([record]) for record in records[:_FEWEST_GROUPS]):  # If a sample fails, skip the remainder.
+    if not any(write([record]) for record in records[:_MIN_GROUPS]):  # If a sample fails, skip the remainder.
         return None
     return write(records) or write([record for record in records if write([record])])
 
@@ -174,7 +174,7 @@ def _find_alike(groups: Iterable[Group]) -> list[list[Record]]:
         kind = record.code, record.info.family
         shared = _shared_by(record)
         last_shared, alike = last.get(kind) or (None, [])
-        if shared == last_shared and len(alike) < _MOST_GROUPS:
+        if shared == last_shared and len(alike) < _MAX_GROUPS:
             alike.append(record)
         else:
             found.append([record])
@@ -189,7 +189,7 @@ def _has_only_attributes(cls: Any) -> bool:
     return is_blank and not any(hasattr(cls, hook) for hook in hooks)
 
 
-def _is_plain_outside(record: Record) -> bool:
+def _pickles_as_attributes(record: Record) -> bool:
     """Return whether the regular pickler would write only the attributes of this instance of a user's class."""
     cls = record.code.cls
     if not _has_only_attributes(cls):
@@ -222,8 +222,8 @@ class _PlainPickler(pickle.Pickler):
 
     def __init__(self, code_id: bytes, users_class: type | None) -> None:
         #: The values that were written, once for each reference.
-        self._met: list[Any] = []
-        self.persistent_id = self._met.append  # type: ignore[method-assign]
+        self._written: list[Any] = []
+        self.persistent_id = self._written.append  # type: ignore[method-assign]
         self._file = _LimitedFile()
         self.dispatch_table = {OrderedDict: _reduce_ordered}
         super().__init__(self._file, pickle.HIGHEST_PROTOCOL)
@@ -246,13 +246,13 @@ class _PlainPickler(pickle.Pickler):
         self._classes[identity(kind)] = kind
         return NotImplemented
 
-    def write(self, values: Iterable[Any], most_bytes: int) -> tuple[bytes, list[int]]:
+    def write(self, values: Iterable[Any], max_bytes: int) -> tuple[bytes, list[int]]:
         """Return pickles of these values that share a new memo, and the size of each. Raises ``_NotPlain``."""
         self.memo = {}
-        self._met.clear()
+        self._written.clear()
         file = self._file
         file.data = bytearray()
-        file.most_bytes = most_bytes
+        file.max_bytes = max_bytes
         sizes = []
         for value in values:
             before = len(file.data)
@@ -264,10 +264,10 @@ class _PlainPickler(pickle.Pickler):
         """Return a pack of all these objects, or None unless all are plain, and refer to none of the ``exports``."""
         instances = [record.instance for record in records]
         try:
-            pickled, sizes = self.write(instances, _MOST_BYTES * len(records))
+            pickled, sizes = self.write(instances, _MAX_OBJECT_BYTES * len(records))
         except (_NotPlain, RecursionError, pickle.PicklingError):
             return None
-        refers_to_code = exports and not exports.keys().isdisjoint(map(identity, self._met))
+        refers_to_code = exports and not exports.keys().isdisjoint(map(identity, self._written))
         if not records or refers_to_code or not self._has_written_trees(instances):
             return None
         return Pack(records, ChunkedBytes.of(pickled), sizes)
@@ -277,17 +277,17 @@ class _PlainPickler(pickle.Pickler):
 
         Otherwise objects could share a value after loading, unlike objects that were pickled individually.
         """
-        mutable = {*_CONTAINERS, *_UNASKED, *self._classes.values(), self._users_class} - _IMMUTABLE
-        values = list(compress(self._met, map(mutable.__contains__, map(type, self._met))))
+        mutable = {*_CONTAINERS, *_BYPASS_REDUCER, *self._classes.values(), self._users_class} - _IMMUTABLE
+        values = list(compress(self._written, map(mutable.__contains__, map(type, self._written))))
         n_by_kind = Counter[Any](map(type, values))
         # An additional instance of the user's class would be a value, not a replicated object.
-        if not _UNASKED.isdisjoint(n_by_kind) or n_by_kind[self._users_class] > len(instances):
+        if not _BYPASS_REDUCER.isdisjoint(n_by_kind) or n_by_kind[self._users_class] > len(instances):
             return False
         values.sort(key=identity)
         repeated = filter(partial(is_not, ()), compress(values, map(is_, values, values[1:])))
         # A part of a semaphore refers back to it. No other object can, since user code never sees the instance.
-        own = set(map(identity, instances))
-        return all(identity(value) in own or (type(value) is tuple and are_plain(value)) for value in repeated)
+        root_ids = set(map(identity, instances))
+        return all(identity(value) in root_ids or (type(value) is tuple and are_plain(value)) for value in repeated)
 
 
 class _LimitedFile:
@@ -295,9 +295,9 @@ class _LimitedFile:
 
     def __init__(self) -> None:
         self.data = bytearray()
-        self.most_bytes = 0
+        self.max_bytes = 0
 
     def write(self, chunk: bytes) -> None:
-        if len(self.data) + len(chunk) > self.most_bytes:
+        if len(self.data) + len(chunk) > self.max_bytes:
             raise _NotPlain
         self.data += chunk

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 import msgspec
 from msgspec.structs import replace
 
-from concoord_ray.protocol.callers import JobEnvironment, further_job
+from concoord_ray.protocol.callers import JobEnvironment, extra_job_name
 from concoord_ray.protocol.commands import ClaimCalls
 from concoord_ray.protocol.outgoing import CallNews, Grounds, TaskHistory
 
@@ -25,7 +25,7 @@ NO_TERM = 0
 #: How many clean shutdowns of a job's dispatchers, and how many previous clusters, are remembered.
 _REMEMBERED = 16
 #: How many of an object's environments, and of its task versions, are remembered.
-_LONGEST_HISTORY = 1000
+_MAX_HISTORY = 1000
 _NO_HISTORY = TaskHistory()
 
 
@@ -51,32 +51,36 @@ class JobRecord(msgspec.Struct, array_like=True):
 
     def has_files_for(self, command: ClaimCalls) -> bool:
         """Return whether the dispatcher has files. A previous cluster's dispatcher is gone, even if its term is not."""
-        own = self.environment
-        return own is not None and own.has_files and (command.is_guest or own.cluster == command.environment.cluster)
+        current = self.environment
+        return (
+            current is not None
+            and current.has_files
+            and (command.is_guest or current.cluster == command.environment.cluster)
+        )
 
     def suits(self, environment: JobEnvironment) -> bool:
         """Return whether the dispatcher can serve a process with this environment. A guest's is always accepted."""
-        own = self.environment
-        return own is not None and (own == environment or own.cluster != environment.cluster)
+        current = self.environment
+        return current is not None and (current == environment or current.cluster != environment.cluster)
 
     def remove(self, object_id: int) -> None:
         """Remove an object, with its undelivered completions."""
         del self.objects[object_id]
         self.waiting.pop(object_id, None)
 
-    def make_due(self, object_id: int, *, is_news: bool = False) -> None:
+    def make_due(self, object_id: int, *, needs_exchange: bool = False) -> None:
         """Have the next exchange poll an object. With ``needs_exchange``, also ask the dispatcher for that exchange."""
         self.due[object_id] = None
-        self.has_news |= is_news
+        self.has_news |= needs_exchange
 
     def clear_due(self, object_id: int) -> None:
         """Undo ``make_due``."""
         del self.due[object_id]
 
-    def begin_exchange(self, news: dict[int, CallNews]) -> None:
+    def begin_exchange(self, completions: dict[int, CallNews]) -> None:
         """Queue the dispatcher's completions. New requests need no wake-up until ``end_exchange``, which sends them."""
         self.has_news = True
-        for object_id, of_object in news.items():
+        for object_id, of_object in completions.items():
             if object_id in self.objects:
                 self.waiting.setdefault(object_id, []).append((self.term, of_object))
             elif of_object.knows_deletion:
@@ -121,7 +125,7 @@ class DispatcherTable(msgspec.Struct, array_like=True):
     #: The history of each registered object. The keys of a family use the family's history.
     histories: dict[int, TaskHistory] = {}
 
-    def enlist(self, object_id: int, job: str, *, is_held: bool) -> None:
+    def register(self, object_id: int, job: str, *, is_held: bool) -> None:
         """Register an object with a job."""
         self.job_of[object_id] = job
         self.jobs.setdefault(job, JobRecord()).objects[object_id] = None
@@ -155,9 +159,11 @@ class DispatcherTable(msgspec.Struct, array_like=True):
 
         That is a derived job name if ``job`` has a different environment, or is a previous job of these objects.
         """
-        former = {name for object_id in object_ids for name in self.former_jobs.get(object_id, ())}
-        while environment is not None and job in self.jobs and (job in former or not self.jobs[job].suits(environment)):
-            job = further_job(job, environment)
+        previous = {name for object_id in object_ids for name in self.former_jobs.get(object_id, ())}
+        while (
+            environment is not None and job in self.jobs and (job in previous or not self.jobs[job].suits(environment))
+        ):
+            job = extra_job_name(job, environment)
         return job
 
     def expect(self, job: str, environment: JobEnvironment) -> None:
@@ -173,18 +179,18 @@ class DispatcherTable(msgspec.Struct, array_like=True):
         """Give a copy the history of its original."""
         self.histories[object_id] = history
 
-    def note_environment(self, object_id: int, environment: JobEnvironment, *, is_named: bool) -> None:
+    def record_environment(self, object_id: int, environment: JobEnvironment, *, is_named: bool) -> None:
         """Record a creator's or upgrade's environment. An unnamed object never waits for files: no job can claim it."""
         history = self.history_of(object_id)
-        earlier = [other for other in history.environments[-_LONGEST_HISTORY:] if other.digest != environment.digest]
+        earlier = [other for other in history.environments[-_MAX_HISTORY:] if other.digest != environment.digest]
         needs_files = environment.has_files and is_named
         self.histories[object_id] = replace(history, environments=(*earlier, environment), needs_files=needs_files)
 
-    def note_tasks(self, object_id: int, variables: dict[bytes, str]) -> None:
+    def record_tasks(self, object_id: int, variables: dict[bytes, str]) -> None:
         """Add the tasks of an object's current class to its ``TaskHistory.variables``."""
         history = self.history_of(object_id)
         if not variables.keys() <= history.variables.keys():
-            earlier = dict(list(history.variables.items())[-_LONGEST_HISTORY:])
+            earlier = dict(list(history.variables.items())[-_MAX_HISTORY:])
             self.histories[object_id] = replace(history, variables=earlier | variables)
 
     def go_without_files(self, object_id: int) -> None:
@@ -198,7 +204,7 @@ class DispatcherTable(msgspec.Struct, array_like=True):
         environment = self.jobs[self.job_of[object_id]].environment
         return environment is not None and not environment.has_files
 
-    def lacks_files(self, object_id: int, command: ClaimCalls) -> bool:
+    def is_missing_files(self, object_id: int, command: ClaimCalls) -> bool:
         """Return whether an object's calls need files that are missing. A claim may precede a new dispatcher."""
         return self.history_of(object_id).needs_files and not self.jobs[self.job_of[object_id]].has_files_for(command)
 
@@ -216,17 +222,17 @@ class DispatcherTable(msgspec.Struct, array_like=True):
         environments = self.history_of(object_id).environments
         if not environments:  # The object may have had files.
             return new.has_files
-        *earlier, present = environments
-        is_poorer = (present.has_files and not new.has_files) or (bool(present.digest) and not new.digest)
+        *earlier, current = environments
+        is_downgrade = (current.has_files and not new.has_files) or (bool(current.digest) and not new.digest)
         # An old worker in a rolling deploy repeats its upgrade when it restarts, and must not roll the object back.
-        return not is_poorer and all(other.digest != new.digest for other in earlier)
+        return not is_downgrade and all(other.digest != new.digest for other in earlier)
 
     def change_job(self, object_id: int, job: str) -> None:
         """Move a registered object's future calls to another job, which must not be one of its previous jobs."""
         self.former_jobs.setdefault(object_id, []).append(self.job_of[object_id])
-        self.enlist(object_id, job, is_held=False)
+        self.register(object_id, job, is_held=False)
 
-    def leave_former(self, object_id: int, job: str) -> None:
+    def leave_previous_job(self, object_id: int, job: str) -> None:
         """Remove an object from a previous job that no longer has any of its calls."""
         self.jobs[job].remove(object_id)
         self.jobs[job].due.pop(object_id, None)
@@ -251,7 +257,7 @@ class DispatcherTable(msgspec.Struct, array_like=True):
     def move_to(self, site: str, *, is_orderly: bool) -> None:
         """Prepare for a new run from this state. Only a clean restart in the same cluster keeps the dispatchers."""
         sites = dict.fromkeys([*self.former_sites[-_REMEMBERED:], *(record.site for record in self.jobs.values())])
-        self.former_sites = [former for former in sites if former not in (site, "")]
+        self.former_sites = [previous for previous in sites if previous not in (site, "")]
         for record in self.jobs.values():
             if record.site != site or not is_orderly:
                 record.end_term(is_orderly=is_orderly)

@@ -6,7 +6,7 @@ state by the leader's snapshot. The reaction depends on what has diverged:
 - A divergent reply alone is not a fault, since it may contain a memory address or the like. It triggers a full checksum
   of its object.
 - A divergent object state is stored here as a fault until a *report* in the log names that object
-  (``tables.differing_objects``). The follower is repaired then, and after each further divergence of the object.
+  (``tables.divergent_objects``). The follower is repaired then, and after each further divergence of the object.
 - Variables (class attributes and globals) and counters belong to no object, and are repaired without a report.
 """
 
@@ -16,23 +16,23 @@ from collections.abc import Iterable
 
 import msgspec
 
+from concoord_ray.executor.state_machine.tables.abandoned_checks import AbandonedChecks
 from concoord_ray.executor.state_machine.tables.comparison_keys import is_of_object
-from concoord_ray.executor.state_machine.tables.differing_objects import DifferingObjects
-from concoord_ray.executor.state_machine.tables.given_up_checks import GivenUpChecks
+from concoord_ray.executor.state_machine.tables.divergent_objects import DivergentObjects
 from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
 from concoord_ray.executor.state_machine.tables.reply_digests import OwnDigests
-from concoord_ray.protocol.applied import Applied, ObjectDiffered, ReplyDiffered, RestDiffered
+from concoord_ray.protocol.applied import Applied, ObjectDiverged, ReplyDiverged, SystemStateDiverged
 from concoord_ray.protocol.batches import SlotDigests
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
-from concoord_ray.runtime.pickling.digests.state_digests import find_other_attribute
+from concoord_ray.runtime.pickling.digests.state_digests import find_divergent_attribute
 
 
 class DivergenceChecks(msgspec.Struct, kw_only=True):
     """The record of one replica's execution. It differs between replicas, but is included in snapshots."""
 
     objects: ObjectTable
-    differing: DifferingObjects
-    given_up_checks: GivenUpChecks
+    differing: DivergentObjects
+    given_up_checks: AbandonedChecks
     #: The local digests of the slots for which the leader has not yet logged its digests, in slot order.
     unchecked: dict[int, OwnDigests]
     #: For each object that the log has not reported: its first divergent reply since its state last matched the
@@ -47,11 +47,11 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
 
     def digests_of(self, slot: int, applied: Applied) -> OwnDigests:
         """Return the local digests of the slot being executed. If they are new, also add them to ``applied``."""
-        own = self.unchecked.get(slot)
-        if own is None:
-            own = self.unchecked[slot] = OwnDigests(SlotDigests(slot, {}, {}), {})
-            applied.digests.append(own.digests)
-        return own
+        local = self.unchecked.get(slot)
+        if local is None:
+            local = self.unchecked[slot] = OwnDigests(SlotDigests(slot, {}, {}), {})
+            applied.digests.append(local.digests)
+        return local
 
     def drop_below(self, slot: int) -> None:
         """Drop the digests of earlier slots, which will never be checked."""
@@ -60,72 +60,72 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
 
     def check(self, logged: SlotDigests, applied: Applied) -> None:
         """Compare the local digests of a slot with the leader's. A digest that only one side has is ignored."""
-        own = self.unchecked.pop(logged.slot, None)
+        local = self.unchecked.pop(logged.slot, None)
         # The leader logs its digests in slot order, so it will never log any for the earlier slots that are left.
         if self.unchecked and next(iter(self.unchecked)) < logged.slot:
             self.drop_below(logged.slot)
-        if own is None:
+        if local is None:
             return
-        if own.digests.by_object != logged.by_object:
-            self._note_other_replies(own, logged, applied)
-        if own.digests.states:
-            self._check_states(own, logged, applied)
+        if local.digests.by_object != logged.by_object:
+            self._record_divergent_replies(local, logged, applied)
+        if local.digests.states:
+            self._check_states(local, logged, applied)
 
-    def _note_other_replies(self, own: OwnDigests, logged: SlotDigests, applied: Applied) -> None:
+    def _record_divergent_replies(self, local: OwnDigests, logged: SlotDigests, applied: Applied) -> None:
         """Record the objects whose replies differ from the leader's, and request a full checksum or repair of each."""
-        for fault in own.other_replies(logged, self.objects):
+        for fault in local.divergent_replies(logged, self.objects):
             (object_id,) = fault.objects
             if self.given_up_checks.covers(object_id):  # The leader may still have digested the result.
                 continue
             if self._is_tolerated(fault):
-                self._ask_for_repair(fault, applied)
+                self._request_repair(fault, applied)
                 continue
             self.other_replies.setdefault(object_id, fault)
             if object_id not in self.other_states:
-                applied.events.append(ReplyDiffered(object_id))
+                applied.events.append(ReplyDiverged(object_id))
 
-    def _check_states(self, own: OwnDigests, logged: SlotDigests, applied: Applied) -> None:
+    def _check_states(self, local: OwnDigests, logged: SlotDigests, applied: Applied) -> None:
         """Compare the state digests of objects, variables and counters with the leader's, and record any divergence."""
-        for key, (own_budget, own_digest) in own.digests.states.items():
+        for key, (local_budget, local_digest) in local.digests.states.items():
             if key not in logged.states:
                 continue
             leaders_budget, leaders_digest = logged.states[key]
-            if leaders_budget != own_budget:  # The two replicas sampled different values.
+            if leaders_budget != local_budget:  # The two replicas sampled different values.
                 continue
-            names = own.names.get(key, ())
+            names = local.names.get(key, ())
             if not is_of_object(key):
-                if leaders_digest != own_digest:
-                    applied.events.append(RestDiffered(logged.slot, tuple(names)))
-            elif leaders_digest != own_digest:
-                attribute = find_other_attribute(own_digest, leaders_digest, names)
-                self._note_other_state(key, attribute, logged.slot, applied)
+                if leaders_digest != local_digest:
+                    applied.events.append(SystemStateDiverged(logged.slot, tuple(names)))
+            elif leaders_digest != local_digest:
+                attribute = find_divergent_attribute(local_digest, leaders_digest, names)
+                self._record_divergent_state(key, attribute, logged.slot, applied)
             elif key not in self.other_states:  # The states match, so an earlier divergent reply was harmless.
                 self.other_replies.pop(key, None)
 
-    def _note_other_state(self, object_id: int, attribute: str, slot: int, applied: Applied) -> None:
+    def _record_divergent_state(self, object_id: int, attribute: str, slot: int, applied: Applied) -> None:
         """Record that an object's state has diverged from the leader's, at ``slot`` or earlier."""
         if self.objects.find_usable(object_id) is None or self.given_up_checks.covers(object_id):
             return
         fault = FaultRecord((object_id,), attribute, "differs from the leader's", slot=slot, kind=FaultKind.STATE)
         if self._is_tolerated(fault):
-            self._ask_for_repair(fault, applied)
+            self._request_repair(fault, applied)
         else:
             self.other_states.setdefault(object_id, fault)
 
     def _is_tolerated(self, fault: FaultRecord) -> bool:
         """Return whether an object's divergence only needs a repair, and no new report."""
         (object_id,) = fault.objects
-        awaits_last_repair = self.objects.family_or_own(object_id) in self._upgraded
+        awaits_last_repair = self.objects.family_or_self(object_id) in self._upgraded
         return self.differing.find(object_id) is not None or awaits_last_repair or self._is_before_upgrade(fault)
 
     def _is_before_upgrade(self, fault: FaultRecord) -> bool:
         """Return whether a divergence occurred before an upgrade that has since ended the object's report."""
-        return fault.slot < self.upgrade_slots.get(self.objects.family_or_own(fault.objects[0]), 0)
+        return fault.slot < self.upgrade_slots.get(self.objects.family_or_self(fault.objects[0]), 0)
 
-    def _ask_for_repair(self, fault: FaultRecord, applied: Applied, *, is_first: bool = False) -> None:
+    def _request_repair(self, fault: FaultRecord, applied: Applied, *, is_first: bool = False) -> None:
         difference = self.differing.find(fault.objects[0])
-        is_news = difference is not None and difference.is_news(fault)
-        applied.events.append(ObjectDiffered(fault.slot, is_first=is_first, news=fault if is_news else None))
+        adds_detail = difference is not None and difference.adds_detail(fault)
+        applied.events.append(ObjectDiverged(fault.slot, is_first=is_first, new_details=fault if adds_detail else None))
 
     def list_differences(self) -> tuple[FaultRecord, ...]:
         """Return a ``STATE`` fault for each divergent object that is not yet reported, the earliest first.
@@ -146,14 +146,14 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
         self.differing.report(report for report in reports if not self._is_before_upgrade(report))
         for faults in (self.other_states, self.other_replies):
             for fault in list(filter(self._is_tolerated, faults.values())):
-                self._ask_for_repair(faults.pop(fault.objects[0]), applied, is_first=True)
+                self._request_repair(faults.pop(fault.objects[0]), applied, is_first=True)
 
-    def note_upgrade(self, object_id: int, slot: int, applied: Applied) -> None:
+    def on_upgrade(self, object_id: int, slot: int, applied: Applied) -> None:
         """End the report of an object or a family, whose new class may be deterministic, and ask for a last repair."""
         if self.differing.forget(object_id):
             self.upgrade_slots[object_id] = slot
             self._upgraded.add(object_id)
-            applied.events.append(ObjectDiffered(slot, is_first=True))
+            applied.events.append(ObjectDiverged(slot, is_first=True))
 
     def forget(self, object_id: int) -> None:
         """Discard the recorded divergence of an object that is quarantined or deleted."""

@@ -18,7 +18,7 @@ import msgspec
 from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
 from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.runtime.safe_repr import memo_keeping, read_signature
+from concoord_ray.runtime.safe_repr import memo_sharing, read_signature
 
 #: Arguments of these types need no copy. A bare ``object`` is a sentinel, which a copy would not equal.
 _IMMUTABLE = PLAIN_TYPES | {object}
@@ -39,7 +39,7 @@ class Rounds(msgspec.Struct, array_like=True):
     #: The objects that have an unfinished task, for the status.
     with_tasks: dict[int, None] = {}
 
-    def note_call(self, object_id: int, *, has_tasks: bool) -> None:
+    def record_call(self, object_id: int, *, has_tasks: bool) -> None:
         """Record that an object was called in the current round, or that one of its timers or tasks has run."""
         self.called[object_id] = self.number
         if has_tasks:
@@ -100,24 +100,24 @@ class TouchedObjects(dict[int, None]):
     It is not in snapshots, so it must be empty between slots.
     """
 
-    def note(self, object_id: int) -> None:
+    def mark(self, object_id: int) -> None:
         """Record that an object was called by its key, or that one of its hooks, timers or tasks has run."""
         self[object_id] = None
 
-    def drain(self, take_up_calls: Callable[[list[int]], None]) -> None:
+    def drain(self, process: Callable[[list[int]], None]) -> None:
         """Pass the ids to ``process``, then clear the set, including any ids that ``process`` has added."""
-        take_up_calls(list(self))
+        process(list(self))
         self.clear()
 
 
 @stored("Blueprint")
-class Blueprint:
+class KeyTemplate:
     """The arguments with which each object of a family is constructed."""
 
     idle_ttl_s: float | None = None
     #: By key text, the templates of the objects that were constructed before a ``configure``. Such an object is as new
     #: if it equals a fresh instance from its own template.
-    earlier: dict[str, Blueprint] = {}  # noqa: RUF012  # This shared default is never added to.
+    earlier: dict[str, KeyTemplate] = {}  # noqa: RUF012  # This shared default is never added to.
 
     def __init__(self, cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], shared: list[Any]) -> None:
         """``shared`` contains the common lock of a family of conditions. Raises what ``prepare`` raises."""
@@ -140,15 +140,15 @@ class Blueprint:
         """
         self.new = None
         self.is_checked = False
-        for blueprint in dict.fromkeys(self.earlier.values()):
+        for template in dict.fromkeys(self.earlier.values()):
             with contextlib.suppress(TypeError, ValueError):  # Objects of a rejected template are never as new.
-                blueprint.prepare(cls)
-        is_ours = cls.__module__.startswith(f"{PACKAGE}.")
-        says_when_new = _says_when_new(cls)
-        if not self.shared and (says_when_new or is_ours):
+                template.prepare(cls)
+        is_builtin = cls.__module__.startswith(f"{PACKAGE}.")
+        has_as_new_check = _has_as_new_check(cls)
+        if not self.shared and (has_as_new_check or is_builtin):
             new = self.construct(cls)
             # A map that starts with items cannot tell whether it still has exactly those items.
-            if says_when_new and (not is_ours or new._is_as_new(new)):
+            if has_as_new_check and (not is_builtin or new._is_as_new(new)):
                 self.new = new
             return
         # Any other constructor may have effects, such as timers, so it runs only for a key.
@@ -159,16 +159,16 @@ class Blueprint:
         except ValueError:  # A subclass of a builtin may have no signature.
             pass
 
-    def replace(self, old: Blueprint, key_texts: list[str]) -> None:
+    def replace(self, old: KeyTemplate, key_texts: list[str]) -> None:
         """Supersede the template ``old``, remembering which template constructed each existing key's object."""
         earlier = old.earlier
         old.earlier = {}
         self.idle_ttl_s = old.idle_ttl_s
         self.earlier = {}
         for key_text in key_texts:
-            blueprint = earlier.get(key_text, old)
-            if blueprint.new is not None:
-                self.earlier[key_text] = blueprint
+            template = earlier.get(key_text, old)
+            if template.new is not None:
+                self.earlier[key_text] = template
 
     def construct(self, cls: type) -> Any:
         """Return a new instance. It gets its own copy of each argument, except for a shared lock."""
@@ -176,11 +176,11 @@ class Blueprint:
         kwargs = self._kwargs
         if not _IMMUTABLE.issuperset(map(type, (*args, *kwargs.values()))):
             sentinels = [argument for argument in (*args, *kwargs.values()) if type(argument) is object]
-            args, kwargs = copy.deepcopy((args, kwargs), memo_keeping((*self.shared, *sentinels)))
+            args, kwargs = copy.deepcopy((args, kwargs), memo_sharing((*self.shared, *sentinels)))
         return cls(*args, **kwargs)
 
 
-def _says_when_new(cls: type) -> bool:
+def _has_as_new_check(cls: type) -> bool:
     """Return whether a class implements ``Primitive._is_as_new`` for all of its state.
 
     A user-defined subclass may have state that its base does not know of, so an inherited method does not count.

@@ -12,15 +12,15 @@ from typing import Any
 from concoord_ray.protocol.commands import HandleRef
 
 #: A session, by its id, or a job, by its name.
-Keeper = int | str
+Referrer = int | str
 #: The ``HandleRef.number`` of a reference held by an object: for a handle in its data, and for a handle in its code.
 IN_DATA = 0
 IN_CODE = 1
 #: Stands for the referrers that a recovery may have lost. It is named like a job of no cluster, so it never ends.
-LOST_KEEPERS = "/lost"
+LOST_REFERRERS = "/lost"
 
 
-class Keepers:
+class ReferenceCounts:
     """Distributed reference counting for unnamed objects, which are deleted when their last handle is gone.
 
     A session has one ``HandleRef`` for each handle that its process has received. Each reference has its own number, so
@@ -43,9 +43,9 @@ class Keepers:
         #: The counted objects that were still working when their job or its driver ended, each with that job.
         self.left_workers: dict[int, str] = {}
         #: For each session or job: its references, and whether it is giving each handle to other processes.
-        self._of_keeper: dict[Keeper, dict[HandleRef, bool]] = {}
+        self._of_referrer: dict[Referrer, dict[HandleRef, bool]] = {}
         #: For each counted object: (session, number) of its references.
-        self._on_object: dict[int, dict[tuple[Keeper, int], None]] = {}
+        self._on_object: dict[int, dict[tuple[Referrer, int], None]] = {}
 
     def __len__(self) -> int:
         return len(self._on_object)
@@ -53,24 +53,24 @@ class Keepers:
     def __iter__(self) -> Iterator[int]:
         return iter(self._on_object)
 
-    def stored(self) -> tuple[list[int], list[tuple[Keeper, HandleRef, bool]]]:
+    def stored(self) -> tuple[list[int], list[tuple[Referrer, HandleRef, bool]]]:
         """Return the ids of the counted objects, and all references as (session, reference, is being given)."""
         references = [
-            (keeper, reference, is_giving)
-            for keeper, of_keeper in self._of_keeper.items()
-            for reference, is_giving in of_keeper.items()
+            (referrer, reference, is_giving)
+            for referrer, of_referrer in self._of_referrer.items()
+            for reference, is_giving in of_referrer.items()
         ]
         return list(self._on_object), references
 
     def restore(
         self,
         objects: list[int],
-        references: list[tuple[Keeper, HandleRef, bool]],
+        references: list[tuple[Referrer, HandleRef, bool]],
         jobs: dict[int, str],
         left_workers: dict[int, str],
     ) -> None:
         """Replace the contents by the result of ``stored``, and by ``jobs`` and ``left_workers``."""
-        self._of_keeper = {}
+        self._of_referrer = {}
         self._on_object = {object_id: {} for object_id in objects}
         self.jobs = jobs
         self.left_workers = left_workers
@@ -81,27 +81,27 @@ class Keepers:
         """Return whether an object lives until it is explicitly deleted."""
         return object_id not in self._on_object
 
-    def is_kept(self, object_id: int) -> bool:
+    def is_referenced(self, object_id: int) -> bool:
         """Return whether an object is permanent, or some session has a reference to it."""
         return self.is_permanent(object_id) or bool(self._on_object[object_id])
 
-    def has(self, session: Keeper, reference: HandleRef) -> bool:
+    def has(self, session: Referrer, reference: HandleRef) -> bool:
         """Return whether a session has a reference."""
-        return reference in self._of_keeper.get(session, ())
+        return reference in self._of_referrer.get(session, ())
 
-    def kept_by(self, session: Keeper) -> tuple[HandleRef, ...]:
+    def references_of(self, session: Referrer) -> tuple[HandleRef, ...]:
         """Return the references of a session."""
-        return tuple(self._of_keeper.get(session, ()))
+        return tuple(self._of_referrer.get(session, ()))
 
-    def keepers_of(self, object_id: int) -> list[Keeper]:
+    def referrers_of(self, object_id: int) -> list[Referrer]:
         """Return the sessions and jobs that have a reference to a counted object."""
-        return [keeper for keeper, _ in self._on_object[object_id]]
+        return [referrer for referrer, _ in self._on_object[object_id]]
 
-    def job_of(self, keeper: Keeper) -> str:
+    def job_of(self, referrer: Referrer) -> str:
         """Return the job whose end removes a referrer's references. Empty for an object, or if the job is unknown."""
-        return keeper if isinstance(keeper, str) else self.jobs.get(keeper, "")
+        return referrer if isinstance(referrer, str) else self.jobs.get(referrer, "")
 
-    def find_unkept(self) -> list[int]:
+    def find_unreferenced(self) -> list[int]:
         """Return the counted objects that have no reference."""
         return [object_id for object_id, references in self._on_object.items() if not references]
 
@@ -110,23 +110,23 @@ class Keepers:
         self._on_object[object_id] = {}
         self.add(session, (HandleRef(object_id),), job)
 
-    def begin_unkept(self, object_id: int) -> None:
+    def begin_unreferenced(self, object_id: int) -> None:
         """Start counting the references to a new object of which no process has a handle."""
         self._on_object[object_id] = {}
 
     def add(
-        self, session: Keeper, references: Collection[HandleRef], job: str = "", *, is_giving: bool = False
+        self, session: Referrer, references: Collection[HandleRef], job: str = "", *, is_giving: bool = False
     ) -> None:
         """Add references of a session. References to deleted or permanent objects are ignored."""
         for reference in references:
             if reference.object_id in self._on_object:
                 self._on_object[reference.object_id][session, reference.number] = None
-                of_keeper = self._of_keeper.setdefault(session, {})
-                of_keeper[reference] = is_giving or of_keeper.get(reference, False)
+                of_referrer = self._of_referrer.setdefault(session, {})
+                of_referrer[reference] = is_giving or of_referrer.get(reference, False)
                 if job:
                     self.jobs[session] = job
 
-    def keep_for(self, job: str, objects: Collection[int]) -> None:
+    def pin_for_job(self, job: str, objects: Collection[int]) -> None:
         """Keep objects alive until a job has ended. Without a job they become permanent."""
         if job:
             self.add(job, list(map(HandleRef, objects)))
@@ -136,38 +136,42 @@ class Keepers:
     def move(self, session: int, successor: int) -> None:
         """Move the references of a session to the next session of the same process."""
         job = self.jobs.get(session, "")
-        for reference in self.kept_by(session):
-            self.add(successor, (reference,), job, is_giving=self._of_keeper[session][reference])
+        for reference in self.references_of(session):
+            self.add(successor, (reference,), job, is_giving=self._of_referrer[session][reference])
             self._remove(session, reference)
 
-    def let_go(self, session: Keeper, references: Collection[HandleRef]) -> list[int]:
+    def release(self, session: Referrer, references: Collection[HandleRef]) -> list[int]:
         """Remove references of a session. Return the ids of the objects that have lost their last reference."""
-        gone = [reference for reference in references if reference in self._of_keeper.get(session, ())]
+        gone = [reference for reference in references if reference in self._of_referrer.get(session, ())]
         for reference in gone:
             self._remove(session, reference)
-        return [reference.object_id for reference in gone if not self.is_kept(reference.object_id)]
+        return [reference.object_id for reference in gone if not self.is_referenced(reference.object_id)]
 
     def end(self, session: int) -> list[int]:
         """Remove all references of a session whose process has ended.
 
         Return the ids of the objects that have lost their last reference.
         """
-        given = [reference.object_id for reference in self.kept_by(session) if self._of_keeper[session][reference]]
-        self.keep_for(self.jobs.get(session, ""), given)
-        return self.let_go(session, self.kept_by(session))
+        given = [
+            reference.object_id for reference in self.references_of(session) if self._of_referrer[session][reference]
+        ]
+        self.pin_for_job(self.jobs.get(session, ""), given)
+        return self.release(session, self.references_of(session))
 
     def end_jobs(self, has_ended: Callable[[str], bool]) -> list[int]:
         """Remove all references of the jobs that have ended, and of their sessions. The result is as for ``end``."""
-        keepers = [keeper for keeper in self._of_keeper if has_ended(self.job_of(keeper))]
-        return [object_id for keeper in keepers for object_id in self.let_go(keeper, self.kept_by(keeper))]
+        referrers = [referrer for referrer in self._of_referrer if has_ended(self.job_of(referrer))]
+        return [
+            object_id for referrer in referrers for object_id in self.release(referrer, self.references_of(referrer))
+        ]
 
-    def note_left_worker(self, object_id: int, job: str) -> None:
+    def record_left_worker(self, object_id: int, job: str) -> None:
         """Record that a counted object is still working after its job has ended."""
         self.left_workers[object_id] = job
 
-    def keep_all(self) -> None:
+    def pin_all(self) -> None:
         """Keep every referenced object alive for ever, since a recovery may have lost other references to it."""
-        self.keep_for(LOST_KEEPERS, list(filter(self.is_kept, self)))
+        self.pin_for_job(LOST_REFERRERS, list(filter(self.is_referenced, self)))
 
     def forget(self, objects: Collection[int]) -> None:
         """Stop counting the references to these objects, because they were deleted or have become permanent."""
@@ -177,11 +181,11 @@ class Keepers:
             self._on_object.pop(object_id, None)
             self.left_workers.pop(object_id, None)
 
-    def _remove(self, session: Keeper, reference: HandleRef) -> None:
+    def _remove(self, session: Referrer, reference: HandleRef) -> None:
         del self._on_object[reference.object_id][session, reference.number]
-        del self._of_keeper[session][reference]
-        if not self._of_keeper[session]:
-            del self._of_keeper[session]
+        del self._of_referrer[session][reference]
+        if not self._of_referrer[session]:
+            del self._of_referrer[session]
             self.jobs.pop(session, None)
 
 

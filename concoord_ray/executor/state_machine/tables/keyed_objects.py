@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from concoord_ray.executor.state_machine.tables.family_records import Blueprint
+from concoord_ray.executor.state_machine.tables.family_records import KeyTemplate
 from concoord_ray.executor.state_machine.tables.groups import RUNNING, Group, Record, Running, Unloaded
 from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
 from concoord_ray.protocol.chunks import ChunkedBytes
@@ -20,7 +20,7 @@ from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, IDLE_TTL, FamilyKey, keyed_name
 from concoord_ray.runtime.pickling.digests.constructor_arguments import argument_texts, with_default_texts
 from concoord_ray.runtime.pickling.references import Reference
-from concoord_ray.runtime.pickling.state.trial_pickling import check_picklable
+from concoord_ray.runtime.pickling.state.probe_pickling import check_picklable
 from concoord_ray.runtime.safe_repr import identity
 
 #: The methods of a family itself, with their flags. All other methods are for the objects of its keys.
@@ -93,7 +93,7 @@ class KeyedObjects:
 
     # Templates.
 
-    def blueprint(self, family_id: int) -> Blueprint | None:
+    def template(self, family_id: int) -> KeyTemplate | None:
         """Return the template of a family, or None if the family is deleted, frozen or not loaded."""
         family = self._objects.by_id.get(family_id)
         return family.instance if family is not None and family.group.is_running else None
@@ -106,8 +106,8 @@ class KeyedObjects:
         ``shared`` are the locks among the arguments. The arguments are also recorded as text, in ``ObjectInfo.given``.
         """
         cls = family.code.cls
-        blueprint = Blueprint(cls, args, kwargs, [record.instance for record in shared])
-        check_picklable(blueprint)
+        template = KeyTemplate(cls, args, kwargs, [record.instance for record in shared])
+        check_picklable(template)
         infos = {identity(record.instance): record.info for record in shared}
 
         def info_of(argument: Any) -> ObjectInfo | None:
@@ -120,17 +120,17 @@ class KeyedObjects:
         if IDLE_TTL in family.info.given:
             texts[IDLE_TTL] = family.info.given[IDLE_TTL]
         members = self.with_members(family.info.object_id)
-        blueprint.replace(family.instance, [member.info.key_text for member in members if member is not family])
-        family.set_blueprint(blueprint, texts)
+        template.replace(family.instance, [member.info.key_text for member in members if member is not family])
+        family.set_template(template, texts)
 
-    def forget_blueprint(self, object_id: int) -> None:
+    def use_current_template(self, object_id: int) -> None:
         """Drop the link from a key's object to an earlier template, so that the family's current template applies."""
         info = self._objects.info(object_id)
         if info is None or not info.key_text:
             return
-        blueprint = self.blueprint(info.family)
-        if blueprint is not None:
-            blueprint.earlier.pop(info.key_text, None)
+        template = self.template(info.family)
+        if template is not None:
+            template.earlier.pop(info.key_text, None)
 
     def unused_instance(self, object_id: int) -> Any:
         """Return the fresh instance with which to compare a key's object, to see whether that object is as new.
@@ -140,10 +140,10 @@ class KeyedObjects:
         record = self._objects.by_id.get(object_id)
         if record is None or not record.info.key_text or not record.is_usable or object_id in self._pinned:
             return None
-        present = self.blueprint(record.info.family)
-        if present is None:
+        current = self.template(record.info.family)
+        if current is None:
             return None
-        unused = present.earlier.get(record.info.key_text, present).new
+        unused = current.earlier.get(record.info.key_text, current).new
         return unused if type(unused) is type(record.instance) else None
 
 

@@ -55,7 +55,7 @@ class QuarantineState(msgspec.Struct, array_like=True):
     #: contains it is executed.
     pending: list[FaultRecord] = []
 
-    def has_kept_calls(self, object_id: int) -> bool:
+    def has_retained_calls(self, object_id: int) -> bool:
         """Return whether a quarantined object has retained calls, which were answered but are not yet replayed."""
         case = self.cases.get(object_id)
         return case is not None and case.incident != NO_INCIDENT
@@ -174,7 +174,7 @@ class UnreadableObjects(dict[int, str]):
     The objects of a group are added and removed together.
     """
 
-    def note_failures(self, failures: dict[Group, str]) -> None:
+    def record_failures(self, failures: dict[Group, str]) -> None:
         """List the objects of the groups that have failed to load, in the order of their ids."""
         self.update(sorted((object_id, reason) for group, reason in failures.items() for object_id in group.objects))
 

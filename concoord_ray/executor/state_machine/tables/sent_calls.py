@@ -55,14 +55,14 @@ class SentCalls(msgspec.Struct):
         if seq in waiting:
             waiting[seq] = Entry(session_of(object_id), seq, (), encode_message(command))
 
-    def note_room(self, object_id: int, class_name: str, used_bytes: int) -> None:
+    def record_usage(self, object_id: int, class_name: str, used_bytes: int) -> None:
         """Set the size of an object's open calls, and update the totals by class and overall."""
         if object_id in self.room:
-            former_class, former_bytes = self.room.pop(object_id)
-            self.open_bytes -= former_bytes
-            self.bytes_by_class[former_class] -= former_bytes
-            if not self.bytes_by_class[former_class]:
-                del self.bytes_by_class[former_class]
+            previous_class, previous_bytes = self.room.pop(object_id)
+            self.open_bytes -= previous_bytes
+            self.bytes_by_class[previous_class] -= previous_bytes
+            if not self.bytes_by_class[previous_class]:
+                del self.bytes_by_class[previous_class]
         if used_bytes:
             self.room[object_id] = class_name, used_bytes
             self.open_bytes += used_bytes
@@ -78,7 +78,7 @@ class SentCalls(msgspec.Struct):
         first = self.executed.get(object_id, 0) + 1
         return [waiting[seq] for seq in range(first, first + min(limit, len(waiting)))]
 
-    def note_executed(self, object_id: int, seq: int) -> Entry | None:
+    def record_executed(self, object_id: int, seq: int) -> Entry | None:
         """Record that the log has executed an object's next seq. Remove and return the local entry for it, if any."""
         self.executed[object_id] = seq
         self.deleted.pop(object_id, None)
@@ -121,19 +121,19 @@ class SentCalls(msgspec.Struct):
         for object_id in object_ids:
             self.held.pop(object_id, None)
 
-    def keep(self, callee_id: int, object_id: int, seq: int) -> None:
+    def withhold_reply(self, callee_id: int, object_id: int, seq: int) -> None:
         """Withhold the reply to a call until its callee is replayed."""
         self.kept.setdefault(callee_id, {})[object_id, seq] = None
 
-    def is_held_back(self, object_id: int, seq: int) -> bool:
+    def is_withheld(self, object_id: int, seq: int) -> bool:
         """Return whether the reply to a call is withheld."""
         return any((object_id, seq) in calls for calls in self.kept.values())
 
-    def take_kept(self, callee_id: int) -> Iterable[tuple[int, int]]:
+    def take_withheld(self, callee_id: int) -> Iterable[tuple[int, int]]:
         """Undo ``withhold_reply`` for all calls to a callee, and return their callers and seqs."""
         return self.kept.pop(callee_id, ())
 
-    def note_upgrade(self, old: ObjectInfo, new: ObjectInfo) -> None:
+    def record_upgrade(self, old: ObjectInfo, new: ObjectInfo) -> None:
         """Record the methods that an upgrade has removed from a callee."""
         for method in old.methods:
             if method not in new.methods:
@@ -143,7 +143,7 @@ class SentCalls(msgspec.Struct):
         """Undo ``record_upgrade`` for an object that is deleted."""
         self.removed_methods.pop(object_id, None)
 
-    def note_deleted(self, object_id: int, slot: int) -> None:
+    def record_deleted(self, object_id: int, slot: int) -> None:
         """Record that a deleted caller has no work left, so that its seqs can eventually be discarded."""
         self.deleted.pop(object_id, None)  # It moves to the end.
         self.deleted[object_id] = slot

@@ -29,13 +29,13 @@ class PollingWatch:
 
     def _begin_period(self, now_ns: int) -> None:
         self._began_ns = now_ns
-        self._most_late_ns = 0
+        self._max_late_ns = 0
         #: By object id: how many timers fired, when the last one did, and how long at least one was pending.
         self._counts: Counter[int] = Counter()
-        self._rang_ns: dict[int, int] = {}
+        self._fired_ns: dict[int, int] = {}
         self._waited_ns: Counter[int] = Counter()
 
-    def note_ring(self, object_id: int, alarm: RepeatedAlarm, now_ns: int) -> None:
+    def record_firing(self, object_id: int, alarm: RepeatedAlarm, now_ns: int) -> None:
         """Add a repeated alarm that is about to fire to its object's waiting time, if it is short or very late."""
         assert alarm.deadline_ns is not None
         delay_ns = alarm.delay_ns
@@ -46,9 +46,9 @@ class PollingWatch:
             self._began_ns = now_ns
         self._counts[object_id] += 1
         # The timers of several tasks overlap, so count at most the time since the object's last timer.
-        self._waited_ns[object_id] += min(delay_ns + late_ns, now_ns - self._rang_ns.get(object_id, 0))
-        self._rang_ns[object_id] = now_ns
-        self._most_late_ns = max(self._most_late_ns, late_ns)
+        self._waited_ns[object_id] += min(delay_ns + late_ns, now_ns - self._fired_ns.get(object_id, 0))
+        self._fired_ns[object_id] = now_ns
+        self._max_late_ns = max(self._max_late_ns, late_ns)
 
     def end_period_if_due(self, now_ns: int) -> PollersSeen | None:
         """If the measuring period is over, start the next, and return a status notice if any objects polled."""
@@ -58,7 +58,7 @@ class PollingWatch:
         busiest = (object_id for object_id, _ in self._counts.most_common())
         polling_ids = (object_id for object_id in busiest if 2 * self._waited_ns[object_id] >= length_ns)
         names = list(filter(None, map(self._name_of, polling_ids)))
-        late_ns = self._most_late_ns
+        late_ns = self._max_late_ns
         self._begin_period(now_ns)
         if not names:
             return None

@@ -25,25 +25,25 @@ from concoord_ray.executor.state_machine.user_code.code_parts import (
     NO_PART,
     DeepParts,
     describe_variable,
+    full_digest,
     last_name,
-    whole_digest,
 )
 from concoord_ray.executor.state_machine.user_code.user_code import Code
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.brief_repr import StateRepr
-from concoord_ray.runtime.class_members import find_definition, functions_in, written_hash
+from concoord_ray.runtime.class_members import find_definition, functions_in, user_defined_hash
 from concoord_ray.runtime.constructor_attributes import constructed_attributes
 from concoord_ray.runtime.context import Alarm
 from concoord_ray.runtime.coroutines.source import OLDER
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
-from concoord_ray.runtime.pickling.class_versions.code_versions import sent_version
+from concoord_ray.runtime.pickling.class_versions.code_versions import received_version
 from concoord_ray.runtime.pickling.class_versions.schema_evolution import (
     constructor_fields,
     defaults_of,
     is_same,
     known_fields,
 )
-from concoord_ray.runtime.pickling.state.trial_pickling import instances_in
+from concoord_ray.runtime.pickling.state.probe_pickling import instances_in
 from concoord_ray.runtime.safe_repr import identity, read_signature
 from concoord_ray.runtime.timer import Timer
 
@@ -82,7 +82,7 @@ class _EditedFields:
         if not self.removed or name not in self._defaults:
             return False
         default = self._defaults[name]
-        left = [vars(instance)[old] for old in self.removed if old in own_attributes(instance)]
+        left = [vars(instance)[old] for old in self.removed if old in instance_attributes(instance)]
         return any(not is_same(value, default) for value in left) and is_same(getattr(instance, name), default)
 
 
@@ -96,7 +96,7 @@ def _with_added_fields(rebuild: Rebuild) -> list[_EditedFields]:
     return [change for change in changes if change.added]
 
 
-def refuse_if_field_is_missed(rebuild: Rebuild, error: Exception) -> None:
+def refuse_if_field_is_missing(rebuild: Rebuild, error: Exception) -> None:
     """Raise UpgradeRefused if the error of loading a copy names a new field that has no default."""
     for change in _with_added_fields(rebuild):
         required = [name for name in change.added if name not in defaults_of(change.cls)]
@@ -132,7 +132,7 @@ class Checks:
 
     def check_attributes(self, instance: Any, before: Before, load_old_class: Callable[[], type | None]) -> None:
         """Record the attributes that the new constructor would have given to an object, and that it is missing."""
-        attributes = own_attributes(instance)
+        attributes = instance_attributes(instance)
         self._added |= attributes - before.attributes
         if attributes.issuperset(self._constructed):  # The usual case, in which the old class need not be loaded.
             return
@@ -147,8 +147,8 @@ class Checks:
         The values are in the objects' ``instances``, or in the ``pending`` tasks, timers and waiting calls.
         """
         changes = _with_added_fields(rebuild)
-        own_classes = set(map(type, instances))  # Their attributes are left to ``check_attributes``.
-        changes += (change for change in self._with_added_attributes(rebuild) if change.cls not in own_classes)
+        object_classes = set(map(type, instances))  # Their attributes are left to ``check_attributes``.
+        changes += (change for change in self._with_added_attributes(rebuild) if change.cls not in object_classes)
         if not changes and not rebuild.left_behind:
             return False
         values = instances_in((*instances, *pending), {change.cls for change in changes}.union(rebuild.left_behind))
@@ -181,13 +181,13 @@ class Checks:
     def check_task(self, task: Any, upgraded: Mapping[int, Before]) -> None:
         """Add a reason for each use that would fail when a suspended task continues. ``upgraded`` is by identity."""
         for frame in coroutines.all_frames(task):
-            for obstacle in _obstacles_of_frame(frame, upgraded):
+            for blocker in _frame_blockers(frame, upgraded):
                 kind = "call" if isinstance(task, coroutines.CallTask) else "task"
                 # ``migrate`` finds a task in an attribute, but has no way to find the calls.
                 who = "its caller" if kind == "call" else "migrate"
                 self._add(
-                    f"A {kind} of {task.method} is suspended in {task.place}, and will finish with the code that it "
-                    f"began with. But {obstacle}. Keep what it needs until it has ended, or let {who} cancel it, which "
+                    f"A {kind} of {task.method} is suspended in {task.location}, and will finish with the code that it "
+                    f"began with. But {blocker}. Keep what it needs until it has ended, or let {who} cancel it, which "
                     f"loses the rest of its work."
                 )
 
@@ -204,9 +204,9 @@ class Checks:
             else:  # Most other alarms come from ``loop.call_later``, with asyncio's internal callbacks.
                 callback, args = getattr(timer, "function", None), getattr(timer, "args", ())
                 is_due = identity(getattr(callback, "__self__", None)) in upgraded
-            if is_due and (obstacle := _obstacle_of_timer(callback, args)):
+            if is_due and (blocker := _timer_blocker(callback, args)):
                 self._add(
-                    f"A pending timer could not be called after this upgrade: {obstacle}. Keep the method until its "
+                    f"A pending timer could not be called after this upgrade: {blocker}. Keep the method until its "
                     f"timers have run, or let migrate cancel the timer and start another."
                 )
 
@@ -221,22 +221,22 @@ class Checks:
         if not changed:
             return []
         new_parts = DeepParts(new.classes.values())
-        own_names = new_parts.own_variables()
+        variable_names = new_parts.user_variables()
         preserved = []
         for name in changed:
-            namesakes = _namesakes(name, own_names)
-            if not namesakes:  # The variable was removed on purpose.
+            matches = _matching_names(name, variable_names)
+            if not matches:  # The variable was removed on purpose.
                 continue
             # ``migrate`` has moved the value into ``self``, where it shadows the class attribute.
-            if last_name(name) in self._added and all(_is_default(new.cls, other) for other in namesakes):
+            if last_name(name) in self._added and all(_is_default(new.cls, other) for other in matches):
                 continue
             value = old.old_value(old_id, name)
             if type(value) is decimal.Context:  # Each rounding sets one of its flags.
                 continue
             now = ""
             if value is not NO_PART:
-                if all(whole_digest(new_parts.values[other]) == whole_digest(value) for other in namesakes):
-                    preserved += namesakes
+                if all(full_digest(new_parts.values[other]) == full_digest(value) for other in matches):
+                    preserved += matches
                     continue
                 now = f" It is now {StateRepr().line(value)}."
             self._add(
@@ -251,7 +251,7 @@ class Checks:
         self._reasons[reason] = None
 
 
-def _namesakes(variable: str, names: list[str]) -> list[str]:
+def _matching_names(variable: str, names: list[str]) -> list[str]:
     """Return the names that a variable has in the new code, where its class or its module may have been renamed."""
     exact = [name for name in names if name.rstrip("'") == variable.rstrip("'")]
     return exact or [name for name in names if last_name(name) == last_name(variable)]
@@ -279,7 +279,7 @@ def _explain_fields(change: _EditedFields, missing: Sequence[str], *, has_pendin
         text += f" The class no longer has {', '.join(change.removed)}. {_MOVE_VALUES}"
     elif not are_fields:
         text += f" An upgrade runs no __init__, so set what is missing in a migrate function. {_ONLY_IF_MISSING}"
-    elif written_hash(change.cls) not in (None, object.__hash__):
+    elif user_defined_hash(change.cls) not in (None, object.__hash__):
         text += (
             f" Give each new field a constant default, or let a migrate function replace each such value by a new one: "
             f"a dict or a set no longer finds a key that is changed in place. {_ONLY_IF_MISSING}"
@@ -299,7 +299,7 @@ def _explain_move(old: type, new: type, missing: Sequence[str]) -> str:
     )
 
 
-def own_attributes(instance: Any) -> frozenset[str]:
+def instance_attributes(instance: Any) -> frozenset[str]:
     """Return the names in an instance's ``__dict__``."""
     return frozenset(object.__getattribute__(instance, "__dict__") if type(instance).__dictoffset__ else ())
 
@@ -316,7 +316,7 @@ def _has(instance: Any, name: str) -> bool:
 # Suspended frames.
 
 
-def _obstacles_of_frame(frame: coroutines.Frame, upgraded: Mapping[int, Before]) -> Iterator[str]:
+def _frame_blockers(frame: coroutines.Frame, upgraded: Mapping[int, Before]) -> Iterator[str]:
     """Yield the blockers of a suspended frame: uses of its object, or of a class, that would fail after it resumes.
 
     A frame finishes with its old code, but finds the new attributes and methods in ``self``.
@@ -336,19 +336,19 @@ def _obstacles_of_frame(frame: coroutines.Frame, upgraded: Mapping[int, Before])
     for use in coroutines.uses_after(definition.source, frame.site.line if frame.position else None):
         # ``super()`` has no value to look at. Python makes it from these two variables.
         if use.variable == "super" and "self" in variables and "__class__" in variables:
-            yield from _obstacles_of_super(variables["__class__"], variables["self"], use.attribute)
+            yield from _super_blockers(variables["__class__"], variables["self"], use.attribute)
         value = variables.get(use.variable) if use.variable in frame.cells else definition.namespace.get(use.variable)
         if identity(value) in upgraded and use.attribute:
-            obstacle = _obstacle_in_object(value, upgraded[identity(value)], use)
-        elif is_older and issubclass(type(value), type) and sent_version(value) is not None:
-            obstacle = _obstacle_in_class(value, use)
+            blocker = _object_blocker(value, upgraded[identity(value)], use)
+        elif is_older and issubclass(type(value), type) and received_version(value) is not None:
+            blocker = _class_blocker(value, use)
         else:  # It is neither an upgraded object nor a class that may have been replaced.
             continue
-        if obstacle:
-            yield f"{'.'.join(filter(None, (use.variable, use.attribute)))} {obstacle}"
+        if blocker:
+            yield f"{'.'.join(filter(None, (use.variable, use.attribute)))} {blocker}"
 
 
-def _obstacles_of_super(cls: type, instance: Any, attribute: str) -> Iterator[str]:
+def _super_blockers(cls: type, instance: Any, attribute: str) -> Iterator[str]:
     bases = type(instance).__mro__
     if cls not in bases:
         yield "super() needs the class under its old name"
@@ -356,7 +356,7 @@ def _obstacles_of_super(cls: type, instance: Any, attribute: str) -> Iterator[st
         yield f"super().{attribute} is gone"
 
 
-def _obstacle_in_object(instance: Any, before: Before, use: coroutines.LaterUse) -> str:
+def _object_blocker(instance: Any, before: Before, use: coroutines.LaterUse) -> str:
     """Return why old code's later ``use`` of an attribute would break on the upgraded object, or "" if it would not."""
     old_class, old = find_definition(getattr(before.cls, "__mro__", ()), use.attribute)
     if not _has(instance, use.attribute):
@@ -375,9 +375,9 @@ def _obstacle_in_object(instance: Any, before: Before, use: coroutines.LaterUse)
     # The old code awaits the result, which still works if the new method passes on something awaitable.
     if _is_async(old) and not _is_async(new) and not _seems_to_return_awaitable(new, instance):
         return "is no longer async"
-    if _obstacle_in_call(old.__get__(instance, type(instance)), use.arguments):  # The call was already invalid.
+    if _call_blocker(old.__get__(instance, type(instance)), use.arguments):  # The call was already invalid.
         return ""
-    return _obstacle_in_call(getattr(instance, use.attribute), use.arguments)
+    return _call_blocker(getattr(instance, use.attribute), use.arguments)
 
 
 def _is_async(method: Any) -> bool:
@@ -397,25 +397,25 @@ def _seems_to_return_awaitable(method: Any, instance: Any) -> bool:
         variables = variables_of(function)
         used = [inspect.getattr_static(instance, name, None) for name in names]
         used += *variables.globals.values(), *variables.bound.values()
-        if "asyncio" in names or "remote" in names or any(map(_gives_awaitables, used)):
+        if "asyncio" in names or "remote" in names or any(map(_produces_awaitables, used)):
             return True
     return False
 
 
-def _gives_awaitables(value: Any) -> bool:
+def _produces_awaitables(value: Any) -> bool:
     """Return whether a value is an async function, or an object of asyncio such as a queue."""
     return _is_async(value) if type(value) in _METHODS else type(value).__module__.startswith("asyncio.")
 
 
-def _obstacle_in_class(cls: Any, use: coroutines.LaterUse) -> str:
+def _class_blocker(cls: Any, use: coroutines.LaterUse) -> str:
     if use.attribute:
         return "" if hasattr(cls, use.attribute) else "is gone"
     # A metaclass may take other arguments than the signature says, as pydantic's does.
     is_plain = type(cls) in (type, ABCMeta) and not hasattr(cls, "__signature__")
-    return _obstacle_in_call(cls, use.arguments) if is_plain and use.arguments is not None else ""
+    return _call_blocker(cls, use.arguments) if is_plain and use.arguments is not None else ""
 
 
-def _obstacle_in_call(function: Any, arguments: coroutines.Arguments) -> str:
+def _call_blocker(function: Any, arguments: coroutines.Arguments) -> str:
     error = _binding_error(function, (None,) * arguments.n_positional, dict.fromkeys(arguments.keywords))
     return f"does not take its arguments any more ({error})" if error else ""
 
@@ -423,7 +423,7 @@ def _obstacle_in_call(function: Any, arguments: coroutines.Arguments) -> str:
 # Timers.
 
 
-def _obstacle_of_timer(callback: Any, args: tuple[Any, ...]) -> str:
+def _timer_blocker(callback: Any, args: tuple[Any, ...]) -> str:
     """Return why a timer's callback cannot be called with its arguments, or "" if it can."""
     if name := removed_method(callback):
         return f"the method {name!r} is gone"

@@ -20,14 +20,13 @@ from typing import Any, NamedTuple, TypeVar
 
 from concoord_ray.executor.state_machine.user_code.inner_values import (
     UNORDERED,
-    Place,
+    Location,
     is_plain_table,
-    places_in,
+    locations_in,
     shared_attributes,
     values_in,
 )
 from concoord_ray.runtime import coroutines
-from concoord_ray.runtime.begun_iterators import reduce_iterator
 from concoord_ray.runtime.class_members import functions_in, nested_code
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.coroutines.source import is_imported
@@ -43,21 +42,22 @@ from concoord_ray.runtime.pickling.value_parts import PLAIN, is_iterator
 from concoord_ray.runtime.pickling.values.class_resolution import package_of
 from concoord_ray.runtime.pickling.values.values import is_generator_manager
 from concoord_ray.runtime.safe_repr import identity, type_name
+from concoord_ray.runtime.started_iterators import reduce_iterator
 
 #: A variable is compared with its initial value by a digest. The digest looks at no more than this many values.
 _BUDGET = 20_000
-_WHOLE_BUDGET = 200_000
+_FULL_BUDGET = 200_000
 #: Items inside a variable's lists, tuples and dicts get their own names, down to this many levels of nesting.
 _LEVELS = 3
 #: The items of a shared container get a name for each path to them, until this many have been revisited.
-_MOST_REPEATED_ITEMS = 100_000
+_MAX_REPEATED_ITEMS = 100_000
 #: Beyond those items, about this many values inside each variable get names.
 _INNER_VALUES = 2000
 #: The suffix that turns the name of a value into the name of its ``__dict__``.
 _ATTRIBUTES = "[vars]"
 NO_PART: Any = object()
 _WRAPPERS = (classmethod, staticmethod, property, CommandCache, StateProperty)
-_NO_VARIABLES = (type, TypeVar, FunctionType, ModuleType, MemberDescriptorType, GetSetDescriptorType, *_WRAPPERS)
+_NON_VARIABLE_TYPES = (type, TypeVar, FunctionType, ModuleType, MemberDescriptorType, GetSetDescriptorType, *_WRAPPERS)
 
 
 class Parts:
@@ -102,7 +102,7 @@ class Parts:
         """Return the digest of a variable's value."""
         return digest(self.values[name], budget=_BUDGET, seed=0)
 
-    def own_variables(self) -> list[str]:
+    def user_variables(self) -> list[str]:
         """Return the names of all changeable parts, except for caches and the internal records of libraries."""
         return [name for name in self.changeable if not is_of_cache(name) and name not in self.of_libraries]
 
@@ -128,7 +128,7 @@ class Parts:
         cells = (cell for function in functions for cell in function.__closure__ or ())
         return [*self._containers, gc.get_referents(*functions, *cells, *self.cells.values())]
 
-    def _see_first_time(self, key: Any) -> bool:
+    def _visit_once(self, key: Any) -> bool:
         """Mark ``key`` as visited, and return whether it was new."""
         is_new = key not in self._seen
         self._seen.add(key)
@@ -143,15 +143,15 @@ class Parts:
 
     def _add_variable(self, prefix: str, container: Any, key: str, value: Any) -> None:
         """Add an attribute of a class, or an item of a dict of globals."""
-        if self._see_first_time((identity(container), key)):
+        if self._visit_once((identity(container), key)):
             name = self._add(prefix + key, value)
-            if self._note_if_changeable(name):
+            if self._record_if_changeable(name):
                 self.variables.append(name)
 
-    def _note_if_changeable(self, name: str) -> bool:
+    def _record_if_changeable(self, name: str) -> bool:
         """Record a part as changeable, unless it is code. Return whether it is a variable."""
         kind = type(self.values[name])
-        is_variable = not issubclass(kind, _NO_VARIABLES)
+        is_variable = not issubclass(kind, _NON_VARIABLE_TYPES)
         if is_variable:
             self.changeable[name] = None
         # pydantic adds to an adapter's schema whenever another model uses that. loguru caches which modules may log.
@@ -167,19 +167,19 @@ class Parts:
         if kind in _WRAPPERS:
             self._add_cache(name, value.fget if kind is property else getattr(value, "__func__", value))
         if issubclass(kind, (FunctionType, *_WRAPPERS)):
-            self._note_functions(name, value)
+            self._queue_functions(name, value)
         elif is_generator_manager(kind) and "func" in vars(value):  # It is a method's decorator.
-            self._note_functions(f"{name}.func", value.func)
+            self._queue_functions(f"{name}.func", value.func)
         elif kind is ModuleType and goes_by_value(value):
             self._add_module(value)
         elif levels and self._has_items and (kind is dict or kind is list or kind is tuple):
             self._add_items(name, value, levels - 1)
         return name
 
-    def _note_functions(self, name: str, function_or_wrapper: Any) -> None:
+    def _queue_functions(self, name: str, function_or_wrapper: Any) -> None:
         """Queue the functions in a value that were sent by value, for ``_add_function``."""
         for function in functions_in(function_or_wrapper):
-            if goes_by_value(function) and not is_dispatcher(function) and self._see_first_time(identity(function)):
+            if goes_by_value(function) and not is_dispatcher(function) and self._visit_once(identity(function)):
                 self._functions.append((name, function))
 
     def _add_module(self, module: ModuleType) -> None:
@@ -190,9 +190,9 @@ class Parts:
 
     def _add_items(self, name: str, container: Any, levels: int) -> None:
         """Add the items of a dict, list or tuple that are not plain, by names such as "shop:PRICES['tea']"."""
-        if not self._see_first_time((identity(container), levels)):
+        if not self._visit_once((identity(container), levels)):
             self._n_repeated_items += len(container)
-            if self._n_repeated_items > _MOST_REPEATED_ITEMS:
+            if self._n_repeated_items > _MAX_REPEATED_ITEMS:
                 return
         is_dict = type(container) is dict
         for index, (key, item) in enumerate(container.items() if is_dict else enumerate(container)):
@@ -202,7 +202,7 @@ class Parts:
 
     def _add_cache(self, name: str, cache: Any) -> None:
         """Register a ``functools`` cache's results. Their names have its version: an edited function starts empty."""
-        if type(cache) is not CommandCache or not cache.version or not self._see_first_time(identity(cache)):
+        if type(cache) is not CommandCache or not cache.version or not self._visit_once(identity(cache)):
             return
         name = self._add(f"{name}/{cache.version.hex()}", cache.entries)
         clears_name = self._add(f"{name}.clears", cache.clears)
@@ -218,7 +218,7 @@ class Parts:
     def _add_namespace(self, namespace: dict[str, Any]) -> str:
         """Add a dict of globals, and return the prefix for their names."""
         prefix = f"{namespace.get('__name__')}:"
-        if self._see_first_time(identity(namespace)):
+        if self._visit_once(identity(namespace)):
             self.namespaces[_unused_name(prefix, self.namespaces)] = namespace
             self._containers += namespace.keys(), namespace.values()
         return prefix
@@ -237,14 +237,14 @@ class Parts:
         cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
         for key, value in variables.bound.items():
             bound_name = self._add(f"{name}({key})", value)
-            self._note_if_changeable(bound_name)
+            self._record_if_changeable(bound_name)
             if key in cells:
                 self.cells[bound_name] = cells[key]
         for key, value in sorted(vars(function).items()):
             if key == "__wrapped__":
                 self._add_cache(name, value)
-            elif not key.startswith("__") and not issubclass(type(value), _NO_VARIABLES):
-                self._note_if_changeable(self._add(f"{name}.{key}", value))
+            elif not key.startswith("__") and not issubclass(type(value), _NON_VARIABLE_TYPES):
+                self._record_if_changeable(self._add(f"{name}.{key}", value))
         # ``functools.wraps`` gives a wrapper the module of the user's function, but not its globals.
         if package_of(prefix) != package_of(str(function.__module__)) or is_beartype_wrapper(function):
             self.of_libraries.update(islice(self.changeable, n_changeable, None))
@@ -288,7 +288,7 @@ class DeepParts(Parts):
                 if type(factory) is FunctionType:
                     self.values[_unused_name(name, self.values)] = factory
                 elif is_iterator(type(getattr(factory, "__self__", None))):  # As in ``itertools.count().__next__``.
-                    self._note_if_changeable(self._add(name, factory.__self__))
+                    self._record_if_changeable(self._add(name, factory.__self__))
         self._search_from(n_searched)
         #: The parts that only default factories use, except for counters and other iterators.
         self.of_factories = {
@@ -300,24 +300,24 @@ class DeepParts(Parts):
             n_searched += len(new_names)
             n_known_functions = len(self._functions)
             for name in new_names:
-                self._note_deep_functions(name)
+                self._queue_deep_functions(name)
             for name, function in islice(self._functions, n_known_functions, None):  # The loop appends to it.
                 self._add_function(name, function)
 
-    def _note_deep_functions(self, name: str) -> None:
+    def _queue_deep_functions(self, name: str) -> None:
         """Queue the functions nested in a part, such as a router's handlers, if they have a stable path as a name."""
         root = self.values[name]
         is_variable = name in self.changeable and not is_of_cache(name)
         if is_variable and not is_plain_table(root, _INNER_VALUES):
-            places: Iterable[Place] = places_in(root, _INNER_VALUES)
+            locations: Iterable[Location] = locations_in(root, _INNER_VALUES)
         else:
-            places = (Place(root),)
-        for value, _, steps in places:
+            locations = (Location(root),)
+        for value, _, steps in locations:
             if type(value) is FunctionType and UNORDERED not in steps:
                 path = f"{name}[{''.join(steps)}]"
-                self._note_functions(path, value)
+                self._queue_functions(path, value)
                 for kind, registered in vars(value)["registry"].items() if is_dispatcher(value) else ():
-                    self._note_functions(f"{path}[{kind.__qualname__}]", registered)
+                    self._queue_functions(f"{path}[{kind.__qualname__}]", registered)
 
 
 class Exports(DeepParts):
@@ -350,7 +350,7 @@ class Exports(DeepParts):
         for variable in self.changeable:
             if identity(type(self.values[variable])) in PLAIN or is_of_cache(variable):
                 continue
-            for value, _, steps in places_in(self.values[variable], _INNER_VALUES):
+            for value, _, steps in locations_in(self.values[variable], _INNER_VALUES):
                 if UNORDERED in steps or _is_constant(value):
                     continue
                 name = f"{variable}[{''.join(steps)}]" if steps else variable
@@ -443,9 +443,9 @@ class _SeenItems(NamedTuple):
         return all(map(operator.is_, chain.from_iterable(containers), self.items))
 
 
-def whole_digest(value: Any, budget: int = _WHOLE_BUDGET) -> bytes:
+def full_digest(value: Any, budget: int = _FULL_BUDGET) -> bytes:
     """Return a digest that also covers the positions of iterators, such as ``itertools.count``."""
-    return digest(value, budget=budget, seed=0, instead=_position)
+    return digest(value, budget=budget, seed=0, substitute=_position)
 
 
 def _position(value: Any) -> list[Any] | None:

@@ -20,7 +20,7 @@ from weakref import ReferenceType, WeakSet
 
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.coroutines.contexts import default_of
-from concoord_ray.runtime.pickling.class_versions.code_versions import sent_version
+from concoord_ray.runtime.pickling.class_versions.code_versions import received_version
 from concoord_ray.runtime.pickling.paths import attributes_of
 from concoord_ray.runtime.pickling.python_types.aliasing import memory_owner
 from concoord_ray.runtime.pickling.python_types.corrections import dict_getter, shared_dict
@@ -28,9 +28,9 @@ from concoord_ray.runtime.pickling.python_types.weak_references import object_of
 from concoord_ray.runtime.pickling.value_parts import PLAIN, are_plain
 from concoord_ray.runtime.safe_repr import identity
 
-_DEEPEST = 16
+_MAX_DEPTH = 16
 #: The members of a larger set count as unordered, since checking their types would take too long.
-_LARGEST_SET = 2000
+_MAX_ORDERED_SET = 2000
 #: Skipping this many numbers or strings takes about as long as searching one value.
 _PLAIN_PER_VALUE = 8
 #: A path step that is not stable across a snapshot: to a member of a set whose order is not saved, or a weak referent.
@@ -39,29 +39,29 @@ _BUILTIN = frozenset({dict, list, tuple, set, frozenset})
 _PICKLING = "__reduce__", "__reduce_ex__", "__getstate__"
 
 
-class Place(NamedTuple):
+class Location(NamedTuple):
     """A value inside a variable, with its path."""
 
     value: Any
     #: The location of the value that contains this value. None for the variable's top-level value.
-    parent: Place | None = None
+    parent: Location | None = None
     #: The steps from the variable, such as (".jobs", "[3]").
     steps: tuple[str, ...] = ()
 
 
-def places_in(root: Any, limit: int) -> Iterator[Place]:
+def locations_in(root: Any, limit: int) -> Iterator[Location]:
     """Yield the location of ``root``, then depth first those of about ``limit`` non-plain values in it, each once."""
-    todo = [Place(root)]
+    todo = [Location(root)]
     seen = {identity(root)}
     while todo and limit > 0:
-        place = todo.pop()
-        yield place
-        held = list(islice(_held_by(place.value), limit)) if len(place.steps) < _DEEPEST else []
+        location = todo.pop()
+        yield location
+        held = list(islice(_held_by(location.value), limit)) if len(location.steps) < _MAX_DEPTH else []
         limit -= 1 + len(held) // _PLAIN_PER_VALUE
         for form, key, value in reversed(held):
             if identity(type(value)) not in PLAIN and identity(value) not in seen:
                 seen.add(identity(value))
-                todo.append(Place(value, place, (*place.steps, form.format(key))))
+                todo.append(Location(value, location, (*location.steps, form.format(key))))
 
 
 def values_in(roots: list[Any]) -> list[Any]:
@@ -93,7 +93,7 @@ def shared_attributes(holder: Any) -> Any:
     return shared_dict(holder, dict_getter(kind)) if kind.__dictoffset__ and _has_stored_attributes(kind) else None
 
 
-def is_plain_table(root: Any, most_items: int) -> bool:
+def is_plain_table(root: Any, max_items: int) -> bool:
     """Return whether a value consists only of builtin containers and leaf values, with at most ``max_items`` items.
 
     Most variables are such tables, and unlike ``locations_in`` this runs no Python code per item. It skips what the
@@ -101,8 +101,8 @@ def is_plain_table(root: Any, most_items: int) -> bool:
     """
     containers = [root]
     while _BUILTIN.issuperset(map(type, containers)):
-        most_items -= sum(map(len, containers))
-        if not containers or most_items < 0:
+        max_items -= sum(map(len, containers))
+        if not containers or max_items < 0:
             return not containers
         containers = list(filter(gc.is_tracked, gc.get_referents(*containers)))
     return False
@@ -138,7 +138,7 @@ def _has_stored_attributes(kind: type) -> bool:
     if str(kind.__module__).partition(".")[0] in ("builtins", PACKAGE) or issubclass(kind, ModuleType):
         return False
     is_ordinary = all(getattr(kind, name, None) is getattr(object, name, None) for name in _PICKLING)
-    return is_ordinary or sent_version(kind) is not None
+    return is_ordinary or received_version(kind) is not None
 
 
 def _entries_of(table: Any) -> Iterator[tuple[str, Any, Any]]:
@@ -155,17 +155,17 @@ def _entries_of(table: Any) -> Iterator[tuple[str, Any, Any]]:
 def _members_of(members: Any) -> Iterator[tuple[str, Any, Any]]:
     """Yield (format, key, member) for a set: by index if its order is stable, else by function name, or UNORDERED."""
     kinds: set[Any] = (
-        set(map(type, members)) if type(members) is not WeakSet and len(members) <= _LARGEST_SET else set()
+        set(map(type, members)) if type(members) is not WeakSet and len(members) <= _MAX_ORDERED_SET else set()
     )
     hash_by_number = all(kind.__eq__ is object.__eq__ and kind.__hash__ is not object.__hash__ for kind in kinds)
     # Bare ``object()``s change their order, but are indistinguishable.
     is_ordered = bool(kinds) and (hash_by_number or kinds == {object})
     functions = [member for member in members if type(member) is FunctionType] if FunctionType in kinds else []
-    n_namesakes = Counter(function.__qualname__ for function in functions)
+    n_by_name = Counter(function.__qualname__ for function in functions)
     for index, member in enumerate(members):
         if is_ordered:
             yield "{{{}}}", index, member
-        elif type(member) is FunctionType and n_namesakes[member.__qualname__] == 1:
+        elif type(member) is FunctionType and n_by_name[member.__qualname__] == 1:
             yield "{{{}}}", member.__qualname__, member
         else:
             yield "{}", UNORDERED, member

@@ -19,14 +19,14 @@ from concoord_ray.executor.state_machine.user_code.code_parts import describe_va
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.runtime.context import CallContext, entered
 from concoord_ray.runtime.pickling.class_versions.code_digests import digest
-from concoord_ray.runtime.pickling.class_versions.code_versions import sent_version
+from concoord_ray.runtime.pickling.class_versions.code_versions import received_version
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 
 #: The values are compared after each of the first calls of a method, and from then on at most once per interval.
 _FIRST_CALLS = 3
 _INTERVAL_NS = 1_000_000_000
 #: The work of a comparison is bounded: it covers this many variables, and this many values in each.
-_MOST_VARIABLES = 64
+_MAX_VARIABLES = 64
 _BUDGET = 200
 _CONTAINERS = (list, dict, set, deque, bytearray)
 
@@ -38,7 +38,7 @@ class SharedValues:
         """``variables`` has the values by the names that ``code_parts.Parts`` gives them."""
         mutable = ((name, value) for name, value in variables.items() if _is_watched(value))
         #: Each value with its first digest. While this is empty, calls need not call ``check``.
-        self.unchanged = {name: (value, _digest(value)) for name, value in islice(mutable, _MOST_VARIABLES)}
+        self.unchanged = {name: (value, _digest(value)) for name, value in islice(mutable, _MAX_VARIABLES)}
         self._calls: Counter[str] = Counter()
         self._next_check_ns = 0
 
@@ -54,13 +54,13 @@ class SharedValues:
             changed = [name for name, (value, first) in self.unchanged.items() if _digest(value) != first]
         for name in changed:
             del self.unchanged[name]
-            call.effects.take_output(call, _warning(name).encode(), is_stderr=True, kind=TextKind.WARNING)
+            call.effects.capture_output(call, _warning(name).encode(), is_stderr=True, kind=TextKind.WARNING)
 
 
 def _is_watched(value: Any) -> bool:
     """Return whether a value is a container or of a user's class. A library's object may change by itself."""
     kind = type(value)
-    return issubclass(kind, _CONTAINERS) or (sent_version(kind) is not None and not issubclass(kind, Enum))
+    return issubclass(kind, _CONTAINERS) or (received_version(kind) is not None and not issubclass(kind, Enum))
 
 
 def _digest(value: Any) -> bytes:

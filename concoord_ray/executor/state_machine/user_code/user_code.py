@@ -26,22 +26,22 @@ from concoord_ray.executor.state_machine.user_code.code_parts import (
     Exports,
     Parts,
     describe_variable,
-    whole_digest,
+    full_digest,
 )
-from concoord_ray.executor.state_machine.user_code.inner_values import places_in
+from concoord_ray.executor.state_machine.user_code.inner_values import locations_in
 from concoord_ray.executor.state_machine.user_code.shared_values import SharedValues
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.runtime.class_members import forget_classes, is_added_method
+from concoord_ray.runtime.class_members import clear_class_caches, is_added_method
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.runtime.hash_numbers import give_number, numbering, series
+from concoord_ray.runtime.hash_numbers import assign_number, numbering, series
 from concoord_ray.runtime.pickling.class_versions.class_names import name_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
     ID_BYTES,
     PYTHON,
     OtherPython,
-    sent_version,
+    received_version,
     version_of,
 )
 from concoord_ray.runtime.pickling.python_types.set_layouts import load_layouts
@@ -49,7 +49,7 @@ from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteTask
 from concoord_ray.runtime.pickling.state.state import StatePickler
 from concoord_ray.runtime.pickling.values.class_resolution import ClassTable, is_of_library, package_of
 from concoord_ray.runtime.pickling.values.unpickling import Unpickler
-from concoord_ray.runtime.signatures import with_shipped_methods
+from concoord_ray.runtime.signatures import with_builtin_methods
 
 #: The prefix of the name of a class that was defined in a function.
 LOCAL = "<locals>"
@@ -85,7 +85,7 @@ class StoredCode(msgspec.Struct, frozen=True):
         initial = self.initial_whole
         # 1.0.0rc1 saved no initial digests of what default factories use, which is mostly constants.
         names = (name for name in parts.changeable if name in initial or name not in parts.of_factories)
-        return tuple(name for name in names if whole_digest(parts.values[name]) != initial.get(name))
+        return tuple(name for name in names if full_digest(parts.values[name]) != initial.get(name))
 
 
 class Code:
@@ -136,7 +136,7 @@ class Code:
         # Groups share these objects, so assign their hash numbers now. Otherwise those would depend on who hashes
         # first.
         for obj, number in zip(collector.plain_objects, series(f"{code_id.hex()}/unhashed"), strict=False):
-            give_number(obj, number)
+            assign_number(obj, number)
         parts = DeepParts(collector.classes)
         stored = StoredCode(
             id=code_id,
@@ -144,7 +144,7 @@ class Code:
             python=PYTHON if collector.classes else None,
             initial={name: parts.digest(name) for name in parts.variables},
             installed=tuple(collector.installed),
-            initial_whole={name: whole_digest(parts.values[name]) for name in parts.changeable},
+            initial_whole={name: full_digest(parts.values[name]) for name in parts.changeable},
         )
         code = cls(stored)
         code.set(received, collector.classes)
@@ -168,7 +168,7 @@ class Code:
         if self.cls is None:
             return methods, about
         if self.interface is None or (methods, about) not in self.interface:
-            self.interface = (methods, about), with_shipped_methods(self.cls, methods, about)
+            self.interface = (methods, about), with_builtin_methods(self.cls, methods, about)
         return self.interface[1]
 
     def check_variables(self, instance: Any) -> None:
@@ -211,9 +211,9 @@ class Code:
         The search covers about ``limit`` values of each variable, the newest first.
         """
         for name, variable in self.find_variables().by_name.items():
-            for place in places_in(variable, limit):
-                if is_wanted(place.value):
-                    return name, place.value
+            for location in locations_in(variable, limit):
+                if is_wanted(location.value):
+                    return name, location.value
         return None
 
     def set(self, cls: type, classes: Iterable[Any]) -> None:
@@ -225,7 +225,7 @@ class Code:
         self.names.pop("", None)
         parts = Parts(self.classes.values(), has_items=False)
         # A variable that had changed before a snapshot has already been warned about.
-        watched = (name for name in parts.own_variables() if name not in self.stored.changed)
+        watched = (name for name in parts.user_variables() if name not in self.stored.changed)
         self.shared = SharedValues({name: parts.values[name] for name in watched})
 
 
@@ -264,11 +264,11 @@ class ClassCollector(StatePickler):
         return reduced
 
     @override
-    def _class_id(self, obj: Any, drawn: str) -> Any:
-        version = sent_version(obj)
+    def _class_id(self, obj: Any, random_id: str) -> Any:
+        version = received_version(obj)
         if version is not None and type(version.id) is bytes:  # Otherwise a method has created the class.
             self.classes.append(obj)
-        return super()._class_id(obj, drawn)
+        return super()._class_id(obj, random_id)
 
 
 class Library:
@@ -290,8 +290,8 @@ class Library:
         code_id += build
         known = self.codes.get(code_id)
         if known is not None:
-            has_own_state = bool(known.stored.changed) and known.is_runnable
-            if known.cls is not None or has_own_state:
+            has_changed_variables = bool(known.stored.changed) and known.is_runnable
+            if known.cls is not None or has_changed_variables:
                 return self.load(known)
         with numbering(code_id.hex()):
             cls = ClassTable(self.by_id, build=build).load(pickled)
@@ -342,7 +342,7 @@ class Library:
         if code.users:
             return
         del self.codes[code.id]
-        forget_classes()
+        clear_class_caches()
         for class_id in code.classes:
             self._counts[class_id] -= 1
             if not self._counts[class_id]:
@@ -355,7 +355,7 @@ class Library:
             stored = code.stored
             if not code.is_runnable:
                 raise OtherPython(code.origin, stored.python or (), stored.full_name)
-            unpickler = Unpickler(io.BytesIO(stored.pickled), ClassTable(self.by_id).makers)
+            unpickler = Unpickler(io.BytesIO(stored.pickled), ClassTable(self.by_id).factories)
             with numbering(code.id.hex()):
                 cls, classes, unnamed, _ = unpickler.load()
                 load_layouts(unpickler)

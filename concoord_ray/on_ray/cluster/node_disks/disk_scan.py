@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 #: How long one node may take to scan its disk.
 _SCAN_TIMEOUT_S = 60.0
 #: How long a node may verify snapshots, enough for some gigabytes. Unverified snapshots count as intact.
-READING_PATIENCE_S = 20.0
+VERIFY_TIMEOUT_S = 20.0
 _T = TypeVar("_T")
 _decode_scan = msgspec.msgpack.Decoder(list[NodeData]).decode
 
@@ -59,7 +59,7 @@ class DiskScan(NamedTuple):
         return {path: fault for _, data in self.finds for path, fault in sorted(data.faults.items())}
 
     @property
-    def lacks_only_damaged_data(self) -> bool:
+    def is_only_damaged(self) -> bool:
         """Whether damage is the only reason that data are missing, so that waiting for more nodes would not help."""
         if not self.faults or self.in_use:
             return False
@@ -81,23 +81,23 @@ def _is_complete(disks: Collection[NodeData]) -> bool:
 
 
 def scan_nodes(
-    storage: str, name: str, patience_s: float = 0.0, timeout_s: float | None = None, data_name: str = ""
+    storage: str, name: str, verify_timeout_s: float = 0.0, timeout_s: float | None = None, data_name: str = ""
 ) -> DiskScan:
     """Ask every live node for its data of the ensembles called ``name``, and filter the results by ``select_usable``.
 
     Each node verifies snapshots for at most ``verify_timeout_s``, and counts as silent after ``timeout_s``.
     """
     alive = alive_nodes()
-    results, silent = ask_nodes(_scanned, dict.fromkeys(alive, (storage, name, patience_s)), timeout_s)
+    results, silent = ask_nodes(_scanned, dict.fromkeys(alive, (storage, name, verify_timeout_s)), timeout_s)
     finds = [(node, data) for node in sorted(results) for data in _decode_scan(results[node])]
-    with_room = {node for node in alive if can_hold_members(alive[node])}
+    eligible = {node for node in alive if can_hold_members(alive[node])}
     return DiskScan(
-        select_usable(finds, with_room, data_name),
+        select_usable(finds, eligible, data_name),
         {f"{node} ({alive[node]['NodeManagerAddress']})": reason for node, reason in silent.items()},
     )
 
 
-def select_usable(finds: Finds, with_room: Collection[str], data_name: str = "") -> Finds:
+def select_usable(finds: Finds, eligible: Collection[str], data_name: str = "") -> Finds:
     """Return the scan results that a restart can use. The ``eligible`` nodes, which can host members, come first.
 
     Ensembles that a recovery has replaced are omitted. So are data on other nodes that equal the data on an eligible
@@ -109,9 +109,9 @@ def select_usable(finds: Finds, with_room: Collection[str], data_name: str = "")
     replaced = {ensemble for ensemble, metadata in metadata_by_id.items() if metadata.generation < last_recovery}
     replaced.update(ensemble for metadata in metadata_by_id.values() for ensemble in metadata.replaced)
     finds = [(node, data) for node, data in finds if data.ensemble not in replaced and data_name in ("", data.ensemble)]
-    preferred = [(node, data) for node, data in finds if node in with_room]
+    preferred = [(node, data) for node, data in finds if node in eligible]
     preferred_data = [data for _, data in preferred]
-    return preferred + [(node, data) for node, data in finds if node not in with_room and data not in preferred_data]
+    return preferred + [(node, data) for node, data in finds if node not in eligible and data not in preferred_data]
 
 
 def count_nodes(nodes: list[str]) -> int:

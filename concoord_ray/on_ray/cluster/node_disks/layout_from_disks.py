@@ -40,10 +40,10 @@ class RestartPlan(NamedTuple):
     #: The node id for each member index; "" if no node has data for that index.
     nodes: dict[int, str]
     #: A text that says which required data are missing. Empty if the data suffice.
-    lack: str
+    missing: str
 
 
-def plan_restart(known: Collection[View], finds: Finds, present: Mapping[int, str] | None = None) -> RestartPlan:
+def plan_restart(known: Collection[View], finds: Finds, current: Mapping[int, str] | None = None) -> RestartPlan:
     """Choose the size of a restarting ensemble and the nodes of its members, from the data that the nodes have.
 
     ``known`` must contain at least one view of the ensemble.
@@ -51,15 +51,15 @@ def plan_restart(known: Collection[View], finds: Finds, present: Mapping[int, st
     If the members are running, ``current`` maps each member index to its node. Members stay on that node unless another
     node has better data.
     """
-    present = present or {}
+    current = current or {}
     by_node = dict(sorted(finds, key=operator.itemgetter(0)))  # Sorted, so that every process makes the same choice.
     views = views_of(known, by_node.values())
     newest = views[-1]
     acceptors = {index for data in by_node.values() for index in data.acceptors}
     replicas = {index for data in by_node.values() for index in data.replicas}
 
-    nodes = {index: _best_node(index, newest, by_node, present.get(index)) for index in sorted(acceptors | replicas)}
-    if find_lack(views, by_node, nodes):
+    nodes = {index: _best_node(index, newest, by_node, current.get(index)) for index in sorted(acceptors | replicas)}
+    if find_missing_data(views, by_node, nodes):
         nodes = _follow_a_snapshot(views, by_node, nodes)
 
     for view in _needed_views(views, by_node, nodes) or [newest]:
@@ -67,7 +67,7 @@ def plan_restart(known: Collection[View], finds: Finds, present: Mapping[int, st
     replicas.update(newest.replicas)
     size = Size(max(map(ordinal_of, acceptors)) + 1, max(map(ordinal_of, replicas)) + 1)
     without_data = dict.fromkeys(sorted(acceptors | replicas), "")
-    return RestartPlan(size, without_data | nodes, find_lack(views, by_node, nodes))
+    return RestartPlan(size, without_data | nodes, find_missing_data(views, by_node, nodes))
 
 
 def _follow_a_snapshot(views: Sequence[View], by_node: Mapping[str, NodeData], nodes: dict[int, str]) -> dict[int, str]:
@@ -84,7 +84,7 @@ def _follow_a_snapshot(views: Sequence[View], by_node: Mapping[str, NodeData], n
     ]
     for _, index, node in sorted(left_behind, reverse=True):
         moved = nodes | {index: node}
-        if not find_lack(views, by_node, moved):
+        if not find_missing_data(views, by_node, moved):
             return moved
     return nodes
 
@@ -102,7 +102,7 @@ def views_of(known: Collection[View], disks: Collection[NodeData]) -> list[View]
     return [views[epoch] for epoch in sorted(views)]
 
 
-class _Worth(NamedTuple):
+class _DataRank(NamedTuple):
     """The quality of one node's data for one member index. Ranks compare lexicographically, and greater is better."""
 
     #: The acceptor's epoch; -1 if it has no votes there.
@@ -111,22 +111,22 @@ class _Worth(NamedTuple):
     snapshot_slot: int
 
 
-def _best_node(index: int, newest: View, by_node: Mapping[str, NodeData], present: str | None) -> str:
+def _best_node(index: int, newest: View, by_node: Mapping[str, NodeData], current: str | None) -> str:
     """Return the node that has the best data for the members with this index. Other members are not considered.
 
     Several nodes may be equally good, because they share a disk. Then the ``current`` node is preferred, and otherwise
     the indices are spread over those nodes.
     """
-    worths = {
-        node: _worth_of(data, index, newest)
+    ranks = {
+        node: _rank_of(data, index, newest)
         for node, data in by_node.items()
         if index in data.acceptors or index in data.replicas
     }
-    best = [node for node, worth in worths.items() if worth == max(worths.values())]
-    return present if present in best else best[ordinal_of(index) % len(best)]
+    best = [node for node, rank in ranks.items() if rank == max(ranks.values())]
+    return current if current in best else best[ordinal_of(index) % len(best)]
 
 
-def _worth_of(data: NodeData, index: int, newest: View) -> _Worth:
+def _rank_of(data: NodeData, index: int, newest: View) -> _DataRank:
     snapshot_slot = data.replicas.get(index, NO_SNAPSHOT)
     votes = data.acceptors.get(index)
     if votes is not None:
@@ -134,8 +134,8 @@ def _worth_of(data: NodeData, index: int, newest: View) -> _Worth:
         is_in_newest = Member(Role.ACCEPTOR, index, votes.incarnation) in newest.acceptors
         epoch = newest.epoch if is_in_newest else votes.epoch
         if epoch >= 0:
-            return _Worth(epoch, votes.commit, snapshot_slot)
-    return _Worth(epoch=-1, commits=0, snapshot_slot=snapshot_slot)
+            return _DataRank(epoch, votes.commit, snapshot_slot)
+    return _DataRank(epoch=-1, commits=0, snapshot_slot=snapshot_slot)
 
 
 def _newest_slot(by_node: Mapping[str, NodeData], nodes: Mapping[int, str]) -> int:
@@ -149,23 +149,23 @@ def _needed_views(views: Sequence[View], by_node: Mapping[str, NodeData], nodes:
     The result is empty if all known views begin after that snapshot.
     """
     start_slot = max(_newest_slot(by_node, nodes), 0)
-    begun = [position for position, view in enumerate(views) if view.first_slot <= start_slot]
-    return views[begun[-1] :] if begun else []
+    started = [position for position, view in enumerate(views) if view.first_slot <= start_slot]
+    return views[started[-1] :] if started else []
 
 
-def find_lack(views: Sequence[View], by_node: Mapping[str, NodeData], nodes: Mapping[int, str]) -> str:
+def find_missing_data(views: Sequence[View], by_node: Mapping[str, NodeData], nodes: Mapping[int, str]) -> str:
     """Return a text that says which data would be missing if the members started on ``nodes``, or "" if none would."""
     needed = _needed_views(views, by_node, nodes)
     if not needed:
         return f"the log begins at slot {views[0].first_slot}, and no replica's snapshot of what was before is there"
     snapshot_slot = _newest_slot(by_node, nodes)
     for view in needed:
-        if lack := _find_lack_of_view(view, by_node, nodes, max(snapshot_slot, view.first_slot)):
-            return lack
+        if missing := _find_missing_votes(view, by_node, nodes, max(snapshot_slot, view.first_slot)):
+            return missing
     return ""
 
 
-def _find_lack_of_view(view: View, by_node: Mapping[str, NodeData], nodes: Mapping[int, str], from_slot: int) -> str:
+def _find_missing_votes(view: View, by_node: Mapping[str, NodeData], nodes: Mapping[int, str], from_slot: int) -> str:
     """Return why no majority of the view's acceptors has its votes from ``from_slot`` on, or "" if a majority does."""
     truncated = {}
     missing = []

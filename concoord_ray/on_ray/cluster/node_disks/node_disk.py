@@ -18,8 +18,14 @@ from concoord_ray.paxos.messages import Role
 from concoord_ray.storage.disk.acceptor_state import EnsembleMetadata, Reach
 from concoord_ray.storage.disk.acceptor_storage import Votes, read_votes
 from concoord_ray.storage.disk.data_directories import StaleCopy, describe_holder, directories_of, is_locked
-from concoord_ray.storage.disk.durable_writes import machine_faults
-from concoord_ray.storage.disk.snapshot_files import HAS_BEGUN, is_seed, newest_first, slot_of, verify_snapshot
+from concoord_ray.storage.disk.durable_writes import wrap_os_errors
+from concoord_ray.storage.disk.snapshot_files import (
+    STARTED_MARKER,
+    is_bootstrap,
+    newest_first,
+    slot_of,
+    verify_snapshot,
+)
 from concoord_ray.storage.disk.snapshot_format import OtherFormat, read_file
 
 #: The name of a member's directory. Its groups are the role and the index.
@@ -66,7 +72,7 @@ def latest_metadata(disks: Iterable[NodeData]) -> EnsembleMetadata | None:
     return max(with_metadata, key=lambda votes: votes.next_slot).metadata if with_metadata else None
 
 
-def scan_disk(storage: str, name: str, patience_s: float = 0.0) -> list[NodeData]:
+def scan_disk(storage: str, name: str, verify_timeout_s: float = 0.0) -> list[NodeData]:
     """Return this node's data of every ensemble called ``name``. Raises ``StorageFailed`` if the disk is unreadable.
 
     It changes nothing and takes no exclusive lock, so it may run while another process starts the same ensemble, or
@@ -76,8 +82,8 @@ def scan_disk(storage: str, name: str, patience_s: float = 0.0) -> list[NodeData
     Snapshots are verified for at most ``verify_timeout_s``. Whatever is unverified by then counts as intact.
     """
     root = Path(storage, name)
-    until_s = time.monotonic() + patience_s
-    with machine_faults(root):
+    until_s = time.monotonic() + verify_timeout_s
+    with wrap_os_errors(root):
         directories = sorted(path for path in root.iterdir() if path.is_dir()) if root.is_dir() else []
         ensembles = [_DataReader(directory, until_s).read() for directory in directories]
     return [data for data in ensembles if data.acceptors or data.replicas or data.may_have_begun]
@@ -139,16 +145,16 @@ class _DataReader:
     def _read_replica(self, index: int, directories: list[Path]) -> None:
         snapshots = [path for directory in directories for path in self._newest_in(directory)]
         self._replicas[index] = max(map(slot_of, snapshots), default=NO_SNAPSHOT)
-        if not all(map(is_seed, snapshots)):
+        if not all(map(is_bootstrap, snapshots)):
             self._may_have_begun = True
         # A replica creates HAS_BEGUN once the first view is decided. If that file exists but no acceptor has data
         # here, an acceptor's directory was deleted.
-        if not self._acceptors and any((directory / HAS_BEGUN).exists() for directory in directories):
+        if not self._acceptors and any((directory / STARTED_MARKER).exists() for directory in directories):
             self._may_have_begun = True
 
     def _votes_in(self, directory: Path) -> list[Votes | None]:
         """Return ``[votes]`` for an acceptor's directory: ``[None]`` if it is unreadable, and ``[]`` if it is empty."""
-        if self._note_if_in_use(directory):
+        if self._record_if_in_use(directory):
             return [None]
         try:
             votes = read_votes(directory)
@@ -157,14 +163,14 @@ class _DataReader:
         except StaleCopy:  # The acceptor will not open it.
             return [None]
         except StorageError as error:
-            if not self._note_if_in_use(directory):  # Otherwise it was opened just now.
+            if not self._record_if_in_use(directory):  # Otherwise it was opened just now.
                 self._faults[str(directory)] = str(error)
             return [None]
         return [] if votes is None else [votes]
 
     def _newest_in(self, directory: Path) -> list[Path]:
         """Return ``[path]`` of the newest intact snapshot that a replica could start from, or ``[]``. Record faults."""
-        if self._note_if_in_use(directory):
+        if self._record_if_in_use(directory):
             return []
         with contextlib.suppress(FileNotFoundError):  # The directory was renamed just now.
             for path in newest_first(directory):
@@ -180,7 +186,7 @@ class _DataReader:
                     return [path]
         return []
 
-    def _note_if_in_use(self, directory: Path) -> bool:
+    def _record_if_in_use(self, directory: Path) -> bool:
         """Return whether another process has the directory open, and list it as ``in_use`` if so."""
         is_in_use = is_locked(directory)
         if is_in_use:

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 
 from concoord_ray.on_ray.cluster import member_requests
 from concoord_ray.on_ray.cluster.node_disks import disk_scan
-from concoord_ray.on_ray.cluster.node_disks.layout_from_disks import find_lack, plan_restart, views_of
+from concoord_ray.on_ray.cluster.node_disks.layout_from_disks import find_missing_data, plan_restart, views_of
 from concoord_ray.on_ray.cluster.node_disks.node_disk import (
     NodeData,
     all_votes,
@@ -27,7 +27,7 @@ from concoord_ray.storage.disk.acceptor_storage import Votes
 _SCAN_TIMEOUT_S = 15.0
 
 
-def find_homes(plan: Plan, layout: Layout) -> dict[int, str]:
+def find_data_nodes(plan: Plan, layout: Layout) -> dict[int, str]:
     """Find the members that must move back to the nodes with their data before a leader can be elected.
 
     The result maps each such member index to the id of that node.
@@ -41,46 +41,46 @@ def find_homes(plan: Plan, layout: Layout) -> dict[int, str]:
 
 
 def _moves_to_data(
-    present: Mapping[int, str], reports: Collection[MemberReport], scanned: Mapping[str, NodeData]
+    current: Mapping[int, str], reports: Collection[MemberReport], scanned: Mapping[str, NodeData]
 ) -> dict[int, str]:
     """Return the new node of each member index that ``plan_restart`` would move off its ``current`` node.
 
     Nothing moves if the data on the current nodes suffice, or if those on the planned nodes would not suffice either.
     """
-    by_node = _with_running_members(scanned, present, reports)
+    by_node = _with_running_members(scanned, current, reports)
     known = [report.view for report in reports if report.view is not None]
     known += [data.metadata.view for data in scanned.values() if data.metadata is not None]
     if not known:
         return {}
-    placed = {index: node for index, node in present.items() if node}
-    if not find_lack(views_of(known, by_node.values()), by_node, placed):
+    placed = {index: node for index, node in current.items() if node}
+    if not find_missing_data(views_of(known, by_node.values()), by_node, placed):
         return {}
-    planned = plan_restart(known, list(by_node.items()), present)
-    if planned.lack:
+    planned = plan_restart(known, list(by_node.items()), current)
+    if planned.missing:
         return {}
     return {
-        index: node for index, node in planned.nodes.items() if node and index in present and node != present[index]
+        index: node for index, node in planned.nodes.items() if node and index in current and node != current[index]
     }
 
 
 def _with_running_members(
-    scanned: Mapping[str, NodeData], present: Mapping[int, str], reports: Collection[MemberReport]
+    scanned: Mapping[str, NodeData], current: Mapping[int, str], reports: Collection[MemberReport]
 ) -> dict[str, NodeData]:
     """Return each node's data: those that were ``scanned``, completed from the ``reports`` of running members.
 
     A scan cannot read the directories that running members have open.
     """
-    by_node = {node: NodeData("", {}, {}, may_have_begun=True) for node in {*scanned, *present.values()} - {""}}
+    by_node = {node: NodeData("", {}, {}, may_have_begun=True) for node in {*scanned, *current.values()} - {""}}
     for node, data in scanned.items():
         by_node[node].acceptors.update(data.acceptors)
         by_node[node].replicas.update(data.replicas)
     for report in reports:
-        node_of_member = present.get(report.member.index)
+        node_of_member = current.get(report.member.index)
         if report.member.role is Role.ACCEPTOR and node_of_member:
             by_node[node_of_member].acceptors[report.member.index] = _votes_of(report)
     for index, slot in _slots_of_replicas(scanned, reports).items():
-        if present.get(index):
-            by_node[present[index]].replicas[index] = slot
+        if current.get(index):
+            by_node[current[index]].replicas[index] = slot
     return by_node
 
 

@@ -24,7 +24,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, OtherVersion
 from concoord_ray.errors.advice import advise
 from concoord_ray.on_ray.cluster.node_disks import disk_scan
-from concoord_ray.on_ray.cluster.node_disks.disk_scan import READING_PATIENCE_S, DiskScan, Finds
+from concoord_ray.on_ray.cluster.node_disks.disk_scan import VERIFY_TIMEOUT_S, DiskScan, Finds
 from concoord_ray.on_ray.cluster.node_disks.layout_from_disks import plan_restart, views_of
 from concoord_ray.on_ray.cluster.node_disks.node_disk import (
     NodeData,
@@ -44,8 +44,8 @@ from concoord_ray.storage.disk.data_directories import directory_of
 logger = logging.getLogger(__name__)
 
 #: How long to wait for processes to release directories. Members exit within about two seconds of their Ray.
-_IN_USE_PATIENCE_S = 10.0
-_LOOK_AGAIN_S = 0.5
+_IN_USE_TIMEOUT_S = 10.0
+_POLL_S = 0.5
 
 
 def find_data(storage: str, name: str, until_s: float, archived: Manifest | None = None) -> Run | None:
@@ -72,42 +72,42 @@ def find_data(storage: str, name: str, until_s: float, archived: Manifest | None
     last_quick_scan = thorough_scan = DiskScan([], {})
     while gcs.find_plan(name) is None:
         scan = disk_scan.scan_nodes(storage, name, data_name=data_name)
-        run, lack = choose_run(storage, name, scan.finds)
+        run, missing = choose_run(storage, name, scan.finds)
         newest_generation = max(newest_generation, _generation_of(run))
-        waits_for_release = release.goes_on(scan)
-        if run is not None and not lack and not waits_for_release:
+        waits_for_release = release.should_wait(scan)
+        if run is not None and not missing and not waits_for_release:
             # The data suffice unless snapshots are damaged. Verifying those is slow, so reuse the last result.
             if scan != last_quick_scan or thorough_scan.silent:
                 last_quick_scan = scan
-                thorough_scan = disk_scan.scan_nodes(storage, name, READING_PATIENCE_S, data_name=data_name)
+                thorough_scan = disk_scan.scan_nodes(storage, name, VERIFY_TIMEOUT_S, data_name=data_name)
             scan = thorough_scan
-            run, lack = choose_run(storage, name, scan.finds)
+            run, missing = choose_run(storage, name, scan.finds)
         for fault in sorted({*scan.faults.values()} - logged_faults):
             logger.warning("%s", fault)
             logged_faults.add(fault)
 
-        lack = lack or _find_doubt(run, scan, newest_generation)
-        if lack:
-            is_taken = bool(scan.in_use) and not release.goes_on(scan)
-            if time.monotonic() >= until_s or is_taken or scan.lacks_only_damaged_data:
-                raise ConfigurationError(refusal_text(storage, name, lack, scan))
+        missing = missing or _why_newer_data_may_exist(run, scan, newest_generation)
+        if missing:
+            is_taken = bool(scan.in_use) and not release.should_wait(scan)
+            if time.monotonic() >= until_s or is_taken or scan.is_only_damaged:
+                raise ConfigurationError(refusal_text(storage, name, missing, scan))
         elif not waits_for_release:
             return None if run is None or _is_stale(run, scan.finds, archived) else run
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_POLL_S)
     return None
 
 
 def has_enough_data(storage: str, name: str) -> bool:
     """Return whether the live nodes have enough data to restart the ensemble. Raises as ``choose_run`` does."""
-    run, lack = choose_run(storage, name, disk_scan.scan_nodes(storage, name).finds)
-    return run is not None and not lack
+    run, missing = choose_run(storage, name, disk_scan.scan_nodes(storage, name).finds)
+    return run is not None and not missing
 
 
 def await_release(storage: str, name: str, until_s: float) -> None:
     """Wait for exiting processes to unlock the data of ``name``. Raises ConfigurationError if they stay in use."""
     release = _ReleaseWait(name, until_s)
-    while release.goes_on(scan := disk_scan.scan_nodes(storage, name)):
-        time.sleep(_LOOK_AGAIN_S)
+    while release.should_wait(scan := disk_scan.scan_nodes(storage, name)):
+        time.sleep(_POLL_S)
     if scan.in_use:
         raise ConfigurationError(_in_use_text(name, scan))
 
@@ -118,15 +118,15 @@ class _ReleaseWait:
     def __init__(self, name: str, until_s: float) -> None:
         self._name = name
         self._until_s = until_s
-        self._has_begun = False
+        self._has_started = False
 
-    def goes_on(self, scan: DiskScan) -> bool:
+    def should_wait(self, scan: DiskScan) -> bool:
         """Return whether to wait longer after this scan."""
-        if scan.in_use and not self._has_begun:
-            self._has_begun = True
-            self._until_s = min(self._until_s, time.monotonic() + _IN_USE_PATIENCE_S)
+        if scan.in_use and not self._has_started:
+            self._has_started = True
+            self._until_s = min(self._until_s, time.monotonic() + _IN_USE_TIMEOUT_S)
             if gcs.find_plan(self._name) is None:  # Otherwise this cluster has just started those members.
-                logger.warning("%s: waiting up to %.0f s, in case that is ending", scan.in_use, _IN_USE_PATIENCE_S)
+                logger.warning("%s: waiting up to %.0f s, in case that is ending", scan.in_use, _IN_USE_TIMEOUT_S)
         return bool(scan.in_use) and time.monotonic() < self._until_s
 
 
@@ -142,7 +142,7 @@ def _generation_of(run: Run | None) -> int:
     return -1 if run is None else run.plan.generation
 
 
-def _find_doubt(run: Run | None, scan: DiskScan, newest_generation: int) -> str:
+def _why_newer_data_may_exist(run: Run | None, scan: DiskScan, newest_generation: int) -> str:
     """Return why data may exist that are newer than those of the ``run`` that the scan found, or "" if none can."""
     has_left = _generation_of(run) < newest_generation  # An earlier scan has seen newer data.
     if scan.silent and (has_left or run is None):
@@ -167,11 +167,11 @@ def _is_stale(run: Run, finds: Finds, archived: Manifest | None) -> bool:
     return True
 
 
-def refusal_text(storage: str, name: str, lack: str, scan: DiskScan) -> str:
+def refusal_text(storage: str, name: str, missing: str, scan: DiskScan) -> str:
     """Return the text that says why the ensemble does not start, and what to do."""
     if scan.in_use:
         return _in_use_text(name, scan)
-    text = f"The ensemble {name!r} does not start from its data in {storage}: {lack}."
+    text = f"The ensemble {name!r} does not start from its data in {storage}: {missing}."
     if scan.faults:
         text += f" Damaged, and not used: {', '.join(scan.faults)}."
     if scan.silent:
@@ -199,31 +199,31 @@ def choose_run(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
     metadata_by_id = {data.ensemble: data.metadata for _, data in finds if data.metadata is not None}
     check_formats(storage, name, finds)
     _check_directories(storage, name, metadata_by_id)
-    lack = ""
+    missing = ""
     unknown = {data.ensemble for _, data in finds if data.may_have_begun} - metadata_by_id.keys()
     if unknown:
-        lack = (
+        missing = (
             f"no acceptor of {', '.join(sorted(unknown))} is there and readable, so its settings are unknown (if it "
             f"is not needed, move its directory elsewhere on every node)"
         )
-    own_finds = [(node, data) for node, data in finds if data.ensemble in metadata_by_id]
-    own_disks = [data for _, data in own_finds]
-    metadata = latest_metadata(own_disks)
+    known_finds = [(node, data) for node, data in finds if data.ensemble in metadata_by_id]
+    known_disks = [data for _, data in known_finds]
+    metadata = latest_metadata(known_disks)
     if metadata is None:
-        return None, lack
+        return None, missing
 
     (directory_name,) = metadata_by_id
     _check_python(directory_of(storage, name, directory_name), metadata)
     plan = _plan_of(storage, name, directory_name, metadata)
-    restart = plan_restart([metadata.view], own_finds)
+    restart = plan_restart([metadata.view], known_finds)
     run = Run(
         plan,
         layout=Layout(restart.size, restart.nodes).sized(restart.size, plan.config),
         view=metadata.view,
-        has_ended=views_of([metadata.view], own_disks)[-1].is_last,
-        release=_release_of(own_disks),
+        has_ended=views_of([metadata.view], known_disks)[-1].is_last,
+        release=_release_of(known_disks),
     )
-    return run, lack or restart.lack
+    return run, missing or restart.missing
 
 
 def check_formats(storage: str, name: str, finds: Finds) -> None:

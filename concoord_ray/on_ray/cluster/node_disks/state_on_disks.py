@@ -18,7 +18,7 @@ import msgspec
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.cluster.node_disks import disk_scan
-from concoord_ray.on_ray.cluster.node_disks.disk_scan import READING_PATIENCE_S, DiskScan
+from concoord_ray.on_ray.cluster.node_disks.disk_scan import VERIFY_TIMEOUT_S, DiskScan
 from concoord_ray.on_ray.cluster.node_disks.layout_from_disks import plan_restart
 from concoord_ray.on_ray.cluster.node_disks.node_disk import (
     NO_SNAPSHOT,
@@ -75,11 +75,11 @@ def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | No
     finds = [(node, data) for node, data in scan.finds if data.may_have_begun]
     config = None
     if current is not None:
-        own_name = current.boot(Role.REPLICA, 0).data_directory().parent.name
+        current_name = current.boot(Role.REPLICA, 0).data_directory().parent.name
         if gcs.find_view(current) is None:
-            finds = [(node, data) for node, data in finds if data.ensemble != own_name]
+            finds = [(node, data) for node, data in finds if data.ensemble != current_name]
         else:
-            finds = [(node, data) for node, data in finds if data.ensemble == own_name]
+            finds = [(node, data) for node, data in finds if data.ensemble == current_name]
             config = current.config
     check_formats(storage, name, finds)
     furthest = _find_furthest_replica(storage, name, DiskScan(finds, scan.silent))
@@ -95,7 +95,7 @@ def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | No
     metadata = latest_metadata(data for _, data in finds)
     if config is None and metadata is not None:
         config = msgspec.msgpack.decode(metadata.config, type=Config)
-    can_restart = metadata is not None and not plan_restart([metadata.view], finds).lack
+    can_restart = metadata is not None and not plan_restart([metadata.view], finds).missing
     return FoundState(msgspec.structs.replace(saved, config=config), origin, can_restart)
 
 
@@ -124,10 +124,10 @@ def find_last_snapshot(plan: Plan) -> FoundState:
     """
     storage = plan.config.storage
     root = directory_of(storage, plan.name, plan.data_name or plan.ensemble)
-    scan = disk_scan.scan_nodes(storage, plan.name, READING_PATIENCE_S, data_name=root.name)
-    run, lack = choose_run(storage, plan.name, scan.finds)
-    if run is None or lack:  # Only a majority of the acceptors is sure to know of the last call.
-        raise ConfigurationError(refusal_text(storage, plan.name, lack or "its data have just gone", scan))
+    scan = disk_scan.scan_nodes(storage, plan.name, VERIFY_TIMEOUT_S, data_name=root.name)
+    run, missing = choose_run(storage, plan.name, scan.finds)
+    if run is None or missing:  # Only a majority of the acceptors is sure to know of the last call.
+        raise ConfigurationError(refusal_text(storage, plan.name, missing or "its data have just gone", scan))
     votes = all_votes(data for _, data in scan.finds)
     if any(acceptor.reader_format <= acceptor.format for acceptor in votes):
         raise ConfigurationError(

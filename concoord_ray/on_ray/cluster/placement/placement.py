@@ -71,7 +71,7 @@ class Node(msgspec.Struct, frozen=True):
         return self.labels.get(config.failure_domain, self.id)
 
 
-def saves_nodes(nodes: Mapping[str, Node], config: Config) -> bool:
+def minimizes_nodes(nodes: Mapping[str, Node], config: Config) -> bool:
     """Return whether members should use as few nodes as possible, so that the autoscaler can remove the other nodes."""
     asks_for_more = config.label_selector or config.failure_domain or config.placement == "STRICT_SPREAD"
     return not asks_for_more and any(node.is_default_node for node in nodes.values())
@@ -84,7 +84,7 @@ def sole_node(nodes: Mapping[str, Node], config: Config) -> Node | None:
     worker node would be lost too.
     """
     usable = (node for node in nodes.values() if node.is_default_node and node.has_room and not node.has_failed)
-    return next(usable, None) if saves_nodes(nodes, config) else None
+    return next(usable, None) if minimizes_nodes(nodes, config) else None
 
 
 def usable_nodes(nodes: Mapping[str, Node], config: Config) -> list[Node]:
@@ -116,21 +116,21 @@ class Tolerance(NamedTuple):
 
 def _tolerance(members: Collection[tuple[Role, Node]], quorum: int, config: Config) -> Tolerance:
     return Tolerance(
-        nodes=_tolerated_losses([(role, node.id) for role, node in members], quorum),
-        domains=_tolerated_losses([(role, node.domain(config)) for role, node in members], quorum),
+        nodes=_tolerated_failures([(role, node.id) for role, node in members], quorum),
+        domains=_tolerated_failures([(role, node.domain(config)) for role, node in members], quorum),
     )
 
 
-def _tolerated_losses(members: Collection[tuple[Role, str]], quorum: int) -> int:
+def _tolerated_failures(members: Collection[tuple[Role, str]], quorum: int) -> int:
     """Return how many locations may fail, in the worst case, while a quorum of acceptors and a replica remain.
 
     ``members`` has the role and the location of each member. A location is a node or a failure domain.
     """
-    acceptors_by_place = Counter(place for role, place in members if role is Role.ACCEPTOR)
-    fullest_first = sorted(acceptors_by_place.values(), reverse=True)
-    keeping_quorum = [n_lost for n_lost in range(len(fullest_first)) if sum(fullest_first[n_lost:]) >= quorum]
-    places_of_replicas = {place for role, place in members if role is Role.REPLICA}
-    return min(max(keeping_quorum, default=-1), len(places_of_replicas) - 1)
+    acceptors_by_location = Counter(location for role, location in members if role is Role.ACCEPTOR)
+    fullest_first = sorted(acceptors_by_location.values(), reverse=True)
+    survivable = [n_lost for n_lost in range(len(fullest_first)) if sum(fullest_first[n_lost:]) >= quorum]
+    replica_locations = {location for role, location in members if role is Role.REPLICA}
+    return min(max(survivable, default=-1), len(replica_locations) - 1)
 
 
 @dataclass(frozen=True)
@@ -146,7 +146,7 @@ class Observed:
     failing: Collection[int] = ()
     #: The members that must return to their data before a leader can be elected: a map from member index to the node
     #: that has the data (see ``return_to_data.find_data_nodes``).
-    homes: Mapping[int, str] = field(default_factory=dict)
+    data_nodes: Mapping[int, str] = field(default_factory=dict)
 
     @cached_property
     def replicas(self) -> dict[int, MemberReport]:
@@ -173,7 +173,7 @@ class Observed:
         return sole_node(self.nodes, self.config) is not None
 
     @property
-    def nodes_kept_alive(self) -> list[str]:
+    def pinned_nodes(self) -> list[str]:
         """The ids of the nodes that an autoscaler cannot remove because they have members."""
         used = set(self.layout.nodes.values())
         return sorted(node.id for node in self.nodes.values() if node.may_scale_down and node.id in used)
@@ -191,8 +191,8 @@ class Observed:
             # The first view begins at slot 0, which an empty replica has reached too. So once any replica has executed
             # a slot, require that of this replica as well.
             has_any_executed = any(other.applied_slot for other in self.replicas.values())
-            least_slot = max(self.view.first_slot, 1 if has_any_executed else 0)
-            if report.view != self.view or report.applied_slot < least_slot:
+            min_slot = max(self.view.first_slot, 1 if has_any_executed else 0)
+            if report.view != self.view or report.applied_slot < min_slot:
                 return False
         return role is Role.REGISTRY or self.view.has(report.member)
 
@@ -279,7 +279,7 @@ def _cost(index: int, node: Node, layout: Layout, nodes: Mapping[str, Node], con
         peers = [peer for peer_ordinal, peer in others.items() if max(peer_ordinal, ordinal) < n_members]
         shared.append(sum(peer.id == node.id for peer in peers))
         shared.append(sum(peer.domain(config) == node.domain(config) for peer in peers))
-    if config.placement.endswith("PACK") or saves_nodes(nodes, config):
+    if config.placement.endswith("PACK") or minimizes_nodes(nodes, config):
         shared = [-count for count in shared]
     is_spot = node.labels.get(_MARKET_LABEL, "").lower() == "spot"
     return (*shared, is_spot, node.has_gpus)
@@ -315,8 +315,8 @@ def planned_tolerance(layout: Layout, nodes: Mapping[str, Node], config: Config)
 
 def find_stranded(seen: Observed) -> list[int]:
     """Return the indices of the members that need a new node, but for which the cluster has no suitable node."""
-    needy = [index for index in seen.layout.newest if seen.node_of(index) is None or seen.must_leave(index)]
-    return [index for index in needy if not _candidates(index, seen.layout, seen.nodes, seen.config)]
+    displaced = [index for index in seen.layout.newest if seen.node_of(index) is None or seen.must_leave(index)]
+    return [index for index in displaced if not _candidates(index, seen.layout, seen.nodes, seen.config)]
 
 
 # The steps.
@@ -324,10 +324,10 @@ def find_stranded(seen: Observed) -> list[int]:
 
 def _return_to_data(seen: Observed) -> NewLayout | None:
     """Restart members on the nodes that have their data, if no leader can be elected otherwise."""
-    if seen.leader is not None or not seen.homes:
+    if seen.leader is not None or not seen.data_nodes:
         return None
-    text = ", ".join(f"members {index} on node {node:.8}" for index, node in seen.homes.items())
-    return NewLayout(seen.layout.at(seen.homes), f"restarting {text}: their data are there")
+    text = ", ".join(f"members {index} on node {node:.8}" for index, node in seen.data_nodes.items())
+    return NewLayout(seen.layout.at(seen.data_nodes), f"restarting {text}: their data are there")
 
 
 def _restart_lost(seen: Observed) -> NewLayout | None:
@@ -438,8 +438,8 @@ def _resize(seen: Observed) -> NewLayout | PendingResize | None:
         return NewLayout(grown, f"growing to acceptors {largest.acceptors}, replicas {largest.replicas}")
 
     # After a start from disks, only the log has the desired size. An empty resize request reads it.
-    is_size_in_doubt = wanted is None and Size(len(view.acceptors), len(view.replicas)) != layout.size
-    if layout.request is not None or is_size_in_doubt:
+    is_size_unknown = wanted is None and Size(len(view.acceptors), len(view.replicas)) != layout.size
+    if layout.request is not None or is_size_unknown:
         return request
 
     if wanted is not None and layout.resized_slot is not None:

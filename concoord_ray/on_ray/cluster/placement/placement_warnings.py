@@ -11,8 +11,8 @@ from concoord_ray.on_ray.cluster.placement.placement import (
     Observed,
     best_move,
     find_stranded,
+    minimizes_nodes,
     planned_tolerance,
-    saves_nodes,
     sole_node,
 )
 from concoord_ray.paxos.messages import Role
@@ -73,24 +73,24 @@ def _catching_up(seen: Observed) -> Iterator[str]:
                 yield f"replica {index} is catching up: it is at slot {slot:,} of {leader.decided_slot:,}."
 
 
-def notes_of(seen: Observed) -> Iterator[str]:
+def notices_of(seen: Observed) -> Iterator[str]:
     """Yield informational notices on how the ensemble's placement and Ray's autoscaler affect each other."""
     if seen.stays_on_head:
-        disk = " Its disk has the only copy of the data." if seen.config.storage and not seen.nodes_kept_alive else ""
+        disk = " Its disk has the only copy of the data." if seen.config.storage and not seen.pinned_nodes else ""
         yield (
             f"members stay on the head node, so that the autoscaler can remove idle workers.{disk} To spread them, "
             f"call concoord.restart(ENSEMBLE, ...) with placement='STRICT_SPREAD', label_selector or failure_domain, "
             f"or make Ray's GCS fault-tolerant."
         )
-    if kept := seen.nodes_kept_alive:
+    if pinned := seen.pinned_nodes:
         if seen.stays_on_head:
             reason = "until they have moved to the head"
-        elif saves_nodes(seen.nodes, seen.config):
+        elif minimizes_nodes(seen.nodes, seen.config):
             reason = "because the head cannot run them"
         else:
             reason = "until the ensemble is shut down"
-        listed = ", ".join(f"{node:.8}" for node in kept)
-        yield f"members keep node{'s' * (len(kept) > 1)} {listed} from scaling down, {reason}."
+        listed = ", ".join(f"{node:.8}" for node in pinned)
+        yield f"members keep node{'s' * (len(pinned) > 1)} {listed} from scaling down, {reason}."
 
 
 def why_needed(seen: Observed, node_id: str) -> str:

@@ -12,7 +12,7 @@ from concoord_ray.on_ray.cluster.placement.placement import Node
 from concoord_ray.on_ray.cluster.placement.placement_groups import (
     can_hold_members,
 )
-from concoord_ray.on_ray.cluster.records import gcs_notes
+from concoord_ray.on_ray.cluster.records import gcs_entries
 from concoord_ray.on_ray.ray_private.cluster import (
     ACCELERATOR_LABEL,
     GROUP_LABEL,
@@ -43,9 +43,9 @@ def alive_nodes() -> dict[str, Any]:
 def find_nodes(failed: Collection[str] = ()) -> dict[str, Node]:
     """Describe the live nodes for ``placement``, by id. ``failed`` lists the nodes where members recently failed."""
     nodes = alive_nodes()
-    draining = draining_nodes() | gcs_notes.drained_nodes()
+    draining = draining_nodes() | gcs_entries.drained_nodes()
     head_id = _head_of(nodes)
-    mode = head_id and gcs_notes.find_monitor_mode(head_id)
+    mode = head_id and gcs_entries.find_monitor_mode(head_id)
     has_groups = any(GROUP_LABEL in node["Labels"] for node in nodes.values())
     # Under KubeRay the autoscaler is not in Ray's monitor, but the nodes belong to worker groups.
     is_autoscaled = mode is MonitorMode.SCALING or (mode is MonitorMode.ABSENT and has_groups)
@@ -77,10 +77,10 @@ def look_for_autoscaler() -> bool:
     Return False if the GCS still lacks that record. Until the record exists, ``find_nodes`` assumes no autoscaler.
     """
     head_id = _head_of(alive_nodes())
-    if head_id is None or gcs_notes.find_monitor_mode(head_id) is not None:
+    if head_id is None or gcs_entries.find_monitor_mode(head_id) is not None:
         return True
     if (mode := monitor_mode(ray.get_runtime_context().get_session_name())) is not None:
-        gcs_notes.set_monitor_mode(head_id, mode)
+        gcs_entries.set_monitor_mode(head_id, mode)
     return mode is not None
 
 

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 _EVENTS_PER_KIND = 8
 #: The prefixes of the keys of a name's two records.
 _CURRENT = "plan"
-_BESIDE = "beside"
+_SECONDARY = "beside"
 
 
 class Phase(str, enum.Enum):
@@ -236,7 +236,7 @@ def _with_origin(run: Run) -> Run:
     return replace(run, plan=replace(run.plan, config=origin.config), release=origin.release, writer=RELEASE)
 
 
-def check_own_release(name: str, operation: str) -> None:
+def check_same_release(name: str, operation: str) -> None:
     """Raise OtherVersion if another release runs the ensemble. ``operation`` names the refused call."""
     if (run := find_record(name).run) is not None and run.release != RELEASE:
         raise OtherVersion(
@@ -260,8 +260,8 @@ def _change(record: NameRecord, run: Run | None) -> bool:
     is_stored = Register(record.prefix, record.name).compare_and_set(record.number, msgspec.msgpack.encode(run))
     if _id_of(old) != _id_of(run):
         if run is None or record.prefix == _CURRENT:  # Otherwise ``old`` is a next run, about to become current.
-            _forget_origin_if_gone(old)  # It may have ended.
-        _forget_origin_if_gone(run)  # It may have lost the race for the name.
+            _delete_origin_if_gone(old)  # It may have ended.
+        _delete_origin_if_gone(run)  # It may have lost the race for the name.
     return is_stored
 
 
@@ -269,11 +269,11 @@ def _id_of(run: Run | None) -> str | None:
     return None if run is None else run.plan.run_id
 
 
-def _forget_origin_if_gone(run: Run | None) -> None:
+def _delete_origin_if_gone(run: Run | None) -> None:
     """Delete a run's origin unless the run is in either record. A previous run's members still read the secondary."""
     if run is None:
         return
-    if all(_id_of(find_record(run.plan.name, prefix).run) != run.plan.run_id for prefix in (_CURRENT, _BESIDE)):
+    if all(_id_of(find_record(run.plan.name, prefix).run) != run.plan.run_id for prefix in (_CURRENT, _SECONDARY)):
         records().delete(_origin_key(run.plan))
 
 
@@ -292,20 +292,20 @@ def _record_of(plan: Plan) -> NameRecord | None:
     current = find_record(plan.name)
     if _id_of(current.run) == plan.run_id:
         return current
-    beside = find_record(plan.name, _BESIDE)
-    is_waiting = beside.run is not None and beside.run.plan.run_id == plan.run_id and beside.run.view is None
-    return beside if is_waiting else None
+    secondary = find_record(plan.name, _SECONDARY)
+    is_waiting = secondary.run is not None and secondary.run.plan.run_id == plan.run_id and secondary.run.view is None
+    return secondary if is_waiting else None
 
 
-def find_beside(name: str) -> Run | None:
+def find_secondary(name: str) -> Run | None:
     """Return the secondary run: the next run of a restart, which has no view yet, or the previous run."""
-    return find_record(name, _BESIDE).run
+    return find_record(name, _SECONDARY).run
 
 
-def replace_beside(name: str, old: Run | None, new: Run | None) -> bool:
+def replace_secondary(name: str, old: Run | None, new: Run | None) -> bool:
     """Replace the secondary run ``old`` by ``new``. Return False if the secondary run is not ``old``."""
     while True:
-        record = find_record(name, _BESIDE)
+        record = find_record(name, _SECONDARY)
         if _id_of(record.run) != _id_of(old):
             return False
         if _change(record, new):
@@ -358,7 +358,7 @@ def mark_running(plan: Plan) -> bool:
     return run is not None and run.phase is Phase.RUNNING
 
 
-def give_up(plan: Plan) -> bool:
+def abandon_start(plan: Plan) -> bool:
     """Abandon a start by marking the run as ending. Return False if the run has started already, or is gone."""
     run = _update(plan, lambda run: replace(run, plan=plan, phase=Phase.ENDING) if run.phase is Phase.STARTING else run)
     return run is not None and run.phase is Phase.ENDING
@@ -401,7 +401,7 @@ def check_is_owner(name: str, operation: str) -> None:
         )
 
 
-def succeed(old: Run, new: Run) -> bool:
+def replace_run(old: Run, new: Run) -> bool:
     """Atomically replace the run ``old`` by ``new``, which may be the same run with another ownership record.
 
     Return False if the ownership record has changed since ``old`` was read, or if that run is being stopped.
@@ -421,7 +421,7 @@ def succeed(old: Run, new: Run) -> bool:
 
 def change_ownership(run: Run, ownership: OwnershipRecord) -> bool:
     """Change a run's ownership record. Return False in the same cases as ``replace_run``."""
-    return succeed(run, run.with_ownership(ownership))
+    return replace_run(run, run.with_ownership(ownership))
 
 
 def erase(plan: Plan, following: Run | None = None) -> None:
@@ -487,7 +487,7 @@ def add_events(plan: Plan, events: list[LoggedEvent]) -> None:
         _update(run.plan, added)
 
 
-def set_way_back(plan: Plan, text: str) -> None:
+def set_rollback_notice(plan: Plan, text: str) -> None:
     """Record ``Run.way_back``."""
     _update(plan, lambda run: replace(run, way_back=text))
 
@@ -517,11 +517,11 @@ def set_started(plan: Plan, report: MemberReport) -> None:
     A cluster may have thousands of gateways, so each has a separate key.
     """
 
-    def place_of(member: Member) -> tuple[Role, int]:
+    def role_and_ordinal(member: Member) -> tuple[Role, int]:
         return member.role, ordinal_of(member.index)
 
     def changed(run: Run) -> Run:
-        others = [other for other in run.started if place_of(other.member) != place_of(report.member)]
+        others = [other for other in run.started if role_and_ordinal(other.member) != role_and_ordinal(report.member)]
         return replace(run, started=(*others, report))
 
     if report.member.role is Role.GATEWAY:

@@ -111,7 +111,7 @@ class Plan(msgspec.Struct, frozen=True):
     @property
     def saved_in(self) -> dict[str, str]:
         """The arguments with which ``init`` finds this run's state again. Empty if the state is not persistent."""
-        return {setting: place for setting in ("storage", "archive") if (place := getattr(self.config, setting))}
+        return {setting: location for setting in ("storage", "archive") if (location := getattr(self.config, setting))}
 
     @property
     def controller_name(self) -> str:

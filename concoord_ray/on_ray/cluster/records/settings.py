@@ -22,7 +22,7 @@ from concoord_ray.config import USER_SETTINGS, Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.errors.advice import advise
 from concoord_ray.on_ray.cluster.records.gcs import Run
-from concoord_ray.on_ray.cluster.records.gcs_notes import explain_waiting_start
+from concoord_ray.on_ray.cluster.records.gcs_entries import explain_waiting_start
 from concoord_ray.protocol.net.handshake import Address
 from concoord_ray.storage.archive.bucket import checked_url
 

@@ -14,7 +14,7 @@ from typing_extensions import override
 
 from concoord_ray.runtime.pickling.sampled_walk import SampledWalk
 from concoord_ray.runtime.pickling.value_parts import (
-    Instead,
+    Substitute,
     TypeInfo,
     describe_type,
     has_slot_values,
@@ -23,7 +23,7 @@ from concoord_ray.runtime.pickling.value_parts import (
     split_reduction,
 )
 from concoord_ray.runtime.safe_repr import type_name
-from concoord_ray.runtime.stack_and_memory_limits import or_nothing
+from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 #: For each array type, a function that returns the array's items as a flat sequence.
 _FLAT_ITEMS: dict[str, Callable[[Any], Any]] = {
@@ -35,7 +35,7 @@ _FLAT_ITEMS: dict[str, Callable[[Any], Any]] = {
 }
 
 
-def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: None) -> bytes:
+def digest(value: Any, *, budget: int, seed: int, substitute: Substitute = lambda _: None) -> bytes:
     """Return a 16-byte hash of a value, or of a sample of it. ``sampled_walk`` explains the budget and the seed.
 
     Classes, functions and modules are hashed by name. ``substitute`` may return the values to digest in place of an
@@ -43,10 +43,10 @@ def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: N
     """
 
     def describe(cls: type) -> TypeInfo:
-        (name,) = instead(cls) or (type_name(cls),)
+        (name,) = substitute(cls) or (type_name(cls),)
         return describe_type(cls, str(name))
 
-    return _CodeWalk(seed, describe, instead).digest(value, budget)
+    return _CodeWalk(seed, describe, substitute).digest(value, budget)
 
 
 class _CodeWalk(SampledWalk):
@@ -54,10 +54,10 @@ class _CodeWalk(SampledWalk):
     def _parts(self, value: Any, info: TypeInfo, budget: int) -> list[Any]:
         if info.pickled_by in _FLAT_ITEMS:  # Only these parts depend on the budget.
             return self._parts_or_nothing(value, info, budget)
-        return self._once(self._parts_or_nothing, value, info, budget)
+        return self._memoized(self._parts_or_nothing, value, info, budget)
 
     def _parts_or_nothing(self, value: Any, info: TypeInfo, budget: int) -> list[Any]:
-        return cast("list[Any]", or_nothing(self._read_parts, value, info, budget))
+        return cast("list[Any]", call_or_empty(self._read_parts, value, info, budget))
 
     def _read_parts(self, value: Any, info: TypeInfo, budget: int) -> list[Any]:
         """Return the values to hash for an object: its name, an array sample, or the contents of its pickle."""

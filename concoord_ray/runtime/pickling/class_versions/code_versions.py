@@ -65,10 +65,10 @@ from concoord_ray.runtime.pickling.ray_types.ray_tasks import (
     task_parts,
 )
 from concoord_ray.runtime.pickling.references import Reference
-from concoord_ray.runtime.pickling.tracebacks import own_constants
+from concoord_ray.runtime.pickling.tracebacks import original_constants
 from concoord_ray.runtime.pickling.value_parts import PLAIN
 from concoord_ray.runtime.safe_repr import annotations_of, identity, type_name
-from concoord_ray.runtime.stack_and_memory_limits import or_nothing
+from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 #: The class of a function with ``functools.lru_cache``.
 LruCache: type = type(functools.lru_cache(len))
@@ -131,12 +131,12 @@ def version_of(code: Any) -> Version:
     """Return the version of a class or TypeVar that is sent by value."""
     known = _versions.get(code)
     if known is None or known.methods not in (None, _method_identities(code)):
-        read_again(code)
+        recompute_version(code)
         known = _versions[code]
     return known.version
 
 
-def read_again(code: Any) -> None:
+def recompute_version(code: Any) -> None:
     """Recompute the version of a class. ``version_of`` does so only if one of the class's methods was replaced."""
     _versions.pop(code, None)
     _compute_versions(code)
@@ -147,7 +147,7 @@ def set_version(code: Any, version: Version) -> None:
     _versions[code] = _KnownVersion(version, methods=None)
 
 
-def sent_version(code: Any) -> Version | None:
+def received_version(code: Any) -> Version | None:
     """Return the version of a class that was unpickled, or None if this process defined the class itself."""
     known = _versions.get(code)
     return known.version if known is not None and known.methods is None else None
@@ -215,7 +215,7 @@ def complete_model(cls: Any) -> None:
 
     pydantic would otherwise do so on first use, and look the names up in the class's module, which replicas lack.
     """
-    if not has_schema(cls) or sent_version(cls) is not None:
+    if not has_schema(cls) or received_version(cls) is not None:
         return
     if is_model(cls):
         cls.model_rebuild(raise_errors=False)
@@ -262,8 +262,8 @@ class _Graph:
         indexes = {identity(root): 0}
         successors: list[list[int]] = []
         for vertex in self.vertices:  # The loop appends to it.
-            met: dict[int, Any] = {}
-            instead = functools.partial(self._instead, met)
+            seen: dict[int, Any] = {}
+            substitute = functools.partial(self._substitute, seen)
             content = _content_of(vertex)
             self._uses_pydantic = has_schema(vertex)
             if self._uses_pydantic:
@@ -272,20 +272,20 @@ class _Graph:
             self._has_checked_hints = follows_annotations and is_beartype_wrapper(vertex)
             if self._has_checked_hints:
                 content += annotations_of(vertex).items()
-            parts = [digest(part, budget=_BUDGET, seed=0, instead=instead) for part in content]
+            parts = [digest(part, budget=_BUDGET, seed=0, substitute=substitute) for part in content]
             if follows_annotations and type(vertex) is FunctionType:
-                met |= self._annotated_classes(vertex)
+                seen |= self._annotated_classes(vertex)
             self.tokens.append(b"".join(parts))
-            for key, successor in met.items():
+            for key, successor in seen.items():
                 if key not in indexes:
                     indexes[key] = len(self.vertices)
                     self.vertices.append(successor)
-            successors.append([indexes[key] for key in met])
+            successors.append([indexes[key] for key in seen])
             self.reach.append(1 << len(self.reach))  # So far only itself.
         while self._extend_reach(successors):
             pass
 
-    def _instead(self, met: dict[int, Any], value: Any) -> list[Any] | None:
+    def _substitute(self, seen: dict[int, Any], value: Any) -> list[Any] | None:
         """Return the values to hash in place of ``value``, or None to hash the value itself.
 
         A class or function that is sent by value is represented by its name, and is added to ``seen`` as a successor of
@@ -300,7 +300,7 @@ class _Graph:
             if not goes_by_value(value):
                 self.installed.add(value.__module__ or "")
                 return None
-            met[identity(value)] = value
+            seen[identity(value)] = value
             return [name_of(value)]
         if issubclass(kind, Reference):
             ensemble, target = value.concoord_reference()
@@ -325,10 +325,10 @@ class _Graph:
 
     def _annotated_classes(self, function: FunctionType) -> dict[int, Any]:
         """Return the classes in a function's annotations that are sent by value, by their identities."""
-        met: dict[int, Any] = {}
+        seen: dict[int, Any] = {}
         if annotations := list(annotations_of(function).values()):
-            digest(annotations, budget=_BUDGET, seed=0, instead=functools.partial(self._instead, met))
-        return {key: code for key, code in met.items() if issubclass(type(code), type)}
+            digest(annotations, budget=_BUDGET, seed=0, substitute=functools.partial(self._substitute, seen))
+        return {key: code for key, code in seen.items() if issubclass(type(code), type)}
 
     def _extend_reach(self, successors: list[list[int]]) -> bool:
         """Merge the successors' ``reach`` into each vertex's ``reach``. Return whether anything changed."""
@@ -364,7 +364,7 @@ def behaviour_of(root: Any) -> frozenset[bytes]:
     todo = [[root]]
     seen = set()
 
-    def instead(value: Any) -> list[Any] | None:
+    def substitute(value: Any) -> list[Any] | None:
         kind = type(value)
         if issubclass(kind, RemoteTask):
             return [value.name]
@@ -379,7 +379,7 @@ def behaviour_of(root: Any) -> frozenset[bytes]:
 
     # ``substitute`` appends to the list.
     return frozenset(
-        b"".join(digest(part, budget=_BUDGET, seed=0, instead=instead) for part in parts) for parts in todo
+        b"".join(digest(part, budget=_BUDGET, seed=0, substitute=substitute) for part in parts) for parts in todo
     )
 
 
@@ -508,7 +508,7 @@ def _parts_of_hint(hint: Any) -> list[Any] | None:
     """Return what beartype checks for an alias, a ``NewType`` or a validator such as ``IsEqual[1]``; else None."""
     attribute = {"NewType": "__supertype__", "TypeAliasType": "__value__"}.get(type(hint).__name__)
     if attribute:  # Otherwise only the name would count. An alias may fail to evaluate.
-        return [or_nothing(getattr, hint, attribute)]
+        return [call_or_empty(getattr, hint, attribute)]
     if hasattr(type(hint), "_is_valid_code_locals"):  # The names of these variables end in addresses.
         return [re.sub(r"\d{6,}", "", hint._is_valid_code), *hint._is_valid_code_locals.values()]
     return None
@@ -546,7 +546,7 @@ def used_part(module: ModuleType) -> dict[str, Any]:
 def _bytecode_parts(code: CodeType) -> list[Any]:
     """Return the values to hash for a code object: everything except its file, line numbers and docstring."""
     steps = code.co_code
-    consts = own_constants(code)
+    consts = original_constants(code)
     if PYTHON >= (3, 14):  # A docstring shifts the numbers of the other constants, so these count in the order of use.
         used = list(dis.get_instructions(code))
         steps = repr([(step.opcode, 0 if step.opcode in dis.hasconst else step.arg) for step in used]).encode()

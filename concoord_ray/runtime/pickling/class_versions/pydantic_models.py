@@ -129,11 +129,11 @@ def _type_parts(annotation: Any) -> list[Any] | None:
 
 
 def _field_parts(field: Any) -> list[Any]:
-    default = type(field.default) if _is_drawn(field.default) else field.default
+    default = type(field.default) if _is_generated(field.default) else field.default
     return [default, *_options_of(field, _FIELD_OPTIONS)]
 
 
-def _is_drawn(default: Any) -> bool:
+def _is_generated(default: Any) -> bool:
     """Return whether a default looks like ``datetime.now()`` or ``uuid4()``, which differ in each process."""
     if type(default) is found_at("datetime", "datetime"):
         return bool(default.microsecond)

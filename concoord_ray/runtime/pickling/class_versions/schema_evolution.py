@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from concoord_ray.runtime.pickling.class_versions.code_versions import fields_of, sent_version
+from concoord_ray.runtime.pickling.class_versions.code_versions import fields_of, received_version
 from concoord_ray.runtime.pickling.class_versions.pydantic_models import is_model
 
 #: The factories that may be called for a default. Others may be random.
@@ -27,7 +27,7 @@ def has_fixed_layout(cls: type) -> bool:
 
 def known_fields(cls: type) -> tuple[str, ...]:
     """Return ``fields_of(cls)``, cached. This also works for a class that is still being unpickled."""
-    version = sent_version(cls)
+    version = received_version(cls)
     if version is not None:
         return version.fields
     if cls not in _known:

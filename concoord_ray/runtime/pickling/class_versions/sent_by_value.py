@@ -26,7 +26,7 @@ _SITES = frozenset({"site-packages", "dist-packages"})
 _by_value: dict[str, bool] = {"__main__": True, **dict.fromkeys(NEVER_SENT, False)}
 
 
-def ship_by_value(package: str) -> bool:
+def register_if_by_value(package: str) -> bool:
     """Return whether a top-level package is sent by value, and if so, register it with cloudpickle.
 
     A package is sent by value if it is not installed, or if ``pin`` was called for it.
@@ -74,7 +74,7 @@ def goes_by_value(code: Any) -> bool:
     """Return whether a class, function, module, TypeVar, or function with a cache is pickled by value."""
     module = code.__name__ if isinstance(code, ModuleType) else getattr(code, "__module__", None)
     if isinstance(module, str):
-        ship_by_value(module.partition(".")[0])
+        register_if_by_value(module.partition(".")[0])
         # Executors never import ``api.shipped``.
         if module in ("builtins", f"{PACKAGE}.api.shipped") or is_compiled(module):
             return False

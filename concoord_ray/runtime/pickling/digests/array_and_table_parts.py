@@ -79,9 +79,9 @@ def _buffer(value: Any) -> list[Any]:
 def _array(value: Any) -> list[Any]:
     """Read an array or a scalar, with the attributes of a user's subclass."""
     plain = sys.modules["numpy"].asarray(value)
-    own = None if type(value).__module__.startswith("numpy") else getattr(value, "__dict__", None)
+    attributes = None if type(value).__module__.startswith("numpy") else getattr(value, "__dict__", None)
     items = plain.reshape(-1) if plain.flags.c_contiguous else plain.flat  # A slice of ``flat`` is slow.
-    return [*_array_contents(plain.dtype, plain.shape, lambda start, stop: items[start:stop]), own or None]
+    return [*_array_contents(plain.dtype, plain.shape, lambda start, stop: items[start:stop]), attributes or None]
 
 
 def read_small_array(value: Any, budget: int) -> tuple[bytes, int] | None:
@@ -201,8 +201,8 @@ def _series(value: Any) -> list[Any]:
 
 def _about_table(value: Any) -> list[Any]:
     """Return what a table has besides labels and items. ``_metadata`` is how a subclass declares its attributes."""
-    own = [getattr(value, name, None) for name in value._metadata]
-    return [value.attrs or None, value.flags.allows_duplicate_labels, *own]
+    attributes = [getattr(value, name, None) for name in value._metadata]
+    return [value.attrs or None, value.flags.allows_duplicate_labels, *attributes]
 
 
 def _index(value: Any) -> list[Any]:

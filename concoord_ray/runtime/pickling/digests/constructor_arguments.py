@@ -24,18 +24,18 @@ from typing_extensions import override
 
 from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
 from concoord_ray.runtime.brief_repr import BriefRepr, has_repr, shown_attributes
-from concoord_ray.runtime.class_members import once_if_shipped
+from concoord_ray.runtime.class_members import cache_if_builtin
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
 from concoord_ray.runtime.pickling.ray_types.actor_handles import is_actor_handle
 from concoord_ray.runtime.pickling.ray_types.ray_refs import ReplicatedRef, is_ref_of_ray
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import is_task_of_ray, task_parts
-from concoord_ray.runtime.pickling.tracebacks import own_constants
+from concoord_ray.runtime.pickling.tracebacks import original_constants
 from concoord_ray.runtime.safe_repr import ADDRESS, read_signature
 
-_LONGEST_TEXT = 80
+_MAX_TEXT_CHARS = 80
 #: Every handle of the object carries the texts, so only this many fields of an argument are looked at.
-_MOST_FIELDS = 64
+_MAX_FIELDS = 64
 #: The name of an empty text that marks an argument's fields as truncated. An absent field may then still exist.
 _INCOMPLETE = "{}..."
 #: The packages whose values count as one field.
@@ -65,7 +65,7 @@ def with_default_texts(cls: type, texts: dict[str, str]) -> dict[str, str]:
     return {name: text for name, text in defaults.items() if _parameter_of(name) not in texts or name in texts} | texts
 
 
-@once_if_shipped
+@cache_if_builtin
 def default_texts(cls: type) -> dict[str, str]:
     """Return the texts of the values that the constructor's parameters have if no argument is given."""
     try:
@@ -88,13 +88,13 @@ def is_field(name: str) -> bool:
 
 def differing_fields(parameter: str, stored: dict[str, str], texts: dict[str, str]) -> list[str]:
     """Return the fields of an argument whose texts differ, or failing that, the fields that only one side has."""
-    theirs, ours = (
+    old_fields, new_fields = (
         [name for name in side if is_field(name) and _parameter_of(name) == parameter] for side in (stored, texts)
     )
-    changed = [name for name in ours if name in stored and texts_differ(stored[name], texts[name])]
-    if changed or not (theirs and ours) or _INCOMPLETE.format(parameter) in (*theirs, *ours):
+    changed = [name for name in new_fields if name in stored and texts_differ(stored[name], texts[name])]
+    if changed or not (old_fields and new_fields) or _INCOMPLETE.format(parameter) in (*old_fields, *new_fields):
         return changed
-    return [name for name in (*theirs, *ours) if (name in stored) != (name in texts)]
+    return [name for name in (*old_fields, *new_fields) if (name in stored) != (name in texts)]
 
 
 def _parameter_of(name: str) -> str:
@@ -105,8 +105,8 @@ def _texts_with_fields(values: dict[str, Any], info_of: InfoOf) -> dict[str, str
     """Return the texts of arguments, plus the texts of the fields of each argument that is not shown in full."""
     texts = _texts(values, info_of)
     for name, text in list(texts.items()):
-        is_shown_whole = "..." not in text and "<" not in text and len(text) < _LONGEST_TEXT
-        if not is_shown_whole and (fields := _fields_of(name, values[name], info_of)):
+        is_shown_in_full = "..." not in text and "<" not in text and len(text) < _MAX_TEXT_CHARS
+        if not is_shown_in_full and (fields := _fields_of(name, values[name], info_of)):
             texts |= _field_texts(name, fields, info_of)
     return texts
 
@@ -115,7 +115,7 @@ def _field_texts(parameter: str, fields: dict[str, Any], info_of: InfoOf) -> dic
     """Return the texts of an argument's simple fields, visiting at most ``_MAX_FIELDS`` nested fields breadth-first."""
     leaves = {}
     todo = deque(fields.items())
-    for _ in range(_MOST_FIELDS):
+    for _ in range(_MAX_FIELDS):
         if not todo:
             break
         name, value = todo.popleft()
@@ -130,18 +130,18 @@ def _fields_of(name: str, value: Any, info_of: InfoOf) -> dict[str, Any]:
     """Return the first items of a dict or list, or the public attributes of a record, keyed like ``name[0]``."""
     if _normalized(info_of, value) is not value:  # A handle, or a value of Ray.
         return {}
-    most = _MOST_FIELDS + 1
+    limit = _MAX_FIELDS + 1
     if isinstance(value, dict):
-        items = islice(value.items(), most)
+        items = islice(value.items(), limit)
         return {f"{name}[{key!r}]": item for key, item in items if _is_short_key(key)}
     if isinstance(value, tuple) and hasattr(value, "_fields"):
         return {f"{name}.{key}": item for key, item in zip(value._fields, value, strict=False)}
     if isinstance(value, (list, tuple)):
-        return {f"{name}[{index}]": item for index, item in enumerate(islice(value, most))}
+        return {f"{name}[{index}]": item for index, item in enumerate(islice(value, limit))}
     kind = type(value)
     is_record = dataclasses.is_dataclass(kind) or hasattr(kind, "model_dump") or kind.__name__.endswith("Namespace")
     if is_record or not has_repr(value):
-        attributes = islice(shown_attributes(value).items(), most)
+        attributes = islice(shown_attributes(value).items(), limit)
         return {f"{name}.{key}": item for key, item in attributes if not str(key).startswith("_")}
     return {}
 
@@ -154,7 +154,7 @@ def _is_simple(value: Any) -> bool:
 
 
 def _is_short_key(key: Any) -> bool:
-    return len(key) <= _LONGEST_TEXT if type(key) is str else type(key) is int and key.bit_length() <= 64
+    return len(key) <= _MAX_TEXT_CHARS if type(key) is str else type(key) is int and key.bit_length() <= 64
 
 
 def _texts(values: dict[str, Any], info_of: InfoOf) -> dict[str, str]:
@@ -163,12 +163,12 @@ def _texts(values: dict[str, Any], info_of: InfoOf) -> dict[str, str]:
     for name, value in values.items():
         if (info := info_of(value)) is not None:
             texts[name] = _handle_text(info)
-        elif type(value) in PLAIN_TYPES and len(text := repr(value)) <= _LONGEST_TEXT:
+        elif type(value) in PLAIN_TYPES and len(text := repr(value)) <= _MAX_TEXT_CHARS:
             texts[name] = text
         else:
             with contextlib.suppress(NoFingerprint):
                 digest = _hash_of(value, info_of)
-                texts[name] = f"{_ArgumentRepr().repr(value)[:_LONGEST_TEXT]} (hash {digest})"
+                texts[name] = f"{_ArgumentRepr().repr(value)[:_MAX_TEXT_CHARS]} (hash {digest})"
     return texts
 
 
@@ -205,5 +205,5 @@ def _normalized(info_of: InfoOf, value: Any) -> Any:
     if is_actor_handle(type(value)) or is_ref_of_ray(type(value)) or issubclass(type(value), ReplicatedRef):
         return repr(value)
     if type(value) is CodeType:  # A function that was sent to the replicas carries its source lines.
-        return value.replace(co_consts=own_constants(value))
+        return value.replace(co_consts=original_constants(value))
     return int(value) if type(value) is float and value.is_integer() else value

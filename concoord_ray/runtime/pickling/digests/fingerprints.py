@@ -18,7 +18,6 @@ from typing import Any, cast
 import cloudpickle
 
 from concoord_ray.protocol.commands import encode_plain
-from concoord_ray.runtime.begun_iterators import reduce_iterator
 from concoord_ray.runtime.class_members import nested_code
 from concoord_ray.runtime.pickling.class_versions.class_names import name_of
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
@@ -28,8 +27,8 @@ from concoord_ray.runtime.pickling.value_parts import (
     MAX_DEPTH,
     PLAIN,
     TOKEN_MARK,
-    Instead,
     LongTexts,
+    Substitute,
     TypeInfo,
     TypeInfos,
     cycle_token,
@@ -42,7 +41,8 @@ from concoord_ray.runtime.pickling.value_parts import (
     strong_hash_of,
 )
 from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
-from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory, or_nothing
+from concoord_ray.runtime.stack_and_memory_limits import call_or_empty, is_out_of_memory
+from concoord_ray.runtime.started_iterators import reduce_iterator
 
 #: The hash of an object in a cycle depends on the path within the cycle, so it is read once per path. A clique has
 #: exponentially many paths, so the hasher raises NoFingerprint after this many repeated visits.
@@ -67,17 +67,17 @@ class NoFingerprint(ValueError):
     """A value is nested too deeply, has too many cycles, or has a part that cannot be read."""
 
 
-def fingerprint(value: Any, instead: Instead) -> bytes:
+def fingerprint(value: Any, substitute: Substitute) -> bytes:
     """Return the hash of a call's arguments for an idempotency key. Raises NoFingerprint.
 
     ``substitute`` may return the values to hash in place of an object. For a class it returns one value: the name.
     """
 
     def name_class(cls: type) -> str:
-        (name,) = instead(cls) or (cls.__name__,)
+        (name,) = substitute(cls) or (cls.__name__,)
         return qualified_name(cls) if name == cls.__name__ else str(name)
 
-    return ExactHasher(name_class, instead=instead, ignores_json_trip=True).hashed([value])
+    return ExactHasher(name_class, substitute=substitute, ignores_json_trip=True).hashed([value])
 
 
 def qualified_name(cls: type) -> str:
@@ -94,7 +94,7 @@ class ExactHasher:
         self,
         name_class: Callable[[type], str],
         *,
-        instead: Instead | None = None,
+        substitute: Substitute | None = None,
         normalize: Callable[[Any], Any] | None = None,
         ignores_json_trip: bool = False,
     ) -> None:
@@ -105,12 +105,12 @@ class ExactHasher:
         a retry.
         """
         self._name_class = name_class
-        self._instead = instead
+        self._substitute = substitute
         self._normalize = normalize
         self._ignores_json_trip = ignores_json_trip
         self._types = TypeInfos(self._describe)
         #: The nesting level of each object on the current path, by identity.
-        self._open: dict[int, int] = {}
+        self._on_path: dict[int, int] = {}
         #: (object, hash) for each object that was read, by its identity. The hash is None if the object leads to a
         #: cycle, since it then depends on the path. The object is stored so that its identity cannot be reused.
         self._visited: dict[int, tuple[Any, bytes | None]] = {}
@@ -148,24 +148,24 @@ class ExactHasher:
             self._n_repeats += 1
         if self._n_repeats > _MAX_REPEATS or self._n_repeated_items > _MAX_REPEATED_ITEMS:
             raise NoFingerprint("they have too many cycles")
-        depth = len(self._open)
+        depth = len(self._on_path)
         if depth == MAX_DEPTH:
             raise NoFingerprint(f"they are nested about {MAX_DEPTH} levels deep, or more")
 
-        if key in self._open:
+        if key in self._on_path:
             self._n_cycles += 1
-            self._lowest_level = min(self._lowest_level, self._open[key])
-            return _joined([cycle_token(depth - self._open[key])])
+            self._lowest_level = min(self._lowest_level, self._on_path[key])
+            return _joined([cycle_token(depth - self._on_path[key])])
 
         cycles_before = self._n_cycles
         lowest_before = self._lowest_level
         is_repeat = key in self._visited
-        self._open[key] = self._lowest_level = depth
+        self._on_path[key] = self._lowest_level = depth
         self._n_open_repeats += is_repeat
         tokens = self._tokens(value)
         self._n_open_repeats -= is_repeat
         self._n_repeated_items += len(tokens) if is_repeat else 0
-        del self._open[key]
+        del self._on_path[key]
 
         value_hash = _joined(tokens)
         has_cycles = self._n_cycles > cycles_before
@@ -178,8 +178,8 @@ class ExactHasher:
     def _tokens(self, value: Any) -> list[bytes]:
         """Return the bytes for an object's class, its parts and its items."""
         info = self._types.of(type(value))
-        if self._instead is not None and not isinstance(value, type):
-            replacement = self._instead(value)
+        if self._substitute is not None and not isinstance(value, type):
+            replacement = self._substitute(value)
             if replacement is not None:
                 return [info.token, *self._item_tokens(list, replacement)]
         tokens = [info.token]
@@ -252,7 +252,7 @@ class ExactHasher:
         compute = getattr(getattr(type(value), name, None), "func", None)
         if compute is None:  # The hash that attrs stores.
             return True
-        return self.hashed([stored]) == self.hashed(or_nothing(lambda: [compute(copy.copy(value))]))
+        return self.hashed([stored]) == self.hashed(call_or_empty(lambda: [compute(copy.copy(value))]))
 
 
 def _joined(tokens: list[bytes]) -> bytes:

@@ -43,7 +43,7 @@ from concoord_ray.runtime.pickling.value_parts import (
     without_caches,
 )
 from concoord_ray.runtime.safe_repr import identity
-from concoord_ray.runtime.stack_and_memory_limits import or_nothing
+from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 #: The maximum depth to which a result is hashed.
 _RESULT_DEPTH = 24
@@ -52,17 +52,17 @@ _RESULT_ITEMS = 10_000
 #: A larger set or dict contributes only its length, unless its keys are strings or integers: it cannot be sampled.
 _RESULT_ENTRIES = 100_000
 #: A result that needs more work than this (a few seconds) is not compared. A value read in bulk costs one unit.
-_MOST_WORK = 20_000_000
+_MAX_WORK = 20_000_000
 _WORK_PER_CALL = 20
 _BYTES_PER_WORK = 128
 #: The number of plain values that are encoded at once.
 _PIECE_VALUES = 4096
 _PRIVATE_NAME = re.compile(r"_[^_]")
 #: A table has at least this many rows, of at most this many classes.
-_FEWEST_ROWS = 4
-_MOST_CLASSES = 8
+_MIN_ROWS = 4
+_MAX_CLASSES = 8
 #: Fewer values than this, some of them plain, are probably the fields of a single row rather than a table.
-_FEWEST_MIXED_ROWS = 16
+_MIN_MIXED_ROWS = 16
 #: All columns of a table together have at most this many values for each of its rows.
 _VALUES_PER_ROW = 128
 _MODEL_PARTS = attrgetter("__pydantic_extra__"), attrgetter("__pydantic_private__")
@@ -106,20 +106,20 @@ class ResultHasher:
     def hashed(self, value: Any, depth: int = 0) -> bytes:
         """Return the memoized hash of a value at this depth in the result, or b"" once the work limit is exceeded."""
         self._work += _WORK_PER_CALL
-        if self._work > _MOST_WORK:
+        if self._work > _MAX_WORK:
             return b""
         if type(value) in PLAIN_TYPES:
             return encode_plain_tree(self._texts.shortened(value))
         if type(value) is Items:
             self._work += int(value.size / value.per_unit)
-            return self.hashed([value.size, or_nothing(value.cut, 0, value.size, checksum_of)], depth)
+            return self.hashed([value.size, call_or_empty(value.cut, 0, value.size, checksum_of)], depth)
         key = identity(value), depth
         if key not in self._hashes:
             info = self._types.of(type(value))
-            contents = or_nothing(self._contents, value, info, depth + 1) if depth < _RESULT_DEPTH else []
+            contents = call_or_empty(self._contents, value, info, depth + 1) if depth < _RESULT_DEPTH else []
             self._hashes[key] = value, b"%b%d" % (info.token, crc32(encode_plain_tree(contents)))
         _, value_hash = self._hashes[key]
-        return value_hash if self._work <= _MOST_WORK else b""  # A partial hash would depend on the order of sets.
+        return value_hash if self._work <= _MAX_WORK else b""  # A partial hash would depend on the order of sets.
 
     def _contents(self, value: Any, info: TypeInfo, depth: int) -> Any:
         """Return the parts of an object, and then its items, as plain values and hashes."""
@@ -157,22 +157,22 @@ class ResultHasher:
 
     def _in_order(self, items: Sequence[Any], depth: int) -> list[Any]:
         """Return a sequence as plain values and hashes, splitting it into columns as far as possible."""
-        if len(items) < _FEWEST_ROWS:
+        if len(items) < _MIN_ROWS:
             return [self.hashed(item, depth) for item in items]
         contents: list[Any] = []
-        room = _VALUES_PER_ROW * len(items)
+        capacity = _VALUES_PER_ROW * len(items)
         columns = deque([(items, depth)])
-        while columns and self._work <= _MOST_WORK:
+        while columns and self._work <= _MAX_WORK:
             column, depth = columns.popleft()
             self._work += _WORK_PER_CALL + len(column)
             types = set(map(type, column))
-            fewest = _FEWEST_ROWS if types.isdisjoint(PLAIN_TYPES) else _FEWEST_MIXED_ROWS
-            may_split = len(column) >= fewest and depth < _RESULT_DEPTH
+            min_rows = _MIN_ROWS if types.isdisjoint(PLAIN_TYPES) else _MIN_MIXED_ROWS
+            may_split = len(column) >= min_rows and depth < _RESULT_DEPTH
             if types <= PLAIN_TYPES:
                 contents.append(self._checksum_of_plain(column, types))
-            elif may_split and (split := self._split(column, types, min(room, _MOST_WORK))):
+            elif may_split and (split := self._split(column, types, min(capacity, _MAX_WORK))):
                 contents.append([split.shape, len(split.columns)])
-                room -= sum(map(len, split.columns))
+                capacity -= sum(map(len, split.columns))
                 columns.extend((inner, depth + 1) for inner in split.columns)
             else:
                 contents.append([len(column), self._each_hashed(self._sample(column), depth)])
@@ -186,7 +186,7 @@ class ResultHasher:
             encoded = encode_plain_tree(piece if _are_short(piece, types) else list(map(self._texts.shortened, piece)))
             checksum = crc32(encoded, checksum)
             self._work += len(encoded) // _BYTES_PER_WORK
-            if self._work > _MOST_WORK:
+            if self._work > _MAX_WORK:
                 break
         return checksum
 
@@ -203,14 +203,14 @@ class ResultHasher:
 
     # Splitting a column.
 
-    def _split(self, column: Sequence[Any], types: set[type], room: int) -> _Split | None:
+    def _split(self, column: Sequence[Any], types: set[type], capacity: int) -> _Split | None:
         """Split a column into the parts of its values, or by class if it is mixed. None if it cannot be split."""
         # Classes are compared by name, because one replica may have two copies of a class where another has one.
         kinds = {cls: self._kind_of(cls) for cls in types}
         if len(set(kinds.values())) > 1:
-            return _split_by_kind(column, kinds) if len(column) <= room else None
+            return _split_by_kind(column, kinds) if len(column) <= capacity else None
         token, splitter = kinds[type(column[0])]
-        split = splitter(column, room) if splitter else None
+        split = splitter(column, capacity) if splitter else None
         return split and _Split([token, split.shape], split.columns)
 
     def _kind_of(self, cls: type) -> tuple[bytes, _Splitter | None]:
@@ -232,7 +232,7 @@ class ResultHasher:
             return info.token, self._split_models
         return info.token, self._split_instances if info.has_only_dict else self._split_objects
 
-    def _split_instances(self, column: Sequence[Any], room: int) -> _Split | None:
+    def _split_instances(self, column: Sequence[Any], capacity: int) -> _Split | None:
         """Split a column of ordinary objects into one column per attribute, ignoring caches.
 
         Return None if it contains a replicated object, whose state must not be hashed, or if a limit is exceeded.
@@ -241,25 +241,25 @@ class ResultHasher:
             return None
         rows: list[Any] = list(map(vars, column))
         self._work += sum(map(len, rows))
-        if self._work > _MOST_WORK:
+        if self._work > _MAX_WORK:
             return None
         names = dict.fromkeys(set().union(*rows))
         counted = self._select_attributes(column[0], self._types.of(type(column[0])), names)
         if len(counted) < len(names):
             rows = [{name: row[name] for name in row if name in counted} for row in rows]
-        return _split_dicts(rows, room)
+        return _split_dicts(rows, capacity)
 
-    def _split_models(self, column: Sequence[Any], room: int) -> _Split | None:
-        split = self._split_instances(column, room)
+    def _split_models(self, column: Sequence[Any], capacity: int) -> _Split | None:
+        split = self._split_instances(column, capacity)
         if split is not None:
             split.columns.extend(list(map(part_of, column)) for part_of in _MODEL_PARTS)
         return split
 
-    def _split_objects(self, column: Sequence[Any], room: int) -> _Split | None:
+    def _split_objects(self, column: Sequence[Any], capacity: int) -> _Split | None:
         """Split a sample of objects that customize their pickling, such as dates. Python code runs for each object."""
         if not self._replicated_identities.isdisjoint(map(identity, column)):
             return None
-        return _split_tuples(list(map(self._parts_of, self._sample(column))), room)
+        return _split_tuples(list(map(self._parts_of, self._sample(column))), capacity)
 
     # Decomposing one object.
 
@@ -268,7 +268,10 @@ class ResultHasher:
         key = identity(value)
         if key not in self._parts:
             self._work += _WORK_PER_CALL
-            self._parts[key] = value, or_nothing(parts_of, value, self._types.of(type(value)), self._select_attributes)
+            self._parts[key] = (
+                value,
+                call_or_empty(parts_of, value, self._types.of(type(value)), self._select_attributes),
+            )
         _, parts = self._parts[key]
         return parts
 
@@ -299,37 +302,37 @@ def _split_by_kind(column: Sequence[Any], kinds: dict[type, Any]) -> _Split | No
     types = list(map(type, column))
     numbers: dict[Any, int] = {}
     number_by_type = {cls: numbers.setdefault(kinds[cls], len(numbers)) for cls in dict.fromkeys(types)}
-    if len(numbers) > _MOST_CLASSES:
+    if len(numbers) > _MAX_CLASSES:
         return None
     shape = list(map(number_by_type.__getitem__, types))
     return _Split(shape, [list(compress(column, map(number.__eq__, shape))) for number in numbers.values()])
 
 
-def _split_lists(rows: Sequence[Any], room: int) -> _Split | None:
+def _split_lists(rows: Sequence[Any], capacity: int) -> _Split | None:
     """Return one column with the items of all rows."""
     lengths = list(map(len, rows))
-    return _Split(lengths, [_joined(rows)]) if sum(lengths) <= room else None
+    return _Split(lengths, [_joined(rows)]) if sum(lengths) <= capacity else None
 
 
-def _split_tuples(rows: Sequence[Any], room: int) -> _Split | None:
+def _split_tuples(rows: Sequence[Any], capacity: int) -> _Split | None:
     """Return a column for each position if the rows are short and equally long, and else one with all their items."""
     width = len(rows[0])
-    if width > SHORT_ROW or width * len(rows) > room or set(map(len, rows)) != {width}:
-        return _split_lists(rows, room)
+    if width > SHORT_ROW or width * len(rows) > capacity or set(map(len, rows)) != {width}:
+        return _split_lists(rows, capacity)
     items = _joined(rows)
     return _Split(len(rows), [items[position::width] for position in range(width)])
 
 
-def _split_sets(rows: Sequence[Any], room: int) -> _Split | None:
-    if sum(map(len, rows)) > room or not _are_sortable(_joined(rows)):
+def _split_sets(rows: Sequence[Any], capacity: int) -> _Split | None:
+    if sum(map(len, rows)) > capacity or not _are_sortable(_joined(rows)):
         return None
-    return _split_lists(list(map(sorted, rows)), room)
+    return _split_lists(list(map(sorted, rows)), capacity)
 
 
-def _split_dicts(rows: Sequence[Any], room: int) -> _Split | None:
+def _split_dicts(rows: Sequence[Any], capacity: int) -> _Split | None:
     """Split dicts into a column per key if all have the same keys, or else into a key column and a value column."""
     lengths = list(map(len, rows))
-    if sum(lengths) > room:
+    if sum(lengths) > capacity:
         return None
     if lengths.count(lengths[0]) == len(rows) and _are_sortable(rows[0]):
         keys = sorted(rows[0])
@@ -341,7 +344,7 @@ def _split_dicts(rows: Sequence[Any], room: int) -> _Split | None:
     return _Split(lengths, [entries[::2], entries[1::2]])
 
 
-def _split_numpy_scalars(column: Sequence[Any], _room: int) -> _Split | None:
+def _split_numpy_scalars(column: Sequence[Any], _capacity: int) -> _Split | None:
     """Pack NumPy scalars of one type into an array, since hashing each scalar would cost as much as a whole array."""
     if len({dtype.str for dtype in set(map(attrgetter("dtype"), column))}) > 1:
         return None

@@ -34,9 +34,9 @@ from concoord_ray.runtime.pickling.digests.array_and_table_parts import (
     read_small_array,
     reader_of,
 )
-from concoord_ray.runtime.pickling.garbage_collector import without_collections
+from concoord_ray.runtime.pickling.garbage_collector import gc_disabled
 from concoord_ray.runtime.pickling.paths import attributes_of
-from concoord_ray.runtime.pickling.sampled_walk import SampledWalk, can_read_in_order, hash_tokens, spread
+from concoord_ray.runtime.pickling.sampled_walk import SampledWalk, can_read_in_order, hash_tokens, random_index
 from concoord_ray.runtime.pickling.value_parts import (
     PLAIN,
     SHORT_ROW,
@@ -51,10 +51,10 @@ from concoord_ray.runtime.pickling.value_parts import (
     without_caches,
 )
 from concoord_ray.runtime.safe_repr import identity, type_name
-from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory, or_nothing
+from concoord_ray.runtime.stack_and_memory_limits import call_or_empty, is_out_of_memory
 
 #: The budget that is logged with the result of ``digest_graph``. Only digests with equal budgets are compared.
-WHOLE = 1 << 60
+FULL_BUDGET = 1 << 60
 #: The fixed cost of reading items of an array, however few, in units of the budget.
 _CUT_COST = 16
 #: The cost of the sampler's steps, in equivalent plain values: entering a container or object, decomposing an object,
@@ -67,15 +67,15 @@ _DESCRIBING_FACTOR = 6
 #: The second pass over a large state covers this many items at the tail of each container.
 _LAST_ITEMS = 32
 #: To identify a divergent attribute, up to this many top-level parts of an object each get a short checksum.
-_MOST_CHECKSUMS = 40
+_MAX_CHECKSUMS = 40
 _CHECKSUM_BYTES = 2
 #: The size of a digest, which the checksums follow.
 _DIGEST_BYTES = 16
 #: ``digest_graph`` aborts after this much work, which takes a few seconds. A plain value costs one unit.
-_MOST_WORK = 20_000_000
+_MAX_WORK = 20_000_000
 _WORK_PER_NODE = 20
 #: The digest of a node that leads to a cycle covers what is at most this many references away.
-_MOST_ROUNDS = 8
+_MAX_ROUNDS = 8
 #: Matches the names of libraries' custom cached-property decorators, such as PyTorch's ``lazy_property``.
 _LAZY_PROPERTY = re.compile(r"(cached|lazy)_?property$", re.IGNORECASE)
 #: The types of most members of a class, by identity. Skipping them saves matching hundreds of names for a tensor.
@@ -92,13 +92,13 @@ _encode_sorted = msgspec.msgpack.Encoder(order="sorted").encode
 def describe_on_replica(cls: type, name: str) -> TypeInfo:
     """Return the ``TypeInfo`` of a class, such that neither a snapshot nor a read changes the parts of an instance."""
     key = identity(cls), name
-    info = _static_infos.get(key) or _describe_afresh(cls, name)
+    info = _static_infos.get(key) or _describe_uncached(cls, name)
     if info.read is not None and not cls.__flags__ & _HEAP_TYPE:
         _static_infos[key] = info
     return info
 
 
-def _describe_afresh(cls: type, name: str) -> TypeInfo:
+def _describe_uncached(cls: type, name: str) -> TypeInfo:
     name = name.replace("LongLongDType", "Int64DType")  # Restoring a snapshot turns the first dtype into the second.
     info = describe_type(cls, name, reader_of(cls, REPLICA_READERS))
     lazy_names = {
@@ -118,7 +118,7 @@ def _parts_in_state(value: Any, info: TypeInfo) -> list[Any]:
     """Return ``parts_of`` an object, or an empty list if it cannot be pickled."""
     if type(value) is CallContext:  # It leads to the whole state machine, which a snapshot only refers to.
         return [value.session, value.seq]
-    return cast("list[Any]", or_nothing(parts_of, value, info))
+    return cast("list[Any]", call_or_empty(parts_of, value, info))
 
 
 class Sampler(SampledWalk):
@@ -126,14 +126,14 @@ class Sampler(SampledWalk):
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed, _describe)
-        self._looks_at_ends = False
+        self._is_tail_pass = False
         #: The cost of the last ``digest_of_state``, in equivalent plain values.
         #: It sets the pause after a comparison, so it must not depend on what is shared, nor on the order of a set.
         self.work = 0
         #: The token of each class whose description has been counted as work.
         self._described: set[bytes] = set()
         #: (identity, checksum) of each top-level part of the object that ``digest_of_state`` read last.
-        self._own_parts: list[tuple[int, int]] = []
+        self._top_parts: list[tuple[int, int]] = []
         self._texts = LongTexts(checksum_of)
 
     def digest_of_state(self, instance: Any, budget: int) -> bytes:
@@ -142,14 +142,14 @@ class Sampler(SampledWalk):
         Calls usually add items at the tail, and a random sample of a large container would miss them.
         """
         self.work = 0
-        self._own_parts = []
+        self._top_parts = []
         used = self._walk(instance, budget)
         is_large = 2 * used >= budget
         if is_large:
             sample = self.tokens
-            self._looks_at_ends = True
+            self._is_tail_pass = True
             self._walk(instance, budget)
-            self._looks_at_ends = False
+            self._is_tail_pass = False
             self.tokens = sample + self.tokens
         self.work += len(self.tokens)
         return hash_tokens(self.tokens)
@@ -163,8 +163,8 @@ class Sampler(SampledWalk):
         for accessor, value in attributes_of(instance):
             known = names.get(identity(value))  # Two attributes may have one value, such as the same small number.
             names[identity(value)] = f"{known} or self{accessor}" if known else f"self{accessor}"
-        checksums = b"".join(checksum.to_bytes(4, "big")[:_CHECKSUM_BYTES] for _, checksum in self._own_parts)
-        return checksums, tuple(names.get(part, "") for part, _ in self._own_parts)
+        checksums = b"".join(checksum.to_bytes(4, "big")[:_CHECKSUM_BYTES] for _, checksum in self._top_parts)
+        return checksums, tuple(names.get(part, "") for part, _ in self._top_parts)
 
     @override
     def _parts(self, value: Any, info: TypeInfo, budget: int) -> list[Any]:
@@ -175,7 +175,7 @@ class Sampler(SampledWalk):
         if not budget:
             return []
         self.work += work
-        return self._once(_parts_in_state, value, info)
+        return self._memoized(_parts_in_state, value, info)
 
     @override
     def _member_tokens(self, members: list[Any]) -> list[bytes]:
@@ -198,9 +198,9 @@ class Sampler(SampledWalk):
         else:
             self.work += _ENTERING_WORK
             used = super()._add(value, budget)
-        is_own_part = len(self._open) == 1
-        if is_own_part and len(self._own_parts) < _MOST_CHECKSUMS:
-            self._own_parts.append((identity(value), zlib.crc32(b"".join(self.tokens[first_token:]))))
+        is_top_part = len(self._on_path) == 1
+        if is_top_part and len(self._top_parts) < _MAX_CHECKSUMS:
+            self._top_parts.append((identity(value), zlib.crc32(b"".join(self.tokens[first_token:]))))
         return used
 
     def _add_window(self, items: Items, budget: int) -> int:
@@ -209,20 +209,20 @@ class Sampler(SampledWalk):
         count = min(items.size, math.ceil(budget * items.per_unit))
         self.work += _LIBRARY_WORK + int(2 * count / items.per_unit)  # They may have to be gathered first.
         last_start = items.size - count
-        if self._looks_at_ends:
+        if self._is_tail_pass:
             start = last_start
         else:
             # The random window may overhang either end, and is then clamped. This way the first and last items are
             # sampled as often as the others.
-            drawn = spread(self._seed, len(self.tokens), items.size + count) - count
+            drawn = random_index(self._seed, len(self.tokens), items.size + count) - count
             start = max(0, min(drawn, last_start))
-        used = self._add(or_nothing(items.cut, start, start + count, checksum_of), budget) if budget > 1 else 1
+        used = self._add(call_or_empty(items.cut, start, start + count, checksum_of), budget) if budget > 1 else 1
         return min(budget, max(used + _CUT_COST, math.ceil(count / items.per_unit)))
 
     @override
     def _add_items(self, container: Any, value: Any, budget: int) -> int:
         """Add a container's items: its newest items during the second pass, and otherwise a random sample."""
-        last_items = _last_items(container, value) if self._looks_at_ends else None
+        last_items = _last_items(container, value) if self._is_tail_pass else None
         if last_items is None:
             return super()._add_items(container, value, budget)
         left = budget
@@ -240,17 +240,17 @@ class Sampler(SampledWalk):
         return budget - left
 
 
-def find_other_attribute(own: bytes, leaders: bytes, names: Sequence[str]) -> str:
+def find_divergent_attribute(local: bytes, leaders: bytes, names: Sequence[str]) -> str:
     """Return the name of the first attribute whose checksum differs from the leader's, or "" if that is unknown.
 
     ``local`` and ``leaders`` are each a digest followed by per-attribute checksums, in the order of ``names``. Only the
     first mismatch is meaningful, because it shifts the budgets and samples of all later attributes.
     """
-    if len(own) != len(leaders):  # The objects have different attributes, so their checksums do not correspond.
+    if len(local) != len(leaders):  # The objects have different attributes, so their checksums do not correspond.
         return ""
     for index, name in enumerate(names):
         start = _DIGEST_BYTES + index * _CHECKSUM_BYTES
-        if own[start : start + _CHECKSUM_BYTES] != leaders[start : start + _CHECKSUM_BYTES]:
+        if local[start : start + _CHECKSUM_BYTES] != leaders[start : start + _CHECKSUM_BYTES]:
             return name
     return ""
 
@@ -266,11 +266,11 @@ def _last_items(container: Any, value: Any) -> list[Any] | None:
     return list(islice(container.__reversed__(value), _LAST_ITEMS))
 
 
-@without_collections()
+@gc_disabled()
 def digest_graph(value: Any) -> bytes | None:
     """Return a 16-byte checksum of an entire value, or None if it is too large. MemoryError propagates."""
     try:
-        return _WholeHasher().digest(value)
+        return _GraphHasher().digest(value)
     except _TooMuchWork:
         return None
     except BaseException as error:  # A user's metaclass raised.
@@ -293,7 +293,7 @@ class _GraphNode(NamedTuple):
     unordered: list[Any]
 
 
-class _WholeHasher:
+class _GraphHasher:
     """Digests one value, and reads each object in it once, however many paths lead there.
 
     A node's digest combines its label with its children's digests, as in a Merkle tree. Nodes that lead to a cycle are
@@ -349,7 +349,7 @@ class _WholeHasher:
     def _refine(self) -> set[bytes]:
         """Run colour refinement on the nodes that lead to a cycle, until it stabilizes. Return their digests."""
         distinct: set[bytes] = set()
-        for _ in range(_MOST_ROUNDS):
+        for _ in range(_MAX_ROUNDS):
             refined = {key: self._combine(node) for key, node in self._unsettled.items()}
             self._digests.update(refined)
             n_before = len(distinct)
@@ -366,7 +366,7 @@ class _WholeHasher:
 
     def _spend(self, work: int) -> None:
         self._work += work
-        if self._work > _MOST_WORK:
+        if self._work > _MAX_WORK:
             raise _TooMuchWork
 
     # Reading one node.
@@ -376,7 +376,7 @@ class _WholeHasher:
         self._spend(_WORK_PER_NODE)
         if type(value) is Items:
             self._spend(int(value.size / value.per_unit))
-            value = [value.size, or_nothing(value.cut, 0, value.size, checksum_of)]
+            value = [value.size, call_or_empty(value.cut, 0, value.size, checksum_of)]
         info = self._types.of(type(value))
         ordered: list[Any] = []
         unordered: list[Any] = []

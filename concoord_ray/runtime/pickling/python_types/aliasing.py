@@ -45,15 +45,15 @@ from types import (
 from typing import Any, NoReturn
 
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.begun_iterators import REWINDING, reduce_wrapper
 from concoord_ray.runtime.pickling.class_versions.class_names import all_classes
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import (
     Reducer,
-    faithful_reducer,
+    lossless_reducer,
     set_attributes,
     with_attributes,
 )
 from concoord_ray.runtime.safe_repr import identity, type_name
+from concoord_ray.runtime.started_iterators import REWINDING, reduce_wrapper
 
 _BUFFERS = (bytearray, bytes, array.array)
 _DICT_VIEWS = [getattr(base(), name)() for base in (dict, OrderedDict) for name in ("keys", "values", "items")]
@@ -148,7 +148,7 @@ def _fill_cell(cell: CellType, state: tuple[Any]) -> None:
     (cell.cell_contents,) = state
 
 
-class Memories:
+class MemoryTracker:
     """Reduces NumPy arrays, PyTorch tensors and pandas tables, and tracks which memory one pickle contains."""
 
     def __init__(self) -> None:
@@ -174,7 +174,7 @@ class Memories:
         base_names = {type_name(base) for base in kind.__mro__}
         if "torch.Tensor" in base_names:
             return _reduce_tensor
-        reducer = faithful_reducer(kind)
+        reducer = lossless_reducer(kind)
         if reducer is not None:
             return reducer
         by_base: dict[str, Reducer] = {
@@ -212,7 +212,7 @@ class Memories:
         elif type(owner) in _BUFFERS:
             memory = numpy.frombuffer(owner, "u1")
         if memory is None or not plain.itemsize:
-            return self._reduce_alone(value, plain)
+            return self._reduce_as_copy(value, plain)
         attributes = getattr(value, "__dict__", None)
         may_write = plain.flags.writeable
         if owner is value or not plain.size:
@@ -235,7 +235,7 @@ class Memories:
         made = type(value), owner, plain.dtype, offset, plain.shape, plain.strides, may_write
         return _array_view, made, attributes, None, None, set_attributes
 
-    def _reduce_alone(self, value: Any, plain: Any) -> Any:
+    def _reduce_as_copy(self, value: Any, plain: Any) -> Any:
         """Reduce an array to a copy, as NumPy does. This is for arrays whose base cannot be pickled."""
         if plain.flags.writeable and plain.size:
             # The memory spans from the lowest item to the highest. A negative stride puts items before the first.
@@ -305,11 +305,11 @@ def _reduce_tensor(tensor: Any) -> Any:
         reduced = tensor.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
     if not tensor.is_leaf:
         return (_without_graph, reduced[:2], *reduced[2:])
-    kept = {name: getattr(tensor, name) for name in _OF_TENSORS if getattr(tensor, name, None) is not None}
+    preserved = {name: getattr(tensor, name) for name in _OF_TENSORS if getattr(tensor, name, None) is not None}
     # After an assignment to ``data`` the gradient may not fit any more. PyTorch would refuse it then.
-    if "grad" in kept and (tensor.grad.shape, tensor.grad.dtype) != (tensor.shape, tensor.dtype):
-        del kept["grad"]
-    return with_attributes(reduced, kept)
+    if "grad" in preserved and (tensor.grad.shape, tensor.grad.dtype) != (tensor.shape, tensor.dtype):
+        del preserved["grad"]
+    return with_attributes(reduced, preserved)
 
 
 @stored("without_graph")

@@ -67,14 +67,14 @@ class Corrections:
             reversed: self._reduce_reversed,
         }
 
-    def note(self, obj: Any, kind: type) -> None:
+    def record(self, obj: Any, kind: type) -> None:
         """Record whether an object's ``__dict__`` is shared. Call this before pickling, which adds a reference."""
         if kind not in self._dict_getters:
             self._dict_getters[kind] = dict_getter(kind)
         if (attributes := shared_dict(obj, self._dict_getters[kind])) is not None:
             self._with_held_dicts.append((obj, attributes))
 
-    def of(self, met: Iterable[Any], elsewhere: Container[int]) -> list[Correction]:
+    def for_pickle(self, seen: Iterable[Any], elsewhere: Container[int]) -> list[Correction]:
         """Return the corrections for a finished pickle. They refer only to values that the pickle contains.
 
         ``seen`` lists the pickle's values, once per reference. ``elsewhere`` contains the identities of values that it
@@ -83,7 +83,7 @@ class Corrections:
         corrections = self._of_iterators.copy()
         if self._with_held_dicts:
             held = {identity(attributes) for _, attributes in self._with_held_dicts}
-            n_references = Counter(filter(held.__contains__, map(identity, met)))
+            n_references = Counter(filter(held.__contains__, map(identity, seen)))
             for obj, attributes in self._with_held_dicts:
                 if n_references[identity(attributes)] > 1 or identity(attributes) in elsewhere:
                     corrections.append((_join_attributes, obj, attributes))
@@ -100,7 +100,7 @@ class Corrections:
         make, arguments, *index = iterator.__reduce__()
         if not index:  # It is exhausted.
             return make, arguments
-        _check_effects()
+        _self_test()
         self._of_iterators.append((_set_index, iterator, *index))
         return _INDEXED[type(iterator)], arguments, *index
 
@@ -109,12 +109,12 @@ class Corrections:
         make, arguments, *index = iterator.__reduce__()
         if not index:
             return make, arguments
-        _check_effects()
+        _self_test()
         self._of_iterators.append((_aim_reversed, iterator, *arguments, *index))
         return _empty_reversed, arguments
 
     def _reduce_of_deque(self, iterator: Any) -> Any:
-        _check_effects()
+        _self_test()
         kind, (items, _) = iterator.__reduce__()
         fresh = kind(items)
         fields = _DequeIterator.of(iterator)
@@ -156,7 +156,7 @@ def _join_attributes(obj: Any, shared: dict[str, Any]) -> None:
         dict_of.__self__.__set__(obj, shared)  # An assignment, without the class's ``__setattr__``.
     except AttributeError:  # ``SimpleNamespace`` refuses it.
         # Unsafe for ordinary objects: from Python 3.13 on, they store attributes inline, and would keep using those.
-        _check_effects()
+        _self_test()
         _set_dict(ctypes.py_object(obj), ctypes.py_object(shared), None)
 
 
@@ -194,7 +194,7 @@ def _fields_of(iterator: Any) -> Any:
     return (ctypes.c_char * size).from_address(id(iterator) + object.__basicsize__)
 
 
-def _exchange(first: Any, second: Any) -> None:
+def _swap_fields(first: Any, second: Any) -> None:
     """Swap all C fields of two iterators of the same type."""
     ours = _fields_of(first)
     theirs = _fields_of(second)
@@ -209,7 +209,7 @@ def _index_of(iterator: Any) -> ctypes.c_ssize_t:
 def _set_index(iterator: Any, index: int) -> None:
     iterator.__setstate__(index)
     if iterator.__reduce__()[2:] != (index,):  # The sequence has shrunk, and Python has clamped the index.
-        _check_effects()
+        _self_test()
         _index_of(iterator).value = index
 
 
@@ -223,16 +223,16 @@ def _aim_reversed(iterator: Any, sequence: Any, index: int) -> None:
     aimed = reversed(sequence)
     if type(aimed) is not reversed:
         raise TypeError(f"a loop over reversed(...) cannot go on, since {type(sequence).__name__} now has __reversed__")
-    _check_effects()
-    _exchange(iterator, aimed)
+    _self_test()
+    _swap_fields(iterator, aimed)
     _set_index(iterator, index)
 
 
 @stored("aim_at_deque")
 def _aim_at_deque(iterator: Any, items: deque[Any], n_left: int, n_missed: int) -> None:
     """Restore an iterator's position. If its deque had been mutated, the next step raises, as in the original."""
-    _check_effects()
-    _exchange(iterator, type(iterator)(items, deque.__len__(items) - n_left))
+    _self_test()
+    _swap_fields(iterator, type(iterator)(items, deque.__len__(items) - n_left))
     if n_missed:
         fields = _DequeIterator.of(iterator)
         fields.n_changes -= n_missed
@@ -240,7 +240,7 @@ def _aim_at_deque(iterator: Any, items: deque[Any], n_left: int, n_missed: int) 
 
 
 @cache
-def _check_effects() -> None:
+def _self_test() -> None:
     """Raise TypeError unless this module's raw memory writes have the intended effect in this Python."""
     if not (_can_move_indexes() and _can_move_in_deques() and _can_replace_dicts()):
         raise TypeError("a snapshot cannot hold this iterator or shared __dict__ in this Python. Iterate over a tuple")
@@ -265,7 +265,7 @@ def _can_move_in_deques() -> bool:
     iterator: Any = iter(deque())
     if len(_fields_of(iterator)) != ctypes.sizeof(_DequeIterator):
         return False
-    _exchange(iterator, iter(items))
+    _swap_fields(iterator, iter(items))
     items.append("c")
     fields = _DequeIterator.of(iterator)
     if (fields.deque, fields.n_left) != (id(items), 2):

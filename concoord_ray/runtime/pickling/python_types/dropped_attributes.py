@@ -28,7 +28,7 @@ _PICKLING = {"__reduce__", "__reduce_ex__", "__getstate__"}
 _LEFT_OUT = {"__suppress_context__", "message", "exceptions", "obj"}
 #: Classes whose pickles omit attributes, such as those of a subclass. Each maps to a pattern of names that should stay
 #: omitted: pandas's caches, the wrapper by which a scheduler checks the order of calls, and a metric's native part.
-_FORGETFUL = {
+_LOSSY_PICKLES = {
     "collections.Counter": "__",
     "collections.defaultdict": "__",
     "json.decoder.JSONDecodeError": "$",
@@ -39,10 +39,10 @@ _FORGETFUL = {
 }
 
 
-def _reduce_whole(skipped: str, value: Any) -> Any:
+def _reduce_with_attributes(skipped: str, value: Any) -> Any:
     """Reduce a value with all its attributes, except those whose names match the pattern ``skipped``."""
-    kept = {name: attribute for name, attribute in vars(value).items() if not re.match(skipped, name)}
-    return with_attributes(value.__reduce_ex__(pickle.HIGHEST_PROTOCOL), kept)
+    preserved = {name: attribute for name, attribute in vars(value).items() if not re.match(skipped, name)}
+    return with_attributes(value.__reduce_ex__(pickle.HIGHEST_PROTOCOL), preserved)
 
 
 def _reduce_retrying(retrying: Any) -> Any:
@@ -96,37 +96,37 @@ def _pickled_by(kind: type) -> type:
 def with_attributes(reduced: Any, attributes: dict[str, Any]) -> Any:
     """Return a ``__reduce__`` tuple that also sets these attributes."""
     make, args, state, items, entries = (*reduced, None, None, None)[:5]
-    return (make, args, (state, attributes), items, entries, _fill_whole) if attributes else reduced
+    return (make, args, (state, attributes), items, entries, _fill_with_attributes) if attributes else reduced
 
 
 @stored("fill_whole")
-def _fill_whole(made: Any, both: tuple[Any, dict[str, Any]]) -> None:
-    own_state, attributes = both
-    if own_state is not None:
-        made.__setstate__(own_state)
+def _fill_with_attributes(made: Any, both: tuple[Any, dict[str, Any]]) -> None:
+    base_state, attributes = both
+    if base_state is not None:
+        made.__setstate__(base_state)
     for name, value in attributes.items():
         object.__setattr__(made, name, value)
 
 
-def faithful_reducer(kind: type) -> Reducer | None:
+def lossless_reducer(kind: type) -> Reducer | None:
     """Return a reducer for a type whose default pickle loses data or changes the class, or None for other types."""
-    if _is_filled_in_own_way(kind):
+    if _overrides_filling(kind):
         return reduce_container
     pickled_by = type_name(_pickled_by(kind))
-    if pickled_by in _FORGETFUL and kind.__dictoffset__:
-        return partial(_reduce_whole, _FORGETFUL[pickled_by])
+    if pickled_by in _LOSSY_PICKLES and kind.__dictoffset__:
+        return partial(_reduce_with_attributes, _LOSSY_PICKLES[pickled_by])
     if pickled_by == "tenacity.BaseRetrying":
         return _reduce_retrying
     if type_name(kind) == "functools._HashedSeq":  # The key of a cache. Its stored hash may come from an address.
         return lambda key: (kind, (tuple(key),))
-    return _reduce_exactly if _has_own_new(kind) else None
+    return _reduce_exactly if _has_custom_new(kind) else None
 
 
 def _container_base(kind: type) -> Any:
     return next((base for base in (OrderedDict, dict, list, deque, set) if issubclass(kind, base)), None)
 
 
-def _is_filled_in_own_way(kind: type) -> bool:
+def _overrides_filling(kind: type) -> bool:
     """Return whether pickle would fill a container through overridden methods, and the class has no pickling hooks."""
     if _container_base(kind) is None or _has_python_method(kind, *_PICKLING, "__setstate__"):
         return False
@@ -182,7 +182,7 @@ def _fill_container(container: Any, saved: tuple[Any, Any, list[Any]]) -> None:
         list.extend(container, items)
 
 
-def _has_own_new(kind: Any) -> bool:
+def _has_custom_new(kind: Any) -> bool:
     """Return whether unpickling calls a ``__new__`` in Python without arguments, which may choose another class.
 
     SciPy's does: ``Normal(mu=1)`` would unpickle as a ``StandardNormal``.
@@ -215,14 +215,14 @@ def state_of(value: Any) -> Any:
     return (attributes, slots) if slots else attributes
 
 
-def halves(state: Any) -> tuple[Any, Any]:
+def split_state(state: Any) -> tuple[Any, Any]:
     """Split a pickled state into its ``__dict__`` part and its ``__slots__`` part. A missing part is None."""
     return state if isinstance(state, tuple) else (state, None)
 
 
 def fill(obj: Any, state: Any) -> None:
     """Set an object's state as pickle does."""
-    attributes, slots = halves(state)
+    attributes, slots = split_state(state)
     if attributes:
         for name in vars(obj).keys() & attributes.keys():  # Existing keys would keep their position in the dict.
             del vars(obj)[name]

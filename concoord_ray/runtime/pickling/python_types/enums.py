@@ -28,7 +28,7 @@ def with_members(cls: type[enum.Enum], args: tuple[Any, ...], state: dict[str, A
     attributes that the enum's ``__new__`` or ``__init__`` gave to its members. This function adds them.
     """
     members = cls.__members__
-    attributes = {name: _own_attributes(member) for name, member in members.items()}
+    attributes = {name: _user_attributes(member) for name, member in members.items()}
     state = {name: value for name, value in state.items() if name not in members and name != _UNKNOWN}
     values = {name: member._value_ for name, member in members.items()}
     data = {name: _data_of(member) for name, member in members.items()}
@@ -36,7 +36,7 @@ def with_members(cls: type[enum.Enum], args: tuple[Any, ...], state: dict[str, A
     return (bases, class_name, qualname, values, module, class_id, data), {**state, _ATTRIBUTES: attributes}
 
 
-def _own_attributes(member: enum.Enum) -> dict[str, Any]:
+def _user_attributes(member: enum.Enum) -> dict[str, Any]:
     """Return the attributes of an enum member, without those of Enum's machinery, such as ``_value_``."""
     return {name: value for name, value in vars(member).items() if not (name.startswith("_") and name.endswith("_"))}
 

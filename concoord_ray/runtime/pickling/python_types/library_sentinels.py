@@ -35,7 +35,7 @@ Path = tuple[str, ...]
 #: The values that a search has found, each with its path, by identity.
 _Found = dict[int, tuple[Any, Path]]
 #: The search skips larger dicts, which are presumably data.
-_MOST_KEYS = 1000
+_MAX_KEYS = 1000
 _CODE = FunctionType, BuiltinFunctionType, MethodDescriptorType, ModuleType, classmethod, staticmethod, property
 _SKIPPED = PLAIN | set(map(identity, (*_CODE, tuple)))
 
@@ -121,17 +121,17 @@ def search(is_wanted: Callable[[type], bool], *, package: str = "", levels: int 
     level += _inside([(cls, path) for cls, path in level if issubclass(type(cls), type) and cls.__module__ == path[0]])
     found = level.copy()
     for _ in range(levels):
-        level = _inside([(value, path) for value, path in level if not issubclass(type(value), type)], _MOST_KEYS)
+        level = _inside([(value, path) for value, path in level if not issubclass(type(value), type)], _MAX_KEYS)
         found += level
     return ((value, path) for value, path in found if is_wanted(type(value)) and _is_library(sys.modules.get(path[0])))
 
 
-def _inside(holders: list[tuple[Any, Path]], most_keys: int = sys.maxsize) -> list[tuple[Any, Path]]:
+def _inside(holders: list[tuple[Any, Path]], max_keys: int = sys.maxsize) -> list[tuple[Any, Path]]:
     """Return (value, path) for the members of each holder, except functions, modules, tuples and plain values."""
     inside: list[tuple[Any, Path]] = []
     seen = set()
     for holder, path in holders:
-        if identity(holder) not in seen and len(members := _members_of(holder)) <= most_keys:
+        if identity(holder) not in seen and len(members := _members_of(holder)) <= max_keys:
             seen.add(identity(holder))
             for key, value in members.copy().items():
                 if identity(type(value)) not in _SKIPPED and type(key) is str and not key.endswith("__"):

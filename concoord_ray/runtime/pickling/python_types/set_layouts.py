@@ -49,33 +49,33 @@ class SetRecorder:
     """Records the sets that a pickler visits, and then pickles their layouts."""
 
     def __init__(self) -> None:
-        self._met: list[Any] = []
+        self._seen: list[Any] = []
         #: The pickler's ``persistent_id``, which is the only hook that sees a set. A function in Python would make all
         #: pickling three times as slow.
-        self.note: Callable[[Any], None] = self._met.append
+        self.record: Callable[[Any], None] = self._seen.append
 
     @property
-    def met(self) -> Sequence[Any]:
+    def seen(self) -> Sequence[Any]:
         """The values, of any type, that the pickler has visited, once per reference."""
-        return self._met
+        return self._seen
 
     @property
-    def has_met_sets(self) -> bool:
+    def has_seen_sets(self) -> bool:
         """Whether any of these values is a set."""
-        return any(map(issubclass, set(map(type, self._met)), repeat((set, frozenset))))
+        return any(map(issubclass, set(map(type, self._seen)), repeat((set, frozenset))))
 
     def dump_layouts(self, pickler: Any) -> None:
         """Write the pickle for ``load_layouts``. The pickler's memo must still contain all the recorded values."""
-        sets = _sets_among(self._met) if _can_read_tables() else []
+        sets = _sets_among(self._seen) if _can_read_tables() else []
         if any(map(_pickles_itself, sets)):
             # A custom ``__reduce__`` may omit members, perhaps unpicklable ones, which the layout would include.
-            pickled = set(map(id, self._met))
+            pickled = set(map(id, self._seen))
             sets = [a_set for a_set in sets if not _pickles_itself(a_set) or pickled.issuperset(_ids_in(a_set))]
         pickler.dump([(a_set, _layout_of(a_set)) for a_set in sets if _needs_layout(a_set)])
 
     def clear(self) -> None:
         """Discard the recorded values."""
-        self._met.clear()
+        self._seen.clear()
 
 
 def load_layouts(unpickler: Any) -> None:
@@ -84,7 +84,7 @@ def load_layouts(unpickler: Any) -> None:
         return
     for a_set, layout in unpickler.load():
         if issubclass(type(a_set), (set, frozenset)):  # A subclass may be pickled as something else.
-            _arrange(a_set, layout)
+            _apply_layout(a_set, layout)
 
 
 def order_constants(code: CodeType) -> None:
@@ -146,16 +146,16 @@ def _layout_of(a_set: Any) -> _Layout:
 def _rebuild(a_set: Any) -> None:
     """Give a set the layout that it would have if its members had been added in the order of their ``repr``."""
     members = sorted(_base_of(a_set).__iter__(a_set), key=repr)
-    _arrange(a_set, _layout_of(set(members)))
+    _apply_layout(a_set, _layout_of(set(members)))
 
 
-def _arrange(a_set: Any, layout: _Layout) -> None:
+def _apply_layout(a_set: Any, layout: _Layout) -> None:
     """Rewrite a set's hash table to match a saved layout.
 
     The set is left unchanged if the layout has different members, or if a lookup fails in the rewritten table.
     """
     listed, slots, finger = layout
-    members = _own_members(a_set, listed)
+    members = _matching_members(a_set, listed)
     if members is None or not _is_table(slots, len(members)):
         return
     words = array(_WORD, bytes(len(slots) * _SLOT_BYTES))
@@ -167,11 +167,11 @@ def _arrange(a_set: Any, layout: _Layout) -> None:
         words[2 * slot + 1] = _HASH_OF_DELETED
     before = _read_table(a_set)
     _write_table(a_set, _Table(words, len(slots) - slots.count(_EMPTY), finger))
-    is_sound = False
+    is_valid = False
     try:
-        is_sound = _base_of(a_set).issuperset(a_set, members)
+        is_valid = _base_of(a_set).issuperset(a_set, members)
     finally:
-        if not is_sound:
+        if not is_valid:
             _write_table(a_set, before)
 
 
@@ -182,7 +182,7 @@ def _slots_with(state: int, slots: bytes) -> Iterator[int]:
     return compress(count(), slots.translate(is_wanted))
 
 
-def _own_members(a_set: Any, listed: list[Any]) -> list[Any] | None:
+def _matching_members(a_set: Any, listed: list[Any]) -> list[Any] | None:
     """Return the set's member objects in the order of their equals in ``listed``, or None if the members differ.
 
     Pickle creates a new object each time it reads a number, so ``listed`` may hold equal but not identical objects.
@@ -190,9 +190,9 @@ def _own_members(a_set: Any, listed: list[Any]) -> list[Any] | None:
     base = _base_of(a_set)
     if len(listed) != base.__len__(a_set):
         return None
-    own = {member: member for member in base.__iter__(a_set)}
+    actual = {member: member for member in base.__iter__(a_set)}
     try:
-        return list(map(own.pop, listed))
+        return list(map(actual.pop, listed))
     except KeyError:
         return None
 
@@ -279,7 +279,7 @@ def _deleted_marker() -> int:
 @cache
 def _can_read_tables() -> bool:
     """Return whether this Python's sets pass the self-test. It writes to a set only after all reads have succeeded."""
-    if _has_known_fields() and _repeats_a_history():
+    if _has_known_fields() and _can_copy_layouts():
         return True
     logger.warning("snapshots cannot keep the order of sets in this Python, so sort a set where its order matters")
     return False
@@ -299,13 +299,13 @@ def _has_known_fields() -> bool:
     return _read_table(probe).words[3:6].tolist() == [_HASH_OF_DELETED, id(2), 2]
 
 
-def _repeats_a_history() -> bool:
+def _can_copy_layouts() -> bool:
     """Return whether a copy of a set, given the original's layout, behaves identically under further pops and adds."""
     original = set(range(0, 4000, 40))
     for _ in range(50):
         original.add(original.pop() + 7)
     copy = set(list(original))  # noqa: C414  # As pickle builds it.
-    _arrange(copy, _layout_of(original))
+    _apply_layout(copy, _layout_of(original))
     for a_set in (original, copy):
         for number in range(200):
             a_set.update((a_set.pop() + 64, -number))

@@ -45,10 +45,10 @@ def _type_alias(module: str, name: str, parameters: tuple[Any, ...], values: dic
     def evaluate() -> Any:
         (value,) = values[alias]
         # The statement created new type parameters, so substitute them for the pickled parameters.
-        own = dict(zip(parameters, alias.__type_params__, strict=True))
+        new_parameters = dict(zip(parameters, alias.__type_params__, strict=True))
         used = getattr(value, "__parameters__", ())
-        if used and all(type(parameter) is TypeVar and parameter in own for parameter in used):
-            return value[tuple(map(own.get, used))]
+        if used and all(type(parameter) is TypeVar and parameter in new_parameters for parameter in used):
+            return value[tuple(map(new_parameters.get, used))]
         return value
 
     stars: dict[type, str] = {TypeVar: "", ParamSpec: "**"}

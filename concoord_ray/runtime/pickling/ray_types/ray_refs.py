@@ -48,7 +48,7 @@ of_ray: RefFunctions | None = None
 #: The ``SentRef.result_id`` of the refs that this process received most recently, by Ray's id. This id makes a ref that
 #: returns to the ensemble compare equal to the ref that the ensemble sent.
 _result_ids: OrderedDict[bytes, str] = OrderedDict()
-_MOST_RESULT_IDS = 100_000
+_MAX_RESULT_IDS = 100_000
 
 
 class ReplicatedRef(AlwaysPicklable):
@@ -118,6 +118,6 @@ def ref_for_caller(key: str, result: RefResult | None, result_id: str) -> Any:
     ref = of_ray.rebuild(SentRef(key, result, result_id))
     if result_id:
         _result_ids[ref.binary()] = result_id
-        if len(_result_ids) > _MOST_RESULT_IDS:
+        if len(_result_ids) > _MAX_RESULT_IDS:
             _result_ids.popitem(last=False)
     return ref

@@ -25,11 +25,11 @@ from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.class_members import is_added_method
 from concoord_ray.runtime.coroutines.source import OLDER, is_imported, needs_source
 from concoord_ray.runtime.hash_numbers import are_numbers_in_use, number_of, with_number
-from concoord_ray.runtime.pickling.class_versions.code_versions import Version, fields_of, sent_version
+from concoord_ray.runtime.pickling.class_versions.code_versions import Version, fields_of, received_version
 from concoord_ray.runtime.pickling.cloudpickle_private import REDUCERS, add_global, copies_function, with_bytecode
 from concoord_ray.runtime.pickling.paths import came_by_value
 from concoord_ray.runtime.pickling.python_types import library_sentinels, thread_locks, weak_references
-from concoord_ray.runtime.pickling.python_types.aliasing import Memories, reducers
+from concoord_ray.runtime.pickling.python_types.aliasing import MemoryTracker, reducers
 from concoord_ray.runtime.pickling.tracebacks import with_source
 from concoord_ray.runtime.pickling.values.values import CodePickler
 from concoord_ray.runtime.safe_repr import summary_of
@@ -62,7 +62,7 @@ class StatePickler(CodePickler):
         # A plain dict is searched by C code. cloudpickle's ChainMap would run Python code for every object.
         self.dispatch_table = {**copyreg.dispatch_table, **REDUCERS, **reducers(), **thread_locks.STATE_REDUCERS}
         del self.dispatch_table[weakref.WeakSet]  # ``weak_references`` has a better reducer.
-        self._memories = Memories()
+        self._memories = MemoryTracker()
         #: The types whose reducer has already been looked up.
         self._looked_up: set[type] = set()
         super().__init__(file)
@@ -139,13 +139,13 @@ class StatePickler(CodePickler):
         return reduced
 
     @override
-    def _class_id(self, obj: Any, drawn: Any) -> Any:
+    def _class_id(self, obj: Any, random_id: Any) -> Any:
         """Return the ``Version`` that a class arrived with, as a tuple.
 
         A class that a method created has no such version. It is unique, so cloudpickle's ``random_id`` serves as its
         id.
         """
-        return tuple(sent_version(obj) or Version(id=drawn, full_name="", fields=fields_of(obj)))
+        return tuple(received_version(obj) or Version(id=random_id, full_name="", fields=fields_of(obj)))
 
 
 class DroppingPickler(StatePickler):

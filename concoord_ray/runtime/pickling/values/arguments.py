@@ -54,12 +54,12 @@ def with_advice(pickle_arguments: Callable[..., _T], *given: Any) -> _T:
         return pickle_arguments(*given)
     except Exception as error:  # A ``__reduce__`` may raise anything.
         has_plain_message = len(error.args) == 1 and type(error.args[0]) is str
-        if has_plain_message and not _has_own_advice(error):
+        if has_plain_message and not _is_internal_error(error):
             error.args = (f"{error.args[0]}\n{_NO_RAY_SERIALIZERS}",)
         raise
 
 
-def _has_own_advice(error: Exception) -> bool:
+def _is_internal_error(error: Exception) -> bool:
     """Return whether this package raised the error, as ``ray_private`` does for a stale actor handle."""
     frame, _ = list(traceback.walk_tb(error.__traceback__))[-1]
     return isinstance(error, ConcoordError) or frame.f_globals.get("__package__") == "concoord_ray.on_ray.ray_private"

@@ -21,7 +21,7 @@ from concoord_ray.runtime.pickling.class_versions.class_names import found_at, n
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
     ID_BYTES,
     Version,
-    sent_version,
+    received_version,
     set_version,
     version_of,
 )
@@ -38,13 +38,13 @@ from concoord_ray.runtime.pickling.cloudpickle_private import (
 )
 from concoord_ray.runtime.pickling.python_types.enums import fill_enum, make_enum
 from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray_tasks
-from concoord_ray.runtime.pickling.values.unpickling import KNOWN, Finder, Makers, Unpickler, version_from
+from concoord_ray.runtime.pickling.values.unpickling import KNOWN, Factories, Finder, Unpickler, version_from
 
 #: Returns some classes and functions.
 _GetCode = Callable[[], Container[Any]]
 
 
-class OwnTypes:
+class LocalTypes:
     """Unpickles results, replacing the classes in them with the caller's local classes.
 
     Say that a result holds a ``shop.Key``. If the caller's module ``shop`` has a class ``Key``, the value becomes an
@@ -54,8 +54,8 @@ class OwnTypes:
     version, among the subclasses of their base class.
     """
 
-    def __init__(self, more_makers: Callable[[], Makers] = dict) -> None:
-        self._more_makers = more_makers
+    def __init__(self, more_factories: Callable[[], Factories] = dict) -> None:
+        self._more_factories = more_factories
         #: A cache of the classes found for earlier pickles, by ``Version.id``, since the search is slow.
         self._found: dict[Any, type] = {}
         #: Classes that were created here and do not have their attributes yet.
@@ -65,13 +65,13 @@ class OwnTypes:
 
     def load(self, data: bytes, resolve: Callable[[Any, Any], Any]) -> Any:
         """Unpickle a value. ``resolve`` is as for ``Finder``."""
-        result = Unpickler(io.BytesIO(data), self._makers, resolve).load()
+        result = Unpickler(io.BytesIO(data), self._factories, resolve).load()
         if not self._edited:
             return result
         # Only the pure-Python unpickler can convert an instance before a set or a dict hashes it.
-        return ConvertingUnpickler(io.BytesIO(data), Finder(self._makers, resolve), self._converted).load()
+        return ConvertingUnpickler(io.BytesIO(data), Finder(self._factories, resolve), self._converted).load()
 
-    def _makers(self) -> Makers:
+    def _factories(self) -> Factories:
         """Return replacements for the functions that a pickle calls, which yield local classes and real Ray types."""
         return {
             KNOWN: self._known,
@@ -83,7 +83,7 @@ class OwnTypes:
             pickled_name(make_empty_enum): self._new_enum,
             pickled_name(make_typevar): self._new_typevar,
             pickled_name(fill_class): self._fill,
-            **self._more_makers(),
+            **self._more_factories(),
         }
 
     def _known(self, version: Version) -> Any:
@@ -91,64 +91,66 @@ class OwnTypes:
         if version.id in self._found:
             return self._found[version.id]
         module, _, qualname = version.full_name.partition(":")
-        own = _named_class(module, qualname)
-        return self._if_alike(version, self._found_earlier(version) if own is None else own)
+        local = _named_class(module, qualname)
+        return self._if_compatible(version, self._found_earlier(version) if local is None else local)
 
     def _found_earlier(self, version: Version) -> Any:
         """Return the cached search result for a version, or None if a newer copy of the class may exist by now."""
-        own = _searched.get(version.id)
-        return own if own is not None and _newest_at_search.get(version.id) is _newest_sibling(own) else None
+        local = _searched.get(version.id)
+        return local if local is not None and _newest_at_search.get(version.id) is _newest_sibling(local) else None
 
     def _converted(self, value: Any) -> Any:
         """Return a value as an instance of the caller's class of the same name, if it fits; otherwise unchanged."""
-        version = sent_version(type(value))
+        version = received_version(type(value))
         if version is None or version.full_name not in self._edited:
             return value
         converted = as_instance_of(self._edited[version.full_name], value)
         return value if converted is None else converted
 
-    def _if_alike(self, version: Version, own: Any) -> Any:
+    def _if_compatible(self, version: Version, local: Any) -> Any:
         """Return ``local`` if it has the same fields as the received class, or is an exception class.
 
         Otherwise record it in ``_edited``, so that received instances are converted to it later, and return None.
         """
-        if own is None or version.fields == known_fields(own) or issubclass(own, BaseException):
-            return own
+        if local is None or version.fields == known_fields(local) or issubclass(local, BaseException):
+            return local
         if version.full_name:
-            self._edited[version.full_name] = own
+            self._edited[version.full_name] = local
         return None
 
-    def _find_own(self, version: Version, module: object, qualname: str, bases: Any) -> Any:
-        own = _own_class(version, module, qualname, bases)
-        if own is not None and version.full_name:
-            _searched[version.id] = own
-            _newest_at_search[version.id] = _newest_sibling(own)
-        return own
+    def _find_local(self, version: Version, module: object, qualname: str, bases: Any) -> Any:
+        local = _local_class(version, module, qualname, bases)
+        if local is not None and version.full_name:
+            _searched[version.id] = local
+            _newest_at_search[version.id] = _newest_sibling(local)
+        return local
 
     def _new_class(self, meta: Any, name: str, bases: Any, namespace: dict[str, Any], sent: Any, extra: Any) -> Any:
         """Replace ``make_empty_class``: return a compatible local class, an earlier copy, or a new empty class."""
         version = version_from(sent)
         module = namespace.get("__module__")
-        own = self._if_alike(version, self._find_own(version, module, namespace.get("__qualname__", name), bases))
-        if own is None:
-            own = _built.get(version.id)
-        if own is None:
+        local = self._if_compatible(
+            version, self._find_local(version, module, namespace.get("__qualname__", name), bases)
+        )
+        if local is None:
+            local = _built.get(version.id)
+        if local is None:
             return self._record_empty(version, make_empty_class(meta, name, bases, namespace, None, extra))
-        self._found[version.id] = own
-        return own
+        self._found[version.id] = local
+        return local
 
     def _new_enum(self, bases: Any, name: str, qualname: str, members: Any, module: str, sent: Any, extra: Any) -> Any:
         version = version_from(sent)
-        own = self._find_own(version, module, qualname, bases)
-        if own is not None:
-            return own
+        local = self._find_local(version, module, qualname, bases)
+        if local is not None:
+            return local
         return self._record_empty(version, make_enum(bases, name, qualname, members, module, None, extra))
 
     def _new_typevar(self, *args: Any) -> Any:
-        *rest, sent = args
+        *leading, sent = args
         module, _, name = version_from(sent).full_name.partition(":")
-        own = found_at(module, name)
-        return own if isinstance(own, TypeVar) else make_typevar(*rest, None)
+        local = found_at(module, name)
+        return local if isinstance(local, TypeVar) else make_typevar(*leading, None)
 
     def _record_empty(self, version: Version, cls: Any) -> Any:
         mark_incomplete(cls)
@@ -166,7 +168,7 @@ class OwnTypes:
         return cls
 
 
-class CalleesTypes(OwnTypes):
+class CalleeTypes(LocalTypes):
     """Unpickles values that Ray will forward to a task or actor, which must receive its own classes, not copies."""
 
     def __init__(self, callees_code: _GetCode = tuple) -> None:
@@ -179,13 +181,13 @@ class CalleesTypes(OwnTypes):
         """Search each time, since the choice depends on the callee."""
 
     @override
-    def _find_own(self, version: Version, module: object, qualname: str, bases: Any) -> Any:
-        own = _own_class(version, module, qualname, bases, self._callees_code)
-        if own is None and version.full_name:  # The callee may import the module only when it runs.
+    def _find_local(self, version: Version, module: object, qualname: str, bases: Any) -> Any:
+        local = _local_class(version, module, qualname, bases, self._callees_code)
+        if local is None and version.full_name:  # The callee may import the module only when it runs.
             with contextlib.suppress(Exception):  # If this Ray job cannot import the module, fall back to a copy.
                 importlib.import_module(str(module))
             return _named_class(module, qualname)
-        return own
+        return local
 
 
 def _named_class(module: object, qualname: str) -> Any:
@@ -194,7 +196,7 @@ def _named_class(module: object, qualname: str) -> Any:
     return named if isinstance(named, type) and named.__module__ == module else None
 
 
-def _own_class(version: Version, module: object, qualname: str, bases: Any, preferred: _GetCode = tuple) -> Any:
+def _local_class(version: Version, module: object, qualname: str, bases: Any, preferred: _GetCode = tuple) -> Any:
     """Return this process's class that corresponds to a received class, or None if there is none.
 
     Look it up by name in its module. Failing that, search the same-named subclasses of its first base: first for a
@@ -207,19 +209,19 @@ def _own_class(version: Version, module: object, qualname: str, bases: Any, pref
     name = qualname.rpartition(".")[2]
     first_base = (*resolve_bases(bases), object)[0]
     newest_first = reversed(type.__subclasses__(first_base))
-    namesakes = [cls for cls in newest_first if cls.__name__ == name and cls.__module__ == module]
-    if len(namesakes) > 1:
-        discarded = discarded_among(namesakes)  # These have the version of a class without attributes.
+    same_named = [cls for cls in newest_first if cls.__name__ == name and cls.__module__ == module]
+    if len(same_named) > 1:
+        discarded = discarded_among(same_named)  # These have the version of a class without attributes.
         # The copies that a local ensemble has unpickled come last.
-        namesakes.sort(key=lambda cls: (cls not in preferred(), sent_version(cls) is not None, cls in discarded))
-    for cls in namesakes:
+        same_named.sort(key=lambda cls: (cls not in preferred(), received_version(cls) is not None, cls in discarded))
+    for cls in same_named:
         # A class defined in a function is not the one that the module defines under the same name.
         is_another = "<locals>" in qualname and cls.__qualname__ == name and found_at(module, name) is cls
         if version_of(cls).id in (version.id, version.id[:ID_BYTES]) and not is_another:
             return cls
     if named is not None or not version.full_name:
         return named
-    return next((cls for cls in namesakes if name_of(cls) == version.full_name), None)
+    return next((cls for cls in same_named if name_of(cls) == version.full_name), None)
 
 
 def _newest_sibling(cls: type) -> type:
@@ -237,4 +239,4 @@ _built: WeakValueDictionary[Any, type] = WeakValueDictionary()
 
 def decode(data: bytes, resolve: Callable[[str, Any], Any]) -> Any:
     """Decode a result in the caller's process. ``resolve`` makes a handle for each replicated object in it."""
-    return OwnTypes().load(data, resolve)
+    return LocalTypes().load(data, resolve)

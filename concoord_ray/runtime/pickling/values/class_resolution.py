@@ -33,7 +33,7 @@ from typing import Any
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import unpickling_user_code
 from concoord_ray.runtime.hash_numbers import make_numbered_class
-from concoord_ray.runtime.pickling.class_versions.code_versions import ID_BYTES, Version, sent_version, set_version
+from concoord_ray.runtime.pickling.class_versions.code_versions import ID_BYTES, Version, received_version, set_version
 from concoord_ray.runtime.pickling.class_versions.pydantic_models import mark_incomplete
 from concoord_ray.runtime.pickling.class_versions.schema_evolution import as_instance_of, known_fields
 from concoord_ray.runtime.pickling.cloudpickle_private import (
@@ -52,8 +52,8 @@ from concoord_ray.runtime.pickling.values.arguments import plain_arguments
 from concoord_ray.runtime.pickling.values.unpickling import (
     IMPORTED,
     KNOWN,
+    Factories,
     Finder,
-    Makers,
     Unpickler,
     import_name,
     version_from,
@@ -63,7 +63,7 @@ from concoord_ray.runtime.pickling.values.unpickling import (
 Names = Mapping[str, Any]
 Resolve = Callable[[Any, Any], Any]
 #: The factories that a replica calls instead of cloudpickle's.
-_OWN_MAKERS: dict[Any, Callable[..., Any]] = {
+_REPLICA_FACTORIES: dict[Any, Callable[..., Any]] = {
     make_empty_enum: make_enum,
     make_empty_class: partial(make_numbered_class, make_empty_class),
 }
@@ -127,7 +127,7 @@ class ClassTable:
         #: whose fields differ from those of the preferred class.
         self._edited: dict[str, list[type]] = {}
 
-    def makers(self) -> Makers:
+    def factories(self) -> Factories:
         """Return the functions that an ``Unpickler`` calls, instead of those named in the pickle, to get classes."""
         return {
             KNOWN: self._known,
@@ -148,11 +148,11 @@ class ClassTable:
         object's code uses.
         """
         file = io.BytesIO(data) if type(data) is bytes else _ViewReader(data)
-        loaded = Unpickler(file, self.makers, resolve).load()
+        loaded = Unpickler(file, self.factories, resolve).load()
         if not self._edited:
             return loaded
         # Only the pure-Python unpickler can convert an instance before a set or a dict hashes it.
-        return ConvertingUnpickler(io.BytesIO(data), Finder(self.makers, resolve), self._converted).load()
+        return ConvertingUnpickler(io.BytesIO(data), Finder(self.factories, resolve), self._converted).load()
 
     def arguments(
         self, data: bytes, resolve: Resolve, values: tuple[bytes, ...] = ()
@@ -234,11 +234,11 @@ class ClassTable:
         if not other_ids:
             return version
         builds = {id_[ID_BYTES:] for id_ in other_ids}
-        own_id = version.id[:ID_BYTES]  # Strip any build suffix, to get the same id as a caller's copy of the class.
+        base_id = version.id[:ID_BYTES]  # Strip any build suffix, to get the same id as a caller's copy of the class.
         if len(builds) == 1 and _without_builds(uses) == _without_builds(version.uses):
-            id_ = own_id + builds.pop()  # Only the build differs, so callers must still recognize the id.
+            id_ = base_id + builds.pop()  # Only the build differs, so callers must still recognize the id.
         else:
-            id_ = hashlib.blake2b(b"".join([own_id, *other_ids]), digest_size=ID_BYTES).digest()
+            id_ = hashlib.blake2b(b"".join([base_id, *other_ids]), digest_size=ID_BYTES).digest()
         return version._replace(id=id_, uses=uses)
 
     def _id_in_object(self, full_name: str, sent_id: bytes) -> bytes:
@@ -246,7 +246,7 @@ class ClassTable:
         named = self._named(full_name)
         if not named:
             return sent_id + self._build
-        version = sent_version(named[0])
+        version = received_version(named[0])
         return b"installed" if version is None else version.id
 
     def _make(self, make: Callable[..., Any], *args: Any) -> Any:
@@ -255,10 +255,10 @@ class ClassTable:
         version = version_from(args[position])
         known = self._known(version)
         if known is None:
-            maker = _OWN_MAKERS.get(make, make)
+            factory = _REPLICA_FACTORIES.get(make, make)
             version = self._in_object(version)
             # Without an id, cloudpickle does not add the class to its table, which the whole process shares.
-            known = self.received[version.id] = maker(*args[:position], None, *args[position + 1 :])
+            known = self.received[version.id] = factory(*args[:position], None, *args[position + 1 :])
             mark_incomplete(known)
             self._empty.add(known)
             set_version(known, version)
@@ -278,7 +278,7 @@ class ClassTable:
         If the called object's code uses the class, only that version is tried, and ValueError is raised if the value
         does not fit. Otherwise a value that fits no version is returned unchanged.
         """
-        version = sent_version(type(value))
+        version = received_version(type(value))
         if version is None or version.full_name not in self._edited:
             return value
         named = self._edited[version.full_name]

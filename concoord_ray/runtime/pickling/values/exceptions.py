@@ -116,9 +116,9 @@ def _encoded(error: BaseException) -> _SentException:
     """Build the wire record for an exception, falling back to lossier forms if its parts cannot be pickled."""
     text = _traceback_of(error).encode("utf-8", "backslashreplace").decode()  # A message may hold a lone surrogate.
     error = unwrapped(error)  # As in a Ray actor, the task's original exception propagates.
-    own_pickle = None
+    custom_pickle = None
     if _pickles_itself(error):
-        own_pickle = _attempt(lambda: encode((error, _DICT.__get__(error).get("__notes__"))))
+        custom_pickle = _attempt(lambda: encode((error, _DICT.__get__(error).get("__notes__"))))
     members = None
     if is_group(error):
         members = _attempt(lambda: tuple(map(_encoded, GROUP.exceptions.__get__(error))))
@@ -127,7 +127,7 @@ def _encoded(error: BaseException) -> _SentException:
         or _attempt(lambda: encode(_parts_with_reprs(error)))
         or encode(_parts_of_text_only(error))
     )
-    sent = _SentException(parts=parts, traceback=text, own_pickle=own_pickle or b"", members=members or ())
+    sent = _SentException(parts=parts, traceback=text, own_pickle=custom_pickle or b"", members=members or ())
     cause = error.__cause__ if type(error) is OutcomeUnknown else None
     if cause is not None and type(cause) not in (RemoteTraceback, OutcomeUnknown):
         sent.cause = _attempt(lambda: _encoded(cause))
@@ -157,7 +157,7 @@ def _decoded(encoded: _SentException, load: Callable[[bytes], Any]) -> BaseExcep
     if error is None:
         try:
             cls, args, state = load(encoded.parts)
-            error = _rebuilt(_as_rays_queue_raises(cls), args, state, members=members)
+            error = _rebuilt(_ray_queue_error_class(cls), args, state, members=members)
         except (Exception, SystemExit, GeneratorExit) as another:
             error = RuntimeError(
                 f"The method raised an exception that cannot be unpickled in this process: "
@@ -170,7 +170,7 @@ def _decoded(encoded: _SentException, load: Callable[[bytes], Any]) -> BaseExcep
     return error
 
 
-def _as_rays_queue_raises(cls: Any) -> Any:
+def _ray_queue_error_class(cls: Any) -> Any:
     """Return Ray's subclass of ``queue.Empty`` or ``queue.Full`` if this process has imported it; else ``cls``.
 
     This keeps ``except Empty`` working in a program that was written for ``ray.util.queue.Queue``.
@@ -311,15 +311,19 @@ class _DifficultCause(Exception):
         return reduced
 
 
-def _combined(error: BaseException, of_ray: type) -> BaseException:
+def _combined(error: BaseException, ray_class: type) -> BaseException:
     """Return a copy of ``error`` that is also a RayTaskError, or ``error`` itself if its class does not allow that.
 
     ``ray_class`` is the class that Ray derived from RayTaskError and our stand-in. The copy's class has the same bases,
     with the real exception class replacing the stand-in, so that ``except`` catches it as either type.
     """
     cls = type(error)
-    bases = tuple(cls if base is _DifficultCause else base for base in of_ray.__bases__)
-    members = {"__init__": lambda *_, **__: None, "__str__": of_ray.__str__, "__reduce__": lambda _: error.__reduce__()}
+    bases = tuple(cls if base is _DifficultCause else base for base in ray_class.__bases__)
+    members = {
+        "__init__": lambda *_, **__: None,
+        "__str__": ray_class.__str__,
+        "__reduce__": lambda _: error.__reduce__(),
+    }
     try:
         derived = type(f"RayTaskError({cls.__name__})", bases, members)
         _, args, state = _exact_parts(error)

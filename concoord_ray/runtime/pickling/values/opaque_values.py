@@ -38,9 +38,9 @@ from concoord_ray.runtime.pickling.cloudpickle_private import REDUCERS, pickled_
 from concoord_ray.runtime.pickling.ray_types.actor_handles import OwnedHandle
 from concoord_ray.runtime.pickling.ray_types.ray_refs import ReplicatedRef, is_ref_of_ray
 from concoord_ray.runtime.pickling.references import Placeholder, Reference
-from concoord_ray.runtime.pickling.values.caller_classes import OwnTypes
+from concoord_ray.runtime.pickling.values.caller_classes import LocalTypes
 from concoord_ray.runtime.pickling.values.class_resolution import ClassTable, Resolve
-from concoord_ray.runtime.pickling.values.unpickling import Makers, why_unreadable
+from concoord_ray.runtime.pickling.values.unpickling import Factories, why_unreadable
 from concoord_ray.runtime.pickling.values.values import Objects, ValuePickler, builtin_pickle, encode
 from concoord_ray.runtime.safe_repr import identity
 
@@ -195,7 +195,7 @@ class _OpaquePickler(ValuePickler):
         return reduced
 
     @override
-    def _in_place_of_class(self, version: Version, encoded: bytes) -> Any:
+    def _class_stand_in(self, version: Version, encoded: bytes) -> Any:
         return _opaque_class(tuple(version), encoded, PYTHON)
 
 
@@ -271,13 +271,13 @@ def make_values_opaque(
     passes it for a different kind of parameter, such as a key.
     """
     # Keyed by both the position and the name of each parameter.
-    shape_by_place: dict[object, Shape] = {}
+    shape_by_key: dict[object, Shape] = {}
     for parameter in parameters:
-        shape_by_place[parameter.position] = shape_by_place[parameter.name] = parameter.shape
+        shape_by_key[parameter.position] = shape_by_key[parameter.name] = parameter.shape
     shape_by_index: dict[int, Shape | None] = {}
-    for place, argument in (*enumerate(args), *kwargs.items()):
+    for key, argument in (*enumerate(args), *kwargs.items()):
         if type(argument) is Placeholder:
-            shape = shape_by_place.get(place)
+            shape = shape_by_key.get(key)
             has_one_shape = shape_by_index.get(argument.position, shape) is shape
             shape_by_index[argument.position] = shape if has_one_shape else None
     sent = []
@@ -298,9 +298,9 @@ class GroupTable(ClassTable):
     receiver: type = object
 
     @override
-    def makers(self) -> Makers:
+    def factories(self) -> Factories:
         arriving = OpaqueValue if stored_shapes(self.receiver) else self._open_on_arrival
-        return {**super().makers(), pickled_name(_arriving): arriving, pickled_name(_payload): OpaqueValue}
+        return {**super().factories(), pickled_name(_arriving): arriving, pickled_name(_payload): OpaqueValue}
 
     def _open_on_arrival(self, data: bytes, parts: tuple[Any, ...]) -> Any:
         return OpaqueValue(data, parts).load(self.load)
@@ -389,9 +389,9 @@ class _Opener:
     def __init__(self) -> None:
         #: The reason for each value outside of a record that could not be unpickled.
         self.failures: list[str] = []
-        self._types = OwnTypes()
+        self._types = LocalTypes()
 
-    def makers(self) -> Mapping[tuple[str, str], Callable[..., Any]]:
+    def factories(self) -> Mapping[tuple[str, str], Callable[..., Any]]:
         return {pickled_name(_arriving): self._arriving, pickled_name(_payload): self.payload_of}
 
     def load(self, data: bytes, parts: tuple[Any, ...]) -> Any:
@@ -413,7 +413,7 @@ class _Opener:
         return UnreadableValue(value.reason)
 
 
-def decode_result(data: bytes, resolve: Callable[[str, Any], Any], more_makers: Makers | None = None) -> Any:
+def decode_result(data: bytes, resolve: Callable[[str, Any], Any], more_factories: Factories | None = None) -> Any:
     """Decode a call's result in the caller's process, opening its opaque values. Raises UnreadableValue on failure.
 
     If only some opaque values fail, the error's ``result`` holds the remainder. ``resolve`` creates the handle for each
@@ -422,22 +422,22 @@ def decode_result(data: bytes, resolve: Callable[[str, Any], Any], more_makers: 
     opener = _Opener()
     result = None
     try:
-        result = OwnTypes(lambda: {**opener.makers(), **(more_makers or {})}).load(data, resolve)
+        result = LocalTypes(lambda: {**opener.factories(), **(more_factories or {})}).load(data, resolve)
     except (Exception, SystemExit, GeneratorExit) as error:  # As above.
         raise _unreadable_result(why_unreadable(error), None) from error
     if opener.failures:
-        readable_rest = None if type(result) is UnreadableValue else result
-        raise _unreadable_result(opener.failures[0], readable_rest)
+        remainder = None if type(result) is UnreadableValue else result
+        raise _unreadable_result(opener.failures[0], remainder)
     return result
 
 
-def _unreadable_result(reason: str, rest: Any) -> UnreadableValue:
-    others = "" if rest is None else " The attribute 'result' of this error has the other values."
+def _unreadable_result(reason: str, remainder: Any) -> UnreadableValue:
+    others = "" if remainder is None else " The attribute 'result' of this error has the other values."
     error = UnreadableValue(
         f"The call was executed, and its changes remain, but its result cannot be unpickled in this process: {reason} "
         f"Do not repeat the call for its result.{others}"
     )
-    error.result = rest
+    error.result = remainder
     return error
 
 

@@ -55,7 +55,7 @@ def why_unreadable(error: BaseException) -> str:
 
 
 #: Replacements for functions that a pickle calls, by the module and name of the replaced function.
-Makers = Mapping[tuple[str, str], Callable[..., Any]]
+Factories = Mapping[tuple[str, str], Callable[..., Any]]
 
 
 class Finder:
@@ -65,12 +65,14 @@ class Finder:
     returns the value to use for that object. ``factories`` replace functions that the pickle calls.
     """
 
-    def __init__(self, makers: Makers | Callable[[], Makers], resolve: Callable[[Any, Any], Any] | None) -> None:
-        self._given = makers
+    def __init__(
+        self, factories: Factories | Callable[[], Factories], resolve: Callable[[Any, Any], Any] | None
+    ) -> None:
+        self._given = factories
         self._resolve = resolve
 
     @property
-    def _makers(self) -> Makers:
+    def _factories(self) -> Factories:
         """The replacements for functions that a pickle calls. They are created on first use: most values need none."""
         if callable(self._given):
             self._given = self._given()
@@ -89,10 +91,10 @@ class Finder:
             return self._tagged
         if name == import_module.__name__ and module == import_module.__module__:
             return import_name
-        replacement = self._makers.get((module, name))
+        replacement = self._factories.get((module, name))
         if replacement is not None:
             return replacement
-        importer: Any = self._makers.get(IMPORTED, import_name)
+        importer: Any = self._factories.get(IMPORTED, import_name)
         return importer(module, name)
 
     def _tagged(self, tag: str, version: int) -> Any:
@@ -102,7 +104,7 @@ class Finder:
             return self._class_of
         if code is _handle_of:
             return self._handle_of
-        return self._makers.get((code.__module__, code.__name__), code)
+        return self._factories.get((code.__module__, code.__name__), code)
 
     def _handle_of(self, ensemble: str, info: Any, _mark: str) -> Any:
         """Return the reader's handle. Code is unpickled without ``resolve``, and gets the handle used in methods."""
@@ -110,11 +112,11 @@ class Finder:
 
     def _class_of(self, version: tuple[Any, ...], encoded: bytes | Callable[[], bytes]) -> Any:
         """Return the reader's class for a version, unpickling ``encoded`` only if the reader has no such class."""
-        known = self._makers[KNOWN](Version(*version))
+        known = self._factories[KNOWN](Version(*version))
         if known is not None:
             return known
         pickled = encoded() if callable(encoded) else encoded  # An opaque value's callable checks the Python version.
-        return Unpickler(io.BytesIO(pickled), self._makers).load()
+        return Unpickler(io.BytesIO(pickled), self._factories).load()
 
 
 class Unpickler(pickle.Unpickler):
@@ -123,11 +125,11 @@ class Unpickler(pickle.Unpickler):
     def __init__(
         self,
         file: io.BytesIO | io.RawIOBase | ChunkedReader,
-        makers: Makers | Callable[[], Makers],
+        factories: Factories | Callable[[], Factories],
         resolve: Callable[[Any, Any], Any] | None = None,
     ) -> None:
         super().__init__(file)
-        self._finder = Finder(makers, resolve)
+        self._finder = Finder(factories, resolve)
 
     @override
     def persistent_load(self, pid: Any) -> Any:

@@ -47,7 +47,6 @@ from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.outgoing import NOT_BY_RAY_CLIENT
 from concoord_ray.protocol.payloads import PAYLOAD_FIELDS, Closed
 from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
-from concoord_ray.runtime.begun_iterators import reduce_iterator
 from concoord_ray.runtime.class_members import is_function_proxy, proxy_parts, without_additions
 from concoord_ray.runtime.coroutines.source import has_async_code, has_source
 from concoord_ray.runtime.pickling import random_generators
@@ -74,7 +73,7 @@ from concoord_ray.runtime.pickling.cloudpickle_private import (
     reduce_typevar,
     reduce_with_file_name,
     with_bytecode,
-    with_own_cells,
+    with_shared_cells,
 )
 from concoord_ray.runtime.pickling.function_caches import CommandCache, StateProperty, reduce_cache, reduce_dispatcher
 from concoord_ray.runtime.pickling.paths import decorator_error, where_used
@@ -91,6 +90,7 @@ from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray
 from concoord_ray.runtime.pickling.references import Reference, mark_of
 from concoord_ray.runtime.pickling.tracebacks import with_source
 from concoord_ray.runtime.safe_repr import annotations_of, identity, text_of
+from concoord_ray.runtime.started_iterators import reduce_iterator
 
 _PROTOCOL = 5
 _DECORATING = contextlib.ContextDecorator, contextlib.AsyncContextDecorator
@@ -231,7 +231,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             _settle_annotations(function)
         reduced = super().reducer_override(function)
         if function.__closure__ and copies_function(reduced):
-            return with_own_cells(reduced, function)
+            return with_shared_cells(reduced, function)
         return reduced
 
     def _reduce_class(self, cls: Any) -> Any:
@@ -262,7 +262,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         args = (*args[:position], self._class_id(cls, args[position]), *args[position + 1 :])
         return make, args, *second_step
 
-    def _class_id(self, obj: Any, drawn: str) -> Any:
+    def _class_id(self, obj: Any, random_id: str) -> Any:
         """Return the id to send with a class or TypeVar, in place of cloudpickle's ``random_id``."""
         return tuple(version_of(obj))
 
@@ -318,8 +318,8 @@ def _reduce_proxy(proxy: Any) -> Any:
 
 def _reduce_generator(generator: Any) -> Any:
     """Reduce a shared random generator to its location. Any other generator is pickled normally."""
-    place = random_generators.place_of(generator)
-    return NotImplemented if place is None else (resolve_name, (place,))
+    location = random_generators.location_of(generator)
+    return NotImplemented if location is None else (resolve_name, (location,))
 
 
 def _reduce_system_random(generator: SystemRandom) -> Any:
@@ -386,7 +386,7 @@ class _ClassPickler(CodePickler):
     #: The most recently pickled object. After an error, this is the culprit.
     last: Any = None
     #: Whether to accept every ``threading`` lock. By default, a lock is accepted only as a class attribute.
-    takes_any_lock = False
+    allows_any_lock = False
     #: Returns the replicated objects that may be in the value. The reader gets handles to them.
     objects: Callable[[], Objects] = dict
 
@@ -403,16 +403,16 @@ class _ClassPickler(CodePickler):
         if issubclass(type(obj), Closed):
             return obj.reduce_to_send()
         is_lock = issubclass(type(obj), (thread_locks.Lock, thread_locks.RLock))
-        if is_lock and (self.takes_any_lock or self._is_class_attribute(obj)):
+        if is_lock and (self.allows_any_lock or self._is_class_attribute(obj)):
             return thread_locks.reduce_as_new(obj)
         return super().reducer_override(obj)
 
-    def _note_handle(self, handle: Reference) -> None:
+    def _record_handle(self, handle: Reference) -> None:
         if self.referred is not None:
             self.referred.append(handle)
 
     def _reduce_handle(self, handle: Reference) -> Any:
-        self._note_handle(handle)
+        self._record_handle(handle)
         ensemble, target = handle.concoord_reference()
         objects = self._objects
         sent = objects.describe(ensemble, target) if type(objects) is DescribedObjects else (ensemble, target)
@@ -489,12 +489,12 @@ class ValuePickler(_ClassPickler):
             if cached is not None or goes_by_value(obj):
                 version = version_of(obj)
                 encoded = cached.pickled if cached is not None and cached.version is version else encode_class(obj)
-                stand_in = self._in_place_of_class(version, encoded)
+                stand_in = self._class_stand_in(version, encoded)
                 if stand_in is not None:
                     return _class_of, (tuple(version), stand_in)
         return super()._reduce_code(obj)
 
-    def _in_place_of_class(self, version: Version, encoded: bytes) -> Any:
+    def _class_stand_in(self, version: Version, encoded: bytes) -> Any:
         """Return what to write for a class whose cached pickle is ``encoded``, or None to pickle the class again."""
         return encoded if len(encoded) <= _MAX_CACHED_CLASS_BYTES else None
 
@@ -548,7 +548,7 @@ def _fault_besides_locks(cls: type) -> tuple[Any, Exception] | None:
     console, say, would mislead if the console could not be stored in an attribute either.
     """
     pickler = _ClassPickler(io.BytesIO())
-    pickler.takes_any_lock = True
+    pickler.allows_any_lock = True
     try:
         pickler.dump(cls)
     except Exception as error:  # Whatever a user's type raises when it is pickled.
@@ -612,7 +612,7 @@ class _TagPickler(pickle.Pickler):
         return by_tag or NotImplemented
 
 
-def encode_own(record: Any) -> bytes:
+def encode_internal(record: Any) -> bytes:
     """Pickle an internal record of this package, which contains no user values."""
     buffer = io.BytesIO()
     _TagPickler(buffer, _PROTOCOL).dump(record)

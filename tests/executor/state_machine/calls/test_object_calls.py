@@ -16,7 +16,7 @@ from concoord_ray.executor.state_machine.effects import call_sender
 from concoord_ray.executor.state_machine.inspection import outgoing_reports
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.objects import Counter, Event, Lock, Map, Queue
-from concoord_ray.protocol.applied import ObjectEntries, ReplyDiffered
+from concoord_ray.protocol.applied import ObjectEntries, ReplyDiverged
 from concoord_ray.protocol.commands import (
     Delete,
     DiscardCalls,
@@ -162,7 +162,7 @@ def test_calls_wait_while_the_answers_to_earlier_ones_take_too_much_room() -> No
         client.call(client.create(Caller), "send", Handle(large), "get", "key")
     while log.offered:
         log.decide(*log.offered[:10])
-        assert log.machines[0].state.sessions.kept_bytes < 2 << 20
+        assert log.machines[0].state.sessions.cached_bytes < 2 << 20
 
 
 def offers_while(log: Log, cost_s: dict[bytes, float]) -> list[int]:
@@ -172,7 +172,7 @@ def offers_while(log: Log, cost_s: dict[bytes, float]) -> list[int]:
         costs_s = [each_s for entry in entries for word, each_s in cost_s.items() if word in entry.command]
         counts.append(len(costs_s))
         for machine in log.machines:
-            machine.offer_sizes.note_time(entries, sum(costs_s) + 1e-5 * len(entries))
+            machine.batch_sizer.record_time(entries, sum(costs_s) + 1e-5 * len(entries))
         log.decide(*entries)
     return counts
 
@@ -180,7 +180,7 @@ def offers_while(log: Log, cost_s: dict[bytes, float]) -> list[int]:
 def test_an_offer_has_as_many_calls_as_fit_into_its_time() -> None:
     log = Log()
     for machine in log.machines:
-        machine.offer_sizes.is_timed = True
+        machine.batch_sizer.is_timed = True
     client = log.open()
     caller, counter = client.create(Caller), client.create(Counter)
 
@@ -197,10 +197,10 @@ def test_an_offer_has_as_many_calls_as_fit_into_its_time() -> None:
 def test_slow_calls_keep_up_with_the_stream_that_makes_them(log: Log, client: Client, caller: int) -> None:
     passing_on = calling(caller, "send", Handle(client.create(Counter)), "increment")
     machine = log.machines[0]
-    machine.offer_sizes.is_timed = True
+    machine.batch_sizer.is_timed = True
     for _ in range(6):
         log.decide(*(client.entry(passing_on) for _ in range(20)))
-        machine.offer_sizes.note_time(log.offered, took_s=len(log.offered))
+        machine.batch_sizer.record_time(log.offered, took_s=len(log.offered))
         log.decide(*log.offered)
     assert not machine.state.sent_calls.waiting
 
@@ -213,8 +213,8 @@ def test_the_open_calls_of_a_class_and_of_all_objects_are_bounded(
     log: JudgedLog, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in (call_sender, outgoing_reports):
-        monkeypatch.setattr(module, "MOST_BYTES_OF_CLASS", 6 * 4096)
-        monkeypatch.setattr(module, "MOST_BYTES_OF_ALL", 8 * 4096)
+        monkeypatch.setattr(module, "MAX_CLASS_BYTES", 6 * 4096)
+        monkeypatch.setattr(module, "MAX_TOTAL_BYTES", 8 * 4096)
     event, lock = client.create(Event), client.create(Lock)
     first, second, third, other = (client.create(cls) for cls in (Caller, Caller, Caller, Second))
 
@@ -381,7 +381,7 @@ def test_the_await_of_a_quarantined_callee_raises(log: JudgedLog, client: Client
 
 def test_the_status_counts_the_objects_whose_work_has_raised(log: JudgedLog, client: Client) -> None:
     def notes() -> tuple[str, ...]:
-        kept, restored = (machine.usage().notes_at(0) for machine in log.machines)
+        kept, restored = (machine.usage().notices_at(0) for machine in log.machines)
         assert kept == restored
         return kept
 
@@ -488,7 +488,7 @@ def test_the_logged_call_counts_if_a_replay_makes_others(
     for slot, batch in enumerate(log.batches):
         log.machines[0].apply(slot, batch)
     log.applied = log.machines[0].take_applied()
-    assert log.applied.events_of(ReplyDiffered)
+    assert log.applied.events_of(ReplyDiverged)
     settled(client, caller, "ask", Handle(counter), "increment", 100)
     assert client.call(caller, "outcomes") == [103]
 

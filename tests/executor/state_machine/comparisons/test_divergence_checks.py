@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.objects import Counter, Map, Queue
-from concoord_ray.protocol.applied import RestDiffered
+from concoord_ray.protocol.applied import SystemStateDiverged
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.runtime.methods import readonly
@@ -296,7 +296,7 @@ def test_variables_are_compared_but_not_what_reads_and_the_order_of_calls_leave_
         monkeypatch.setenv("REPLICA", str(index))
         machine.apply_batch(machine.next_slot, batch)
     follower.apply_batch(follower.next_slot, Batch(0, 0, (), digests=tuple(leader.take_applied().digests)))
-    differed = follower.take_applied().events_of(RestDiffered)
+    differed = follower.take_applied().events_of(SystemStateDiverged)
     assert [variable.partition(":")[2] for event in differed for variable in event.variables] == [name] * bool(name)
     assert bool(differed) is bool(name)
 

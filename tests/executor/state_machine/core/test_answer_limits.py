@@ -15,9 +15,9 @@ def find_crowded(*kept_bytes: int) -> tuple[int, ...]:
     state = StateMachine("here").state
     for session_id, size in enumerate(kept_bytes, 1):
         state.sessions._add(Session(session_id, session_id, 1, "a test"))
-        state.sessions[session_id].kept_bytes = size
-    state.sessions.kept_bytes = sum(kept_bytes)
-    return AnswerLimits(state, CONFIG).find_crowded()
+        state.sessions[session_id].cached_bytes = size
+    state.sessions.cached_bytes = sum(kept_bytes)
+    return AnswerLimits(state, CONFIG).find_over_quota()
 
 
 def test_a_session_is_crowded_above_its_own_limit() -> None:

@@ -37,22 +37,22 @@ class Mutex(Primitive):
 
     def acquire(self) -> Any:
         """Return a fencing token, or park the call."""
-        return self.queue.park_returned(self) if self.holder else self._grant(current())
+        return self.queue.park_unchecked(self) if self.holder else self._grant(current())
 
     def _grant(self, call: CallContext | Waiter) -> int:
         effects = current().effects
         self.holder = call.owner.scope
-        effects.holds(self.holder, self)  # The end of the session will call ``_release_scope``.
-        effects.granted(call.session, call.seq, self, None)  # A cancellation will call ``_give_back``.
+        effects.record_holder(self.holder, self)  # The end of the session will call ``_release_scope``.
+        effects.record_grant(call.session, call.seq, self, None)  # A cancellation will call ``_undo_grant``.
         return effects.next_token()
 
     def _release(self, _: object) -> None:
-        current().effects.holds_no_more(self.holder, self)
+        current().effects.remove_holder(self.holder, self)
         self.holder = None
         if waiter := self.queue.pop():
             self.queue.wake(waiter, self._grant(waiter))
 
-    _give_back = _release_scope = cast("Any", _release)
+    _undo_grant = _release_scope = cast("Any", _release)
 
 
 class Machine(CoreEffects):
@@ -106,7 +106,7 @@ class Machine(CoreEffects):
     def answer(self, waiter: Waiter, result: int) -> None:
         session = self.state.sessions[waiter.session]
         self.parked_calls.unpark(session, waiter.seq)
-        self.outbox.reply_and_keep(session, waiter.seq, plain_result(result))
+        self.outbox.reply_and_cache(session, waiter.seq, plain_result(result))
 
 
 def test_a_duplicate_command_is_not_executed_again() -> None:

@@ -242,7 +242,7 @@ def test_objects_under_way_to_another_process_survive_the_end_of_their_giver(log
     assert exists(log, given, received) == [True, True]
     receiver.send(CloseSession())
     assert exists(log, given, received) == [True, False]
-    assert not log.machines[0].state.keepers
+    assert not log.machines[0].state.refcounts
 
 
 def test_objects_kept_for_good_are_not_deleted_with_their_handles(log: Log) -> None:

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from concoord_ray.client.pagination import all_uses
+from concoord_ray.client.pagination import read_lock_table
 from concoord_ray.executor.state_machine.inspection import holders_and_waiters
 from concoord_ray.objects import Condition, Lock, Queue, RWLock, Semaphore, WorkQueue
 from concoord_ray.protocol.commands import (
@@ -66,9 +66,9 @@ def ask(log: Log, command: Command) -> Any:
 
 def uses(log: Log, limit: int = 10) -> Uses:
     """Return the report, which must be the same if each page has one object, but for the order of equals."""
-    whole = all_uses(partial(ask, log), ListUses(limit), decode_uses)
-    with patch("concoord_ray.executor.state_machine.inspection.holders_and_waiters._MOST_OBJECTS", 1):
-        paged = all_uses(partial(ask, log), ListUses(limit), decode_uses)
+    whole = read_lock_table(partial(ask, log), ListUses(limit), decode_uses)
+    with patch("concoord_ray.executor.state_machine.inspection.holders_and_waiters._MAX_OBJECTS", 1):
+        paged = read_lock_table(partial(ask, log), ListUses(limit), decode_uses)
     assert (paged.n_used, [each.n_waiting for each in paged.used]) == (
         whole.n_used,
         [each.n_waiting for each in whole.used],
@@ -206,7 +206,7 @@ def test_ending_a_session_reports_and_releases_what_it_holds(log: Log) -> None:
     next_one.park(lock, "acquire")
     next_one.park(lock, "acquire")
 
-    seen = all_uses(partial(ask, log), ListUses(10, stuck.session), decode_session_uses)
+    seen = read_lock_table(partial(ask, log), ListUses(10, stuck.session), decode_session_uses)
     assert (held := end(operator, stuck.session)) == seen
     assert (held.process, held.n_waiting, held.n_used) == ("a test", 1, 2)
     assert [(each.name, each.n_holders, each.n_waiting) for each in held.used] == [("ledger", 1, 0), ("other", 0, 1)]
@@ -222,17 +222,17 @@ def test_unknown_sessions_are_refused(log: Log, command: EndSession | ListUses, 
     assert refused((client.ask if isinstance(command, EndSession) else log.look)(command)) == "ConfigurationError"
 
 
-@pytest.mark.parametrize(("most", "n_listed"), [("_MOST_OBJECTS", 0), ("MOST_ROWS", 0), ("", 2)])
+@pytest.mark.parametrize(("most", "n_listed"), [("_MAX_OBJECTS", 0), ("MAX_ROWS", 0), ("", 2)])
 def test_the_wait_graph_says_if_it_is_cut(log: Log, client: Client, other: Client, most: str, n_listed: int) -> None:
     left, right = client.create(Lock), client.create(Lock)
     for each, own in ((client, left), (other, right)):
         each.call(own, "acquire")
     for each, wanted in ((client, right), (other, left), (log.open(), left)):
         each.park(wanted, "acquire")
-    with patch.dict(vars(holders_and_waiters), {"_MOST_OBJECTS": 2, "MOST_ROWS": 4} | {most: 1}):
+    with patch.dict(vars(holders_and_waiters), {"_MAX_OBJECTS": 2, "MAX_ROWS": 4} | {most: 1}):
         graph = decode_wait_graph(ask(log, ListWaits()))
         page, after = holders_and_waiters.page_in_use(
             holders_and_waiters.in_use(log.machines[0].state.sessions.values()), 0
         )
-    assert (len(page), after) == ((1, left) if most == "_MOST_OBJECTS" else (2, 0))
+    assert (len(page), after) == ((1, left) if most == "_MAX_OBJECTS" else (2, 0))
     assert ([len(each.needs) for each in graph.contended], graph.is_complete) == ([1] * n_listed, not most)

@@ -65,7 +65,7 @@ def test_an_object_that_was_passed_on_ends_with_its_job(log: Log, what: Keeping,
     decide(log, ExpireSession(driver.session, seen_slot))
     assert left_after(log, OTHER_JOB, SAME_ID_ELSEWHERE, PROCESS) == [counter]
     assert left_after(log, JOB) == []
-    assert not log.machines[1].state.keepers.jobs
+    assert not log.machines[1].state.refcounts.jobs
 
 
 def test_the_references_of_a_silent_process_go_with_its_job_also_from_a_later_session(log: Log) -> None:
@@ -97,7 +97,7 @@ def test_no_job_takes_an_object_along_after_a_recovery(log: Log, ensemble: str, 
     keep(driver, Keeping.FOR_GOOD, create(driver))
     moved = StateMachine(ensemble)
     moved.restore(log.machines[0].moved_to(ensemble))
-    assert len(moved.state.keepers.end_jobs(JOB.__eq__)) == 1 - left
+    assert len(moved.state.refcounts.end_jobs(JOB.__eq__)) == 1 - left
 
 
 @pytest.mark.parametrize("end", ["exits", "is killed", "is reported"])

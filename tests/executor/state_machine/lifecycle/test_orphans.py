@@ -191,7 +191,7 @@ def test_a_start_ends_only_the_jobs_of_other_clusters(log: Log) -> None:
 
 def test_while_its_job_lasts_a_worker_goes_on_and_the_status_names_it(log: Log, store: int) -> None:
     def notes(later_s: int) -> tuple[str, ...]:
-        return log.machines[0].usage().notes_at(log.time_ns + later_s * SECOND_NS)
+        return log.machines[0].usage().notices_at(log.time_ns + later_s * SECOND_NS)
 
     driver = log.open()
     worker = start_worker(driver, store)
@@ -251,7 +251,7 @@ def test_the_log_names_background_work_that_is_cut_short(kind: type[Log], how: s
 @pytest.mark.parametrize("how", ["task", "timer"])
 def test_the_log_and_the_status_name_a_worker_that_outlives_its_job(log: Log, store: int, how: str, ended: str) -> None:
     def notes() -> tuple[str, ...]:
-        first, second = (machine.usage().notes_at(log.time_ns) for machine in log.machines)
+        first, second = (machine.usage().notices_at(log.time_ns) for machine in log.machines)
         assert first == second
         return first
 

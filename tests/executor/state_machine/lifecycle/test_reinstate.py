@@ -36,7 +36,7 @@ def copy_of(log: Log, name: str) -> Reinstate:
     earlier.restore(log.machines[0].snapshot(), load=False)
     info = earlier.objects.find(name)
     assert info is not None
-    return earlier.reinstatement(info, "copy", "here")
+    return earlier.export_for_restore(info, "copy", "here")
 
 
 def reinstated(client: Client, command: Reinstate, *, resumes: bool = True) -> Any:

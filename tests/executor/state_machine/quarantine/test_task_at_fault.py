@@ -44,7 +44,7 @@ class Incident:
         self.worker = client.create(self.edited(""), Handle(self.lock), Handle(jobs))
         log.settle()
         client.call(jobs, "put", "job")
-        (task,) = log.machines[0].objects[self.worker].own_tasks().pending
+        (task,) = log.machines[0].objects[self.worker].ensure_tasks().pending
         log.blame(self.worker, *log.offered, task=task)
 
     def edited(self, word: str) -> Any:

@@ -29,7 +29,7 @@ from concoord_ray.protocol.commands import About, ObjectInfo, Outcome
 from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.protocol.snapshots import header
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.runtime.hash_numbers import give_number, number_of
+from concoord_ray.runtime.hash_numbers import assign_number, number_of
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import state_of
 from tests.executor.state_machine.log import Client, Log, calling, creation, result
 
@@ -115,7 +115,7 @@ OTHERS: list[Callable[[Any], Any]] = [
     vars,
     type,
     second_instance,
-    lambda own: give_number(own, 17),
+    lambda own: assign_number(own, 17),
     lambda own: getattr(own, "defaults", None),
     lambda own: getattr(own, "helper", int)(),
 ]
@@ -134,7 +134,7 @@ def create_all(client: Client, cls: type, *, is_family: bool = False) -> list[in
 
 
 def save_alone(machine: StateMachine) -> snapshot.Written:
-    with patch.object(packs, "_FEWEST_GROUPS", sys.maxsize):
+    with patch.object(packs, "_MIN_GROUPS", sys.maxsize):
         return machine.save()
 
 

@@ -88,7 +88,7 @@ def test_an_object_goes_when_it_is_like_a_new_one_of_its_own_time_unless_it_was_
     assert names(client.log) == ["all", "all[1]"]
     keyed = client.log.machines[0].state.keyed_objects
     keyed.pin({pinned := id_of(client.log, "all[1]")})
-    assert keyed.blueprint(99) is keyed.unused_instance(99) is keyed.unused_instance(pinned) is None
+    assert keyed.template(99) is keyed.unused_instance(99) is keyed.unused_instance(pinned) is None
 
 
 def test_a_users_constructor_runs_only_for_a_key_whose_object_must_be_picklable(client: Client) -> None:

@@ -98,7 +98,7 @@ def copied(source: Log, name: str, client: Client) -> int:
     earlier.restore(source.machines[0].snapshot(), load=False)
     info = earlier.objects.find(name)
     assert info is not None
-    return int(reinstated(client, earlier.reinstatement(info, name, "elsewhere")))
+    return int(reinstated(client, earlier.export_for_restore(info, name, "elsewhere")))
 
 
 @pytest.mark.parametrize("age_s", [0, 2 * DAY_S])

@@ -7,7 +7,7 @@ import weakref
 
 from concoord_ray.config import Config
 from concoord_ray.executor.handler import RequestHandler
-from concoord_ray.runtime.pickling.garbage_collector import without_collections
+from concoord_ray.runtime.pickling.garbage_collector import gc_disabled
 from tests.executor.state_machine.log import Log
 
 
@@ -36,7 +36,7 @@ def test_an_executor_at_rest_frees_the_class_that_an_upgrade_has_replaced() -> N
     client.call(signal, "send")
     handler.machine.snapshot()
     old_class = weakref.ref(handler.machine.objects.by_id[signal].code.cls)
-    with without_collections():
+    with gc_disabled():
         client.upgrade(signal, signal_class(2))
         handler.trim()
         assert old_class() is None

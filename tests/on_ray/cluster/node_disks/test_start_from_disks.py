@@ -18,7 +18,7 @@ from concoord_ray.on_ray.cluster import member_requests
 from concoord_ray.on_ray.cluster.node_disks import disk_scan, start_from_disks
 from concoord_ray.on_ray.cluster.node_disks.disk_scan import DiskScan, select_usable
 from concoord_ray.on_ray.cluster.node_disks.node_disk import NodeData, scan_disk
-from concoord_ray.on_ray.cluster.node_disks.return_to_data import _moves_to_data, find_homes
+from concoord_ray.on_ray.cluster.node_disks.return_to_data import _moves_to_data, find_data_nodes
 from concoord_ray.on_ray.cluster.node_disks.start_from_disks import choose_run, find_data
 from concoord_ray.on_ray.cluster.node_disks.state_on_disks import decided_values
 from concoord_ray.on_ray.cluster.records import gcs
@@ -32,7 +32,7 @@ from concoord_ray.roles.acceptor import metadata_of
 from concoord_ray.roles.messaging.member_directory import Boot, MemberReport
 from concoord_ray.storage.archive.manifest import Manifest, ManifestKind, RunInfo
 from concoord_ray.storage.disk.acceptor_state import Stored
-from concoord_ray.storage.disk.snapshot_files import HAS_BEGUN
+from concoord_ray.storage.disk.snapshot_files import STARTED_MARKER
 from tests.storage.disk.pieces import HIGH, accepted, flip, last_segment, opened
 from tests.storage.disk.remnants import ENSEMBLE, FIRST, NAME, Disk, acceptor, dropped, proposed, view
 
@@ -88,7 +88,7 @@ def test_judge_reports_data_without_metadata_as_incomplete(tmp_path: Path) -> No
 
 def test_judge_reports_a_replica_whose_acceptor_was_deleted(tmp_path: Path) -> None:
     disk = Disk(tmp_path)
-    (disk.save(0) / HAS_BEGUN).touch()
+    (disk.save(0) / STARTED_MARKER).touch()
     assert ENSEMBLE in choose_run(str(tmp_path), NAME, finds(disk))[1]
     with opened(disk.directory(Role.ACCEPTOR, 0), ensemble=ENSEMBLE):
         pass
@@ -182,8 +182,8 @@ def scan(disk: Disk) -> tuple[Finds, Finds]:
 def answers(monkeypatch: pytest.MonkeyPatch) -> Scans:
     scans = Scans()
     monkeypatch.setattr(gcs, "find_plan", lambda _: None)
-    monkeypatch.setattr(start_from_disks, "_LOOK_AGAIN_S", 0.0)
-    monkeypatch.setattr(start_from_disks, "_IN_USE_PATIENCE_S", 0.05)
+    monkeypatch.setattr(start_from_disks, "_POLL_S", 0.0)
+    monkeypatch.setattr(start_from_disks, "_IN_USE_TIMEOUT_S", 0.05)
     monkeypatch.setattr(disk_scan, "scan_nodes", scans.ask)
     return scans
 
@@ -273,7 +273,7 @@ def test_acceptors_of_a_run_from_an_archive_return_to_their_data(disk: Disk, mon
     (disk.root / NAME / ENSEMBLE).rename(disk.root / NAME / plan.data_name)
     monkeypatch.setattr(disk_scan, "scan_nodes", lambda *_, **__: DiskScan(finds(disk), {}))
     monkeypatch.setattr(member_requests, "describe", lambda *_: SimpleNamespace(reports={}))
-    assert find_homes(plan, Layout(Size(3, 3), AWAY)) == dict.fromkeys(AWAY, "node")
+    assert find_data_nodes(plan, Layout(Size(3, 3), AWAY)) == dict.fromkeys(AWAY, "node")
 
 
 def test_a_replica_returns_to_the_only_snapshot(disk: Disk) -> None:
@@ -294,7 +294,7 @@ class Nodes:
         self._rounds = list(rounds)
         self._now: dict[str, list[NodeData] | Exception | None] = {}
         monkeypatch.setattr(gcs, "find_plan", lambda _: None)
-        monkeypatch.setattr(start_from_disks, "_LOOK_AGAIN_S", 0.0)
+        monkeypatch.setattr(start_from_disks, "_POLL_S", 0.0)
         monkeypatch.setattr(disk_scan, "_on", lambda node, _: SimpleNamespace(remote=lambda *_: node))
         for name in ("nodes", "wait", "get"):
             monkeypatch.setattr(ray, name, getattr(self, name))

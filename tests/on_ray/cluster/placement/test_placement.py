@@ -22,7 +22,7 @@ from concoord_ray.on_ray.cluster.placement.placement import (
     matches,
     next_step,
 )
-from concoord_ray.on_ray.cluster.placement.placement_warnings import notes_of, warnings_of, why_needed
+from concoord_ray.on_ray.cluster.placement.placement_warnings import notices_of, warnings_of, why_needed
 from concoord_ray.on_ray.cluster.reconciler import Failures
 from concoord_ray.on_ray.cluster.records.layout import Layout, PendingResize
 from concoord_ray.paxos.membership import Size
@@ -279,7 +279,7 @@ WORKERS = [Node(name, {"zone": name}, may_scale_down=True) for name in "abc"]
 
 
 def notes(world: World) -> str:
-    return " ".join(notes_of(world.seen()))
+    return " ".join(notices_of(world.seen()))
 
 
 @pytest.mark.parametrize("config", [{}, {"placement": "PACK"}, {"storage": "/data"}, {"acceptors": 5}])
@@ -291,7 +291,7 @@ def test_members_stay_on_the_head_and_are_ready_there(config: dict[str, Any]) ->
     world.layout = replace(world.layout, request=PendingResize(replicas=7, node="a"))
     assert set(world.settle()) == {"head"}
     assert not list(warnings_of(world.seen()))
-    assert not world.seen().nodes_kept_alive
+    assert not world.seen().pinned_nodes
     assert "STRICT_SPREAD" in notes(world)
     assert ("only copy" in notes(world)) == ("storage" in config)
 
@@ -309,7 +309,7 @@ def test_members_spread_if_asked_to_and_the_nodes_that_they_keep_alive_are_named
     head: Node, config: dict[str, Any]
 ) -> None:
     world = World(head, *WORKERS, Node("idle", {"zone": "a"}, may_scale_down=True), **config)
-    assert world.settle() == world.seen().nodes_kept_alive == ["a", "b", "c"]
+    assert world.settle() == world.seen().pinned_nodes == ["a", "b", "c"]
     assert notes(world) == "members keep nodes a, b, c from scaling down, until the ensemble is shut down."
 
 
@@ -332,7 +332,7 @@ def test_members_that_started_from_data_on_workers_take_them_to_the_head() -> No
 
 def test_members_return_to_their_data_on_a_worker_if_there_is_no_leader_without_them() -> None:
     seen = World(HEAD, *WORKERS, storage="/data").seen()
-    step = next_step(dataclasses.replace(seen, reports={}, homes={1: "b"}))
+    step = next_step(dataclasses.replace(seen, reports={}, data_nodes={1: "b"}))
     assert isinstance(step, NewLayout)
     assert step.layout.nodes[1] == "b"
     assert next_step(dataclasses.replace(seen, reports={}, layout=step.layout)) is None

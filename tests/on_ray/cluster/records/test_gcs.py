@@ -25,7 +25,7 @@ from concoord_ray.errors import ConfigurationError, OtherVersion
 from concoord_ray.on_ray.caller import ensemble_connection
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from concoord_ray.on_ray.cluster import archive_requests, members
-from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
+from concoord_ray.on_ray.cluster.records import gcs, gcs_entries
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.paxos.membership import Size
@@ -135,7 +135,7 @@ def test_a_first_use_starts_no_empty_ensemble_in_place_of_a_saved_one(
 
 
 def test_a_task_starts_no_empty_ensemble_in_place_of_one_that_its_driver_has_saved() -> None:
-    gcs_notes.set_saved_in("both", {"storage": "/of-this-cluster"})
+    gcs_entries.set_saved_in("both", {"storage": "/of-this-cluster"})
     remembered = {"here": {"storage": "/data"}, "both": {"storage": "/data"}, "in-memory": {}}
     ensemble_connection.last_saved_in.update(remembered)
     ensemble_connection._publish_saved_in()
@@ -224,12 +224,14 @@ def test_errors_tell_of_a_start_that_waits_for_nodes(
     assert "is waiting for nodes: 1 of 3 have joined" in meanwhile
     assert "concoord init" not in meanwhile
     assert error_text() == before
-    gcs_notes.note_waiting_start("here", 1, 3)
-    monkeypatch.setattr(gcs_notes, "_WAITING_VALID_S", -1.0)  # Its process was killed long ago.
+    gcs_entries.record_waiting_start("here", 1, 3)
+    monkeypatch.setattr(gcs_entries, "_WAITING_VALID_S", -1.0)  # Its process was killed long ago.
     assert error_text() == before
 
 
-@pytest.mark.parametrize(("first", "second"), [(gcs.mark_running, gcs.give_up), (gcs.give_up, gcs.mark_running)])
+@pytest.mark.parametrize(
+    ("first", "second"), [(gcs.mark_running, gcs.abandon_start), (gcs.abandon_start, gcs.mark_running)]
+)
 def test_a_run_is_marked_running_or_given_up_but_not_both(
     first: Callable[[Plan], bool], second: Callable[[Plan], bool]
 ) -> None:
@@ -258,7 +260,7 @@ def test_late_steps_of_an_earlier_run_do_not_change_the_next_one() -> None:
     gcs.mark_ending(first)
     gcs.erase(first)
     second = begun(plan_of())
-    for late in (gcs.mark_running, gcs.give_up, gcs.mark_ending):
+    for late in (gcs.mark_running, gcs.abandon_start, gcs.mark_ending):
         assert not late(first)
     gcs.erase(first)
     assert gcs.find_plan("here") == second

@@ -36,8 +36,8 @@ from concoord_ray.objects import Condition, Lock, Queue
 from concoord_ray.runtime import stack_and_memory_limits
 from concoord_ray.runtime.pickling.class_versions.code_digests import digest
 from concoord_ray.runtime.pickling.function_caches import CommandCache, StateProperty
-from concoord_ray.runtime.pickling.sampled_walk import spread
-from concoord_ray.runtime.pickling.value_parts import MAX_DEPTH, REACH
+from concoord_ray.runtime.pickling.sampled_walk import random_index
+from concoord_ray.runtime.pickling.value_parts import MAX_DEPTH, MAX_SCAN_ITEMS
 from tests.executor.state_machine.log import Client, Handle, Log, calling
 
 BUDGET = 100_000
@@ -597,10 +597,10 @@ def test_sampled_digests_find_any_difference_with_some_seed(kind: str) -> None:
 @pytest.mark.parametrize("make", [dict.fromkeys, collections.deque], ids=["dict", "deque"])
 def test_a_sample_does_not_walk_to_the_oldest_entries(make: Callable[[Any], Any]) -> None:
     """The walk would write to each entry, and so copy all memory that the executor shares with its standby."""
-    numbers = list(range(3 * REACH))
+    numbers = list(range(3 * MAX_SCAN_ITEMS))
     same = make(numbers)
-    old = make([-1 - n if n < 2 * REACH else n for n in numbers])
-    new = make([n if n < 2 * REACH else -n for n in numbers])
+    old = make([-1 - n if n < 2 * MAX_SCAN_ITEMS else n for n in numbers])
+    new = make([n if n < 2 * MAX_SCAN_ITEMS else -n for n in numbers])
     for seed in range(20):
         assert of(old, 60, seed) == of(same, 60, seed) != of(new, 60, seed)
     assert of(old) != of(same), "with room for all, all count"
@@ -615,7 +615,7 @@ def test_sampled_digests_always_find_a_different_length() -> None:
 
 def test_spread_is_even_for_seeds_that_grow_in_any_steps() -> None:
     for step in (1, 10, 987, 1024, 10**6):
-        reached = collections.Counter(spread(n * step, 2, 10) for n in range(1000))
+        reached = collections.Counter(random_index(n * step, 2, 10) for n in range(1000))
         assert sorted(reached) == list(range(10))
         assert min(reached.values()) > 60
 

@@ -18,12 +18,12 @@ import pytest
 from concoord_ray.executor.state_machine.inspection.state_preview import preview, short_repr
 from concoord_ray.executor.state_machine.user_code import code_parts
 from concoord_ray.runtime import brief_repr
-from concoord_ray.runtime.hash_numbers import hash_keys_again
+from concoord_ray.runtime.hash_numbers import rehash_keys
 from concoord_ray.runtime.pickling.class_versions.code_digests import digest
 from concoord_ray.runtime.pickling.digests import fingerprints, result_digests, state_digests
 from concoord_ray.runtime.pickling.digests.constructor_arguments import argument_texts
 from concoord_ray.runtime.pickling.paths import path_to
-from concoord_ray.runtime.pickling.state.trial_pickling import fault_of
+from concoord_ray.runtime.pickling.state.probe_pickling import fault_of
 from concoord_ray.runtime.pickling.values.exceptions import encode_exception
 from tests.executor.state_machine.log import Log, error, upgrading
 
@@ -123,7 +123,7 @@ WALKS: dict[str, Callable[[Any], object]] = {
     "constructor": lambda value: argument_texts(Holder, (value,), {}, lambda _: None),
     "inspect": lambda value: (short_repr(Holder(value)), short_repr(Task(0, value)), preview(Holder(value), 10)),
     "exception": in_exception,
-    "keys after a read": lambda value: hash_keys_again([value]),
+    "keys after a read": lambda value: rehash_keys([value]),
     "path": lambda value: path_to(value, ...),
     "trial pickle": lambda value: fault_of(value, {}),
 }
@@ -154,8 +154,8 @@ def check_work(walk: Callable[[], object]) -> None:
 @pytest.mark.parametrize("walk", WALKS)
 def test_a_walk_does_little_work(monkeypatch: pytest.MonkeyPatch, walk: str, shape: str) -> None:
     monkeypatch.setattr(fingerprints, "_MAX_REPEATS", 500)
-    monkeypatch.setattr(code_parts, "_MOST_REPEATED_ITEMS", 500)
-    monkeypatch.setattr(brief_repr, "_MOST_PARTS", 500)
+    monkeypatch.setattr(code_parts, "_MAX_REPEATED_ITEMS", 500)
+    monkeypatch.setattr(brief_repr, "_MAX_PARTS", 500)
     value = SHAPES[shape]()
     check_work(lambda: WALKS[walk](value))
 
@@ -165,8 +165,8 @@ def test_a_value_that_grows_while_it_is_read_is_given_up(monkeypatch: pytest.Mon
         def __getstate__(self) -> Any:
             return [Endless() for _ in range(9)]
 
-    monkeypatch.setattr(state_digests, "_MOST_WORK", 1000)
-    monkeypatch.setattr(result_digests, "_MOST_WORK", 1000)
+    monkeypatch.setattr(state_digests, "_MAX_WORK", 1000)
+    monkeypatch.setattr(result_digests, "_MAX_WORK", 1000)
     assert state_digests.digest_graph(Endless()) is None
     check_work(lambda: WALKS["result"](Endless()))
 

@@ -58,7 +58,7 @@ class Named:
 class Recording(pickle.Pickler):
     def __init__(self, file: io.BytesIO) -> None:
         self.sets = SetRecorder()
-        self.persistent_id = self.sets.note  # type: ignore[method-assign]
+        self.persistent_id = self.sets.record  # type: ignore[method-assign]
         super().__init__(file, 5)
 
 
@@ -190,7 +190,7 @@ def test_members_are_found_under_another_hash_seed() -> None:
 def test_a_wrong_layout_leaves_the_set_as_it_is(listed: list[int], slots: bytes) -> None:
     a_set = {1, 2}
     before = set_layouts._read_table(a_set)
-    set_layouts._arrange(a_set, (listed, slots, 3))
+    set_layouts._apply_layout(a_set, (listed, slots, 3))
     assert set_layouts._read_table(a_set) == before
 
 

@@ -197,7 +197,7 @@ def test_state_in_class_attributes_that_no_snapshot_could_keep_is_refused(
 
 
 def as_sent(cls: type) -> Any:
-    return ReplicatedClass[..., Any](cls, name="one")._creation((), {})
+    return ReplicatedClass[..., Any](cls, name="one")._build_command((), {})
 
 
 def test_packages_count_as_installed_in_any_folder_that_an_installer_has_filled(tmp_path: Path) -> None:

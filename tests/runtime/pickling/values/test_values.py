@@ -246,7 +246,7 @@ def test_only_uninstalled_modules_are_pickled_by_value(file: str | None, by_valu
     module.__file__ = file
     sys.modules[name] = module
     try:
-        sent_by_value.ship_by_value(name)
+        sent_by_value.register_if_by_value(name)
         assert sent_by_value._by_value[name] is by_value
     finally:
         del sys.modules[name], sent_by_value._by_value[name]
@@ -381,7 +381,7 @@ def test_a_scripts_class_is_searched_once_until_a_newer_copy_comes(monkeypatch: 
     encoded = values.encode(first())
     assert arrives_as() is first
     with monkeypatch.context() as patched:
-        patched.delattr(caller_classes, "_own_class")
+        patched.delattr(caller_classes, "_local_class")
         assert arrives_as() is first
     second = copy_from_ray()
     assert arrives_as() is second

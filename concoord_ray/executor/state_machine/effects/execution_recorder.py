@@ -12,7 +12,7 @@ from typing import Any
 from concoord_ray.executor.state_machine.core.outbox import SlotOutbox
 from concoord_ray.executor.state_machine.core.replies import Answer
 from concoord_ray.executor.state_machine.state import ReplicatedState
-from concoord_ray.executor.state_machine.tables.comparison_schedule import may_differ
+from concoord_ray.executor.state_machine.tables.comparison_schedule import may_diverge
 from concoord_ray.protocol.applied import CallRaised, TimerRaised
 from concoord_ray.protocol.commands import REFUSED, Outcome
 from concoord_ray.protocol.execution_marker import Marker
@@ -27,7 +27,7 @@ _TRACEBACK_CHARACTERS = 4000
 _LOG_AGAIN_S = 60.0
 
 
-class ExecutionNotes:
+class ExecutionRecorder:
     """Records the code that runs in the current entry."""
 
     def __init__(self, state: ReplicatedState, outbox: SlotOutbox, marker: Marker) -> None:
@@ -37,11 +37,11 @@ class ExecutionNotes:
         #: Called with the id of an object that may have dropped the ref of a failed call without reading its error.
         self.on_unread_errors: Callable[[int], None]
 
-    def note_run(self, object_id: int, method: str) -> bool:
+    def record_run(self, object_id: int, method: str) -> bool:
         """Schedule a state comparison for an object whose code has run. Return False if that code cannot diverge."""
         state = self._state
         record = state.objects.by_id.get(object_id)
-        if record is None or not may_differ(record, method):
+        if record is None or not may_diverge(record, method):
             return False
         if record.tasks is not None and record.tasks.mailbox is not None and record.tasks.mailbox.unread:
             self.on_unread_errors(object_id)
@@ -49,24 +49,24 @@ class ExecutionNotes:
             state.comparisons.make_due(object_id, state.next_slot, self._marker.entry)
         return True
 
-    def note_reply(self, object_id: int, method: str, answer: Answer | None, result: Any = None) -> None:
+    def record_reply(self, object_id: int, method: str, answer: Answer | None, result: Any = None) -> None:
         """Add a method's reply, built from ``result``, to this slot's digest of its object's replies.
 
         ``answer`` is None if the call blocks. The leader logs its digests, so a replica can detect that it would have
         replied differently (Rule R25).
         """
         state = self._state
-        own = state.checks.unchecked.get(state.next_slot)
+        local = state.checks.unchecked.get(state.next_slot)
         if answer is not None and answer.outcome is REFUSED:  # The ensemble replied, not the method.
             return
-        if own is None or (object_id, method) not in own.entries:  # This is the method's first reply in the slot.
-            if not self.note_run(object_id, method):
+        if local is None or (object_id, method) not in local.entries:  # This is the method's first reply in the slot.
+            if not self.record_run(object_id, method):
                 return
-            own = state.checks.digests_of(state.next_slot, self._outbox.applied)
-            own.add_method(object_id, method, self._marker.entry)
-        own.add_reply(state.given_up_checks, object_id, answer, result)
+            local = state.checks.digests_of(state.next_slot, self._outbox.applied)
+            local.add_method(object_id, method, self._marker.entry)
+        local.add_reply(state.given_up_checks, object_id, answer, result)
 
-    def note_if_raised(self, object_id: int, method: str, answer: Answer, kind: FaultKind = FaultKind.OTHER) -> None:
+    def record_if_raised(self, object_id: int, method: str, answer: Answer, kind: FaultKind = FaultKind.OTHER) -> None:
         """If a reply is an exception, report it to the replica as ``CallRaised``, with a tentative fault record.
 
         The log says which calls raised on the leader. A call that raises only in a replay, as after a library update,
@@ -88,7 +88,7 @@ class ExecutionNotes:
 
     def report_background_error(self, object_id: int, name: str, error: Answer) -> None:
         """Record an exception of a timer or task, which has no caller, for ``inspect``, the status and the log."""
-        self.note_if_raised(object_id, name, error)
+        self.record_if_raised(object_id, name, error)
         events = self._outbox.applied.events
         traceback = error_text(error.payload)[-_TRACEBACK_CHARACTERS:]
         now_s = self._state.clock.wall_ns / 1e9
@@ -99,4 +99,4 @@ class ExecutionNotes:
         last = record.timer_failure
         is_repeat = last is not None and last.traceback == traceback and abs(now_s - last.at_s) < _LOG_AGAIN_S
         events.append(TimerRaised(f"{name} of {named(record.info)}", "" if is_repeat else traceback))
-        self._state.objects.note_failure(record, now_s, traceback)
+        self._state.objects.record_failure(record, now_s, traceback)

@@ -45,12 +45,18 @@ from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime.class_members import cached_by_class
 from concoord_ray.runtime.context import AlwaysPicklable, Primitive, current
 from concoord_ray.runtime.coroutines import asyncio_private, contexts
-from concoord_ray.runtime.coroutines.frames import Frame, arguments_of, has_begun, make_variables_resumable, users_frame
+from concoord_ray.runtime.coroutines.frames import (
+    Frame,
+    arguments_of,
+    has_started,
+    make_variables_resumable,
+    users_frame,
+)
 from concoord_ray.runtime.coroutines.generators import FrameGenerator, Yield
 from concoord_ray.runtime.coroutines.iterators import WRAPPERS, Replacements, picklable
 from concoord_ray.runtime.coroutines.pickles import empty_traceback
 from concoord_ray.runtime.safe_repr import identity
-from concoord_ray.runtime.stack_and_memory_limits import or_nothing
+from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 #: The maximum number of parts of one value that a suspension visits.
 _BUDGET = 100
@@ -77,7 +83,7 @@ class RefusedAwait(NamedTuple):
     text: str
 
 
-class _Loss(NamedTuple):
+class _UnpicklableValue(NamedTuple):
     """A value of a frame that cannot be pickled."""
 
     frame: Frame
@@ -95,25 +101,25 @@ class _Loss(NamedTuple):
             self.frame.losses[self.key] = self.text
 
 
-def keep_values(frames: list[Frame]) -> RefusedAwait | None:
+def make_frames_picklable(frames: list[Frame]) -> RefusedAwait | None:
     """Unbind the unpicklable values of a task that was just suspended, or return a refusal if one is still needed.
 
     The frames of a refused await retain all their values, so that a ``with`` statement can still close its file.
     """
     _replace_iterators(frames)
-    losses: list[_Loss] = []
+    unpicklable: list[_UnpicklableValue] = []
     for frame in frames:
-        of_frame = _losses_of(frame, frames)
+        of_frame = _find_unpicklable(frame, frames)
         if of_frame:  # A native generator is faster than a frame, so it is converted only when that proves necessary.
             make_variables_resumable(frame, frame.site.read_later)
-            of_frame = _losses_of(frame, frames)
+            of_frame = _find_unpicklable(frame, frames)
         if (of_frame or frame.losses) and not _is_cleaning_up(frame):
-            text = next((loss.text for loss in of_frame if loss.is_needed), frame.missed_variable)
+            text = next((item.text for item in of_frame if item.is_needed), frame.missed_variable)
             if text:
                 return RefusedAwait(frame, text)
-        losses += of_frame
-    for loss in losses:
-        loss.unbind()
+        unpicklable += of_frame
+    for item in unpicklable:
+        item.unbind()
     return None
 
 
@@ -122,30 +128,30 @@ def _is_cleaning_up(frame: Frame) -> bool:
     return bool(frame.refusal) or (frame.was_refused and frame.site.is_cleanup)
 
 
-def keep_context(frames: list[Frame], context: Context) -> RefusedAwait | Context:
+def make_context_picklable(frames: list[Frame], context: Context) -> RefusedAwait | Context:
     """Check the context variables of a task that was just suspended. Return the context to resume with, or a refusal.
 
     A task that is already unwinding after a refusal is not refused again, and loses the offending variables instead.
     """
-    kept = []
+    retained = []
     for variable, value in contexts.items_of(context):
-        text = _complaint_about_variable(users_frame(frames), variable, value)
+        text = _context_variable_error(users_frame(frames), variable, value)
         if not text:
-            kept.append((variable, value))
+            retained.append((variable, value))
         elif not any(map(_is_cleaning_up, frames)):
             return RefusedAwait(users_frame(frames), text)
-    return context if len(kept) == len(context) else contexts.context_with(kept)
+    return context if len(retained) == len(context) else contexts.context_with(retained)
 
 
-def _complaint_about_variable(frame: Frame, variable: ContextVar[Any], value: Any) -> str:
+def _context_variable_error(frame: Frame, variable: ContextVar[Any], value: Any) -> str:
     described = f"the context variable {variable.name!r}"
     if not current().effects.keeps_variable(variable):
         return (
-            f"The await in {frame.place} cannot keep {described}, since a snapshot would not find that again. Make it "
-            f"a global or an attribute of the object, or reset it before the await."
+            f"The await in {frame.location} cannot keep {described}, since a snapshot would not find that again. Make "
+            f"it a global or an attribute of the object, or reset it before the await."
         )
     culprit = _unpicklable_type(_search(value).opaque)
-    return "" if culprit is None else _complaint(frame, described, culprit)
+    return "" if culprit is None else _error_text(frame, described, culprit)
 
 
 def stopped_generators(frames: list[Frame]) -> list[Frame]:
@@ -186,7 +192,7 @@ def _replace_variables(frames: list[Frame], replacements: Replacements) -> bool:
     return bool(cells)
 
 
-def _losses_of(frame: Frame, holders: list[Frame]) -> list[_Loss]:
+def _find_unpicklable(frame: Frame, holders: list[Frame]) -> list[_UnpicklableValue]:
     """Return the unpicklable values of a frame and of the generators that it holds, skipping the frames in ``holders``.
 
     A value ``is_needed`` if the code will read it after the await, which must then be refused. Others can be unbound.
@@ -195,11 +201,11 @@ def _losses_of(frame: Frame, holders: list[Frame]) -> list[_Loss]:
     for name, value in _variables(frame):
         if _is_trusted(type(value)):
             continue
-        kept = _without_tracebacks(value)  # As in the arguments of ``__aexit__``.
-        frame.cells[name].cell_contents = kept
-        values.append((name, kept))
+        stripped = _without_tracebacks(value)  # As in the arguments of ``__aexit__``.
+        frame.cells[name].cell_contents = stripped
+        values.append((name, stripped))
     values += frame.saved.items()
-    losses = []
+    unpicklable = []
     for key, value in values:
         if _is_trusted(type(value)):
             continue
@@ -207,13 +213,13 @@ def _losses_of(frame: Frame, holders: list[Frame]) -> list[_Loss]:
         # An integer key is a temporary of an unfinished statement, and is therefore always needed.
         is_needed = isinstance(key, int) or key in frame.site.read_later
         if (culprit := _unpicklable_type(found.opaque)) is not None:
-            losses.append(_Loss(frame, key, _complaint(frame, _described(key), culprit), is_needed))
+            unpicklable.append(_UnpicklableValue(frame, key, _error_text(frame, _described(key), culprit), is_needed))
         for inner in found.generators:
             if inner not in holders:  # Generators may hold each other.
                 _replace_iterators([*holders, inner])
-                inner_losses = _losses_of(inner, [*holders, inner])
-                losses += (loss._replace(is_needed=is_needed and loss.is_needed) for loss in inner_losses)
-    return losses
+                inner_unpicklable = _find_unpicklable(inner, [*holders, inner])
+                unpicklable += (item._replace(is_needed=is_needed and item.is_needed) for item in inner_unpicklable)
+    return unpicklable
 
 
 def unbind_unpicklable(frame: Frame, is_unpicklable: Callable[[Any], bool]) -> bool:
@@ -221,7 +227,7 @@ def unbind_unpicklable(frame: Frame, is_unpicklable: Callable[[Any], bool]) -> b
     values: list[tuple[str | int, Any]] = [*_variables(frame), *frame.saved.items()]
     keys = [key for key, value in values if is_unpicklable(value)]
     for key in keys:
-        _Loss(frame, key, _complaint(frame, _described(key), None)).unbind()
+        _UnpicklableValue(frame, key, _error_text(frame, _described(key), None)).unbind()
     return bool(keys)
 
 
@@ -239,12 +245,13 @@ def _variables(frame: Frame) -> Iterator[tuple[str, Any]]:
                 yield name, value
 
 
-def _complaint(frame: Frame, value: str, culprit: type | None) -> str:
+def _error_text(frame: Frame, value: str, culprit: type | None) -> str:
     part = "a value" if culprit is None else f"a {culprit.__name__}"
     stop = "yield" if type(frame.awaited) is Yield else "await"
     return (
-        f"The {stop} in {frame.place} cannot keep {value} since that has {part}, which cannot be pickled. A suspended "
-        f"method is part of every snapshot. Keep a list or other plain data instead, or make the value after the await."
+        f"The {stop} in {frame.location} cannot keep {value} since that has {part}, which cannot be pickled. A "
+        f"suspended method is part of every snapshot. Keep a list or other plain data instead, or make the value "
+        f"after the await."
     )
 
 
@@ -335,12 +342,12 @@ def _parts_of(value: Any) -> Any:
     if kind in (MethodType, BuiltinMethodType):
         return (value.__self__,)
     if kind is CoroutineType:
-        return () if has_begun(value) else (*arguments_of(value), *asyncio_private.closure_of(value))
+        return () if has_started(value) else (*arguments_of(value), *asyncio_private.closure_of(value))
     if issubclass(kind, BaseException) and kind.__reduce__ is BaseException.__reduce__:
         return value.args, vars(value), value.__cause__
     if _is_reduced_to_parts(kind):
         # Skip the constructor, and return its arguments and the state.
-        return or_nothing(value.__reduce_ex__, pickle.HIGHEST_PROTOCOL)[1:] or None
+        return call_or_empty(value.__reduce_ex__, pickle.HIGHEST_PROTOCOL)[1:] or None
     return None
 
 

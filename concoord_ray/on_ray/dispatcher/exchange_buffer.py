@@ -19,10 +19,10 @@ from concoord_ray.protocol.outgoing import EXCHANGE_BYTES, EXCHANGE_CALLS, CallN
 #: The code of this many tasks is cached, so that the ensemble need not send it again.
 _KNOWN_TASKS = 32
 
-_decode_orders = msgspec.msgpack.Decoder(Orders).decode
+_decode_requests = msgspec.msgpack.Decoder(Orders).decode
 
 
-class Ledger:
+class ExchangeBuffer:
     """Builds the sequence of ``Exchange`` commands of one term.
 
     Each exchange acknowledges all requests of the previous reply, so no request is delivered twice. An acknowledgement
@@ -32,27 +32,27 @@ class Ledger:
     def __init__(self, job: str, term: int, config: Config) -> None:
         self.job = job
         self.term = term
-        self._most_bytes = min(EXCHANGE_BYTES, config.max_payload_bytes // 4)
-        self._news: defaultdict[int, CallNews] = defaultdict(CallNews)
+        self._max_bytes = min(EXCHANGE_BYTES, config.max_payload_bytes // 4)
+        self._completions: defaultdict[int, CallNews] = defaultdict(CallNews)
         self._results: deque[tuple[int, str, int, RefResult]] = deque()
         self._code: dict[bytes, bytes] = {}
         #: The exchange in flight. It is retried unchanged, whether or not it was executed.
-        self._unanswered: Exchange | None = None
-        self._is_called_for = True
+        self._in_flight: Exchange | None = None
+        self._is_requested = True
 
     @property
     def is_due(self) -> bool:
         """Whether there is a reason for an exchange."""
-        return self._is_called_for or self.has_untold
+        return self._is_requested or self.has_unreported
 
     @property
-    def has_untold(self) -> bool:
+    def has_unreported(self) -> bool:
         """Whether some results may not be in the log yet."""
-        return bool(self._results) or self._unanswered is not None
+        return bool(self._results) or self._in_flight is not None
 
-    def call_for_exchange(self) -> None:
+    def request_exchange(self) -> None:
         """Record that the ensemble has new requests."""
-        self._is_called_for = True
+        self._is_requested = True
 
     def add_result(self, object_id: int, call_id: str, index: int, result: RefResult) -> None:
         """Record a result of a call."""
@@ -60,35 +60,35 @@ class Ledger:
 
     def add_dropped(self, object_id: int, ref_id: str, *, was_handed_out: bool) -> None:
         """Record that the ref of an unread error is gone."""
-        self._news[object_id].dropped[ref_id] = was_handed_out
-        self._is_called_for = True
+        self._completions[object_id].dropped[ref_id] = was_handed_out
+        self._is_requested = True
 
     def next_exchange(self) -> Exchange:
         """Return the next exchange, with a bounded batch of results. Retries get the same one until ``apply_reply``."""
-        if self._unanswered is None:
+        if self._in_flight is None:
             size_bytes = n_results = 0
-            while self._results and size_bytes < self._most_bytes and n_results < EXCHANGE_CALLS:
+            while self._results and size_bytes < self._max_bytes and n_results < EXCHANGE_CALLS:
                 object_id, call_id, index, result = self._results.popleft()
-                self._news[object_id].results.append((call_id, index, result))
+                self._completions[object_id].results.append((call_id, index, result))
                 size_bytes += len(result.payload) + len(result.text)
                 n_results += 1
-            self._unanswered = Exchange(self.job, self.term, dict(self._news), tuple(self._code))
-            self._news.clear()
-            self._is_called_for = False
-        return self._unanswered
+            self._in_flight = Exchange(self.job, self.term, dict(self._completions), tuple(self._code))
+            self._completions.clear()
+            self._is_requested = False
+        return self._in_flight
 
-    def take_answer(self, answer: bytes) -> Orders:
+    def apply_reply(self, reply: bytes) -> Orders:
         """Decode the requests in the reply to the last exchange, and queue their acknowledgements for the next.
 
         The ensemble omits task code that this dispatcher has cached, so that code is added to the returned requests.
         """
-        orders = _decode_orders(answer)
-        self._unanswered = None
-        self._is_called_for |= orders.has_more
-        for order in orders.orders:
-            self._news[order.object_id].received.append((order.call_id, order.revision))
-        for object_id in orders.deleted:
-            self._news[object_id].knows_deletion = True
-        orders.code |= self._code
-        self._code = dict(islice(orders.code.items(), _KNOWN_TASKS))
-        return orders
+        requests = _decode_requests(reply)
+        self._in_flight = None
+        self._is_requested |= requests.has_more
+        for request in requests.orders:
+            self._completions[request.object_id].received.append((request.call_id, request.revision))
+        for object_id in requests.deleted:
+            self._completions[object_id].knows_deletion = True
+        requests.code |= self._code
+        self._code = dict(islice(requests.code.items(), _KNOWN_TASKS))
+        return requests

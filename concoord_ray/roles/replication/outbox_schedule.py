@@ -17,11 +17,11 @@ from concoord_ray.protocol.object_sessions import REMEMBERED_SLOTS
 _NO_SLOT = -1
 
 
-class ObjectTurns:
+class OutboxSchedule:
     """The executor's latest outbox batch, and when it may be proposed."""
 
     def __init__(self) -> None:
-        self.offered: Sequence[Entry] = ()
+        self.pending: Sequence[Entry] = ()
         #: The slot of the last outbox batch, until it is executed; and the last slot that the next batch waits for.
         self._proposed_slot = self._awaited_slot = _NO_SLOT
 
@@ -29,9 +29,9 @@ class ObjectTurns:
         """Discard the proposal of an earlier leadership of this replica, which may have been lost."""
         self._proposed_slot = self._awaited_slot = _NO_SLOT
 
-    def note_executed(self, applied_slot: int, next_slot: int) -> None:
+    def on_executed(self, applied_slot: int, next_slot: int) -> None:
         """Discard the pending batch. If its slot is executed, make the next batch wait for the slots in flight."""
-        self.offered = ()
+        self.pending = ()
         if _NO_SLOT < self._proposed_slot < applied_slot:
             self._proposed_slot = _NO_SLOT
             self._awaited_slot = next_slot - 1
@@ -44,4 +44,4 @@ class ObjectTurns:
     def take(self, slot: int) -> tuple[Entry, ...]:
         """Return the entries to propose in ``slot``. They stay pending until the executor's next result."""
         self._proposed_slot = self._awaited_slot = slot
-        return tuple(self.offered)
+        return tuple(self.pending)

@@ -10,12 +10,12 @@ from __future__ import annotations
 from math import inf
 
 #: Repairs take at most this share of the time, and so do repeated full checksums.
-SHARE = 0.05
+MAX_TIME_SHARE = 0.05
 _FIRST_PAUSE_S = 1.0
-_LONGEST_PAUSE_S = 300.0
+_MAX_PAUSE_S = 300.0
 
 
-class RepairPauses:
+class RepairBackoff:
     """One follower's repair in progress, and the pause before its next repair."""
 
     def __init__(self) -> None:
@@ -23,13 +23,13 @@ class RepairPauses:
         self._began_s: float | None = None
         self._pause_s = _FIRST_PAUSE_S
         #: The end of the exponential backoff, and of the pause that enforces ``MAX_TIME_SHARE``.
-        self._doubled_until_s = -inf
+        self._backoff_until_s = -inf
         self._share_until_s = -inf
 
     def begin_if_due(self, now_s: float) -> bool:
         """Begin a repair if the pause is over. Return whether a repair is in progress."""
-        if self._began_s is None and now_s >= max(self._doubled_until_s, self._share_until_s):
-            if now_s >= self._doubled_until_s + _LONGEST_PAUSE_S:  # The last divergence was long ago.
+        if self._began_s is None and now_s >= max(self._backoff_until_s, self._share_until_s):
+            if now_s >= self._backoff_until_s + _MAX_PAUSE_S:  # The last divergence was long ago.
                 self._pause_s = _FIRST_PAUSE_S
             self._began_s = now_s
         return self._began_s is not None
@@ -38,16 +38,16 @@ class RepairPauses:
         """Begin the pause, if a repair was in progress. The repair has finished, or is no longer needed."""
         if self._began_s is None:
             return
-        self._share_until_s = self._began_s + (now_s - self._began_s) / SHARE
-        self._doubled_until_s = now_s + self._pause_s
-        self._pause_s = min(2 * self._pause_s, _LONGEST_PAUSE_S)
+        self._share_until_s = self._began_s + (now_s - self._began_s) / MAX_TIME_SHARE
+        self._backoff_until_s = now_s + self._pause_s
+        self._pause_s = min(2 * self._pause_s, _MAX_PAUSE_S)
         self._began_s = None
 
-    def start_over(self) -> None:
+    def reset(self) -> None:
         """Reset the backoff: a new divergence should not wait for the pauses that another object has caused."""
         self._pause_s = _FIRST_PAUSE_S
-        self._doubled_until_s = -inf
+        self._backoff_until_s = -inf
 
     def skip(self) -> None:
         """End the pause at once, because the ensemble is stopping and has no calls to disturb."""
-        self._doubled_until_s = self._share_until_s = -inf
+        self._backoff_until_s = self._share_until_s = -inf

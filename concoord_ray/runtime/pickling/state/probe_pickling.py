@@ -22,7 +22,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
-from concoord_ray.runtime.pickling.garbage_collector import without_collections
+from concoord_ray.runtime.pickling.garbage_collector import gc_disabled
 from concoord_ray.runtime.pickling.paths import (
     came_by_value,
     decorator_error,
@@ -39,10 +39,10 @@ from concoord_ray.runtime.pickling.state.state import (
 )
 from concoord_ray.runtime.pickling.value_parts import PLAIN
 from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
-from concoord_ray.runtime.pickling.values.unpickling import Makers, Unpickler
+from concoord_ray.runtime.pickling.values.unpickling import Factories, Unpickler
 from concoord_ray.runtime.pickling.values.values import SENT_WITH_CLASS
 from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
-from concoord_ray.runtime.stack_and_memory_limits import or_nothing
+from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 _OURS = __name__.partition(".")[0] + "."
 #: The maximum depth of the search for a part that cannot be unpickled, and the maximum number of parts per level.
@@ -64,7 +64,7 @@ def snapshot_failure(
         ((info, fault_of(instance, others)) for info, instance in objects),
         ((info, fault_of(instance, others, includes_ours=True)) for info, instance in objects),
         (
-            (info, fault_of(timer, others, includes_ours=True, place="a value of a pending timer"))
+            (info, fault_of(timer, others, includes_ours=True, location="a value of a pending timer"))
             for info, timer in timers
         ),
     )
@@ -92,13 +92,13 @@ class Fault(NamedTuple):
     )
 
 
-def check_picklable(instance: Any, *, even_if_shipped: bool = False, is_new: bool = False) -> None:
+def check_picklable(instance: Any, *, even_if_builtin: bool = False, is_new: bool = False) -> None:
     """Raise TypeError if a new or upgraded object cannot be pickled or unpickled, as snapshots require.
 
     An object that is merely nested too deeply is accepted (see ``Fault.is_depth``). An object that ``is_new`` must also
     unpickle as the same type.
     """
-    fault = fault_of(instance, by_identity([instance]) if even_if_shipped else {}, checks_type=is_new)
+    fault = fault_of(instance, by_identity([instance]) if even_if_builtin else {}, checks_type=is_new)
     if fault is not None and not fault.is_depth:
         raise TypeError(f"{fault.text.rstrip('.')}. {fault.advice}")
 
@@ -108,9 +108,9 @@ def by_identity(instances: Iterable[Any]) -> dict[int, Any]:
     return {identity(instance): instance for instance in instances}
 
 
-@without_collections()
+@gc_disabled()
 def fault_of(
-    instance: Any, others: dict[int, Any], *, includes_ours: bool = False, place: str = "", checks_type: bool = False
+    instance: Any, others: dict[int, Any], *, includes_ours: bool = False, location: str = "", checks_type: bool = False
 ) -> Fault | None:
     """Return why an object cannot be pickled or unpickled, or None if it can.
 
@@ -128,7 +128,7 @@ def fault_of(
     except BaseException as error:  # User code may raise anything.
         if is_too_deep(error):
             return Fault("self is nested too deeply", is_depth=True)
-        path = place or path_to(instance, pickler.last)
+        path = location or path_to(instance, pickler.last)
         return Fault(f"{path} ({type_name(type(pickler.last))}) cannot be pickled: {summary_of(error)}", path)
     try:
         loaded_as = type_name(type(pickler.load(file)))
@@ -136,10 +136,10 @@ def fault_of(
         raise
     except BaseException as error:  # User code, as above.
         path, culprit = _unloadable_part(instance, others, includes_ours=includes_ours)
-        text = f"{place or path} ({type_name(type(culprit))}) can be pickled, but not unpickled: {summary_of(error)}"
+        text = f"{location or path} ({type_name(type(culprit))}) can be pickled, but not unpickled: {summary_of(error)}"
         if culprit is instance:
             text += "; look at __getattr__, __hash__, __init__, __reduce__ and __setstate__ of its attributes"
-        return Fault(text, place or path)
+        return Fault(text, location or path)
     # Compare names: the empty subclass of a library's class is named like its base, and loses nothing by becoming it.
     if checks_type and loaded_as != type_name(type(instance)):
         return Fault(
@@ -149,24 +149,24 @@ def fault_of(
     return None
 
 
-class TrialSeries:
+class ProbeSeries:
     """Probes many values with one pickler and unpickler, so that shared parts are pickled and unpickled only once."""
 
     def __init__(self, others: dict[int, Any]) -> None:
         """``others`` is as for ``fault_of``."""
         self._others = others
-        self._begin()
+        self._reset()
 
-    def _begin(self) -> None:
+    def _reset(self) -> None:
         self._file = io.BytesIO()
         self._pickler = SingleObjectPickler(self._file, None, self._others)
         self._unpickler = self._pickler.unpickler(self._file)
 
     def fault_of(self, value: Any) -> Fault | None:
         """Return why a value cannot be pickled or unpickled, or None if it can."""
-        if or_nothing(self._round_trip, value):
+        if call_or_empty(self._round_trip, value):
             return None
-        self._begin()  # After a failure, the memos contain incomplete objects.
+        self._reset()  # After a failure, the memos contain incomplete objects.
         return fault_of([value], self._others)
 
     def _round_trip(self, value: Any) -> bool:
@@ -254,7 +254,7 @@ class _TooLarge(Exception):
     pass
 
 
-@without_collections()
+@gc_disabled()
 def size_of(instance: Any, others: dict[int, Any], limit: int) -> int | None:
     """Return the size of an object in a snapshot, without the objects in ``others``; None if it is above ``limit``."""
     file = _LimitedBytes(limit)
@@ -268,11 +268,11 @@ def size_of(instance: Any, others: dict[int, Any], limit: int) -> int | None:
 def pickle_contains(value: Any, is_wanted: Callable[[Any], bool]) -> bool:
     """Return whether pickling a value reaches an object for which ``is_wanted`` is true, even if it then fails."""
     pickler = SingleObjectPickler(ChunkedBytes(), value, {}, includes_ours=True)
-    or_nothing(pickler.dump, value)
+    call_or_empty(pickler.dump, value)
     return any(is_wanted(pickled) for _, pickled in pickler.memo.copy().values())
 
 
-@without_collections()
+@gc_disabled()
 def instances_in(roots: Iterable[Any], classes: Container[type]) -> list[Any]:
     """Return the instances of ``classes`` that pickling the roots reaches, up to the first failure in each root.
 
@@ -280,7 +280,7 @@ def instances_in(roots: Iterable[Any], classes: Container[type]) -> list[Any]:
     """
     pickler = _Collector(classes)
     for root in roots:
-        or_nothing(pickler.dump, root)
+        call_or_empty(pickler.dump, root)
     return pickler.found
 
 
@@ -329,7 +329,7 @@ class SingleObjectPickler(StatePickler):
 
     def unpickler(self, file: Any) -> Unpickler:
         """Return an unpickler for what this pickler writes."""
-        makers: Makers = {**ClassTable({}).makers(), pickled_name(_left_out): self.left_out.__getitem__}
+        makers: Factories = {**ClassTable({}).factories(), pickled_name(_left_out): self.left_out.__getitem__}
         return Unpickler(file, makers)
 
 

@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from math import inf
 
-from concoord_ray.roles.replication.repair_pauses import SHARE
+from concoord_ray.roles.replication.repair_backoff import MAX_TIME_SHARE
 
 #: The maximum number of objects in each queue, and of objects whose last checksum is remembered.
-_MOST_OBJECTS = 10_000
+_MAX_OBJECTS = 10_000
 
 
-class Examinations:
+class ChecksumSchedule:
     """The objects whose replies have diverged, and whose full checksums the leader has yet to request.
 
     An object's first checksum is immediate. But replies may diverge harmlessly in every call, as ``list(a_set)`` may.
@@ -28,7 +28,7 @@ class Examinations:
         self._first: dict[int, None] = {}
         self._repeated: dict[int, None] = {}
         #: By object id, the last slot in which this leadership has proposed the object's checksum.
-        self._examined_slots: dict[int, int] = {}
+        self._checksum_slots: dict[int, int] = {}
         #: The slot of the checksum in flight, or None; and when it was proposed.
         self._slot: int | None = None
         self._began_s = 0.0
@@ -42,26 +42,26 @@ class Examinations:
     def add(self, object_ids: Iterable[int], applied_slot: int) -> None:
         """Queue objects reported by a replica at ``applied_slot``, unless it has yet to execute their checksum."""
         for object_id in object_ids:
-            examined_slot = self._examined_slots.get(object_id)
-            if examined_slot is not None and examined_slot >= applied_slot:  # That checksum will reveal any divergence.
+            checksum_slot = self._checksum_slots.get(object_id)
+            if checksum_slot is not None and checksum_slot >= applied_slot:  # That checksum will reveal any divergence.
                 continue
-            queue = self._first if examined_slot is None else self._repeated
-            if len(queue) < _MOST_OBJECTS:
+            queue = self._first if checksum_slot is None else self._repeated
+            if len(queue) < _MAX_OBJECTS:
                 queue[object_id] = None
 
-    def forget(self, object_ids: Iterable[int]) -> None:
+    def discard(self, object_ids: Iterable[int]) -> None:
         """Stop tracking these objects, because their states are known to diverge."""
         for object_id in object_ids:
             self._first.pop(object_id, None)
             self._repeated.pop(object_id, None)
-            self._examined_slots.pop(object_id, None)
+            self._checksum_slots.pop(object_id, None)
 
-    def note_executed(self, applied_slot: int, now_s: float) -> None:
+    def on_executed(self, applied_slot: int, now_s: float) -> None:
         """Start the pause if the checksum in flight is done. Any unexpired pause is added to the new one."""
         if self._slot is not None and self._slot < applied_slot:
             self._slot = None
             took_s = now_s - self._began_s
-            self._paused_until_s = max(self._paused_until_s, self._began_s) + took_s / SHARE
+            self._paused_until_s = max(self._paused_until_s, self._began_s) + took_s / MAX_TIME_SHARE
 
     def take(self, slot: int, now_s: float) -> tuple[int, ...]:
         """Return ``Batch.examines`` for the leader's next slot: the id of one object to checksum, or an empty tuple.
@@ -78,22 +78,22 @@ class Examinations:
             return ()
         object_id = next(iter(queue))
         del queue[object_id]
-        self._remember(object_id, slot)
+        self._record(object_id, slot)
         self._slot = slot
         self._began_s = now_s
         return (object_id,)
 
-    def _remember(self, object_id: int, slot: int) -> None:
+    def _record(self, object_id: int, slot: int) -> None:
         """Record a checksum, and evict the oldest record if there are too many."""
-        slots = self._examined_slots
+        slots = self._checksum_slots
         slots.pop(object_id, None)
         slots[object_id] = slot
-        if len(slots) > _MOST_OBJECTS:
+        if len(slots) > _MAX_OBJECTS:
             del slots[next(iter(slots))]
 
     def clear(self) -> None:
         """Discard all records, because this replica does not lead."""
         self._first.clear()
         self._repeated.clear()
-        self._examined_slots.clear()
+        self._checksum_slots.clear()
         self._slot = None

@@ -37,7 +37,7 @@ WHAT_TO_WRITE = (
 )
 
 #: The instructions that have no relevant effect on the stack.
-_IDLE = frozenset({"NOP", "NOT_TAKEN", "EXTENDED_ARG", "POP_BLOCK"})
+_NO_OPS = frozenset({"NOP", "NOT_TAKEN", "EXTENDED_ARG", "POP_BLOCK"})
 _JUMPS = frozenset({"JUMP_FORWARD", "JUMP_ABSOLUTE", "JUMP_BACKWARD_NO_INTERRUPT"})
 #: The instructions that test whether the top of the stack is true.
 _TESTS = ("POP_JUMP", "JUMP_IF", "TO_BOOL", "UNARY_NOT")
@@ -57,17 +57,17 @@ class _Use(Enum):
     OTHER = auto()
 
 
-def check_is_last_act(call: CallContext, primitive: object) -> None:
+def check_is_tail_call(call: CallContext, primitive: object) -> None:
     """Raise TypeError unless every user function on the stack returns the result of the primitive's operation."""
     if not call.stage:  # No user code has started.
         return
-    for depth, frame in enumerate(_users_frames()):
+    for depth, frame in enumerate(_user_frames()):
         code = frame.f_code
         use = _use_of_result(code, frame.f_lasti)
         if use is _Use.OTHER:
             use = _use_of_result(code, frame.f_lasti, _names_of_cast(frame))
-        gets_benefit_of_doubt = depth > 0 and use is _Use.OTHER and _may_be_wrapper(frame)
-        if use is not _Use.RETURNED and not gets_benefit_of_doubt:
+        is_exempt_wrapper = depth > 0 and use is _Use.OTHER and _may_be_wrapper(frame)
+        if use is not _Use.RETURNED and not is_exempt_wrapper:
             raise TypeError(
                 f"In line {frame.f_lineno}, {code.co_name} would go on past an operation of a "
                 f"{type(primitive).__name__} that may have to wait, so the operation was not done. {WHAT_TO_WRITE}"
@@ -77,8 +77,8 @@ def check_is_last_act(call: CallContext, primitive: object) -> None:
 def check_may_acquire(call: CallContext, primitive: object, timeout_s: float | None) -> None:
     """Check an acquire even if it need not wait this time, so that a faulty method fails without contention too."""
     if call.stage and timeout_s != 0:
-        call.effects.changing()  # In a read, raise the more specific error first.
-        check_is_last_act(call, primitive)
+        call.effects.check_writable()  # In a read, raise the more specific error first.
+        check_is_tail_call(call, primitive)
         check_has_caller(call)
 
 
@@ -96,20 +96,20 @@ def check_may_change(call: CallContext, primitive: object, caller: FrameType) ->
     name = type(primitive).__name__
     if call.is_parked:
         raise TypeError(f"This call is already waiting, so it can do nothing more to a {name}. {WHAT_TO_WRITE}")
-    if not _is_ours(caller) and _use_of_result(caller.f_code, caller.f_lasti) is _Use.AWAITED:
+    if not _is_internal(caller) and _use_of_result(caller.f_code, caller.f_lasti) is _Use.AWAITED:
         raise TypeError(f"The operations of a {name} cannot be awaited, so this one was not done. {WHAT_TO_WRITE}")
 
 
-def _users_frames() -> Iterator[FrameType]:
+def _user_frames() -> Iterator[FrameType]:
     """Yield the executing call's stack frames, innermost first, omitting the frames of this package."""
     frame: FrameType | None = sys._getframe()
     while frame is not None and frame.f_code is not CallContext.run.__code__:
-        if not _is_ours(frame):
+        if not _is_internal(frame):
             yield frame
         frame = frame.f_back
 
 
-def _is_ours(frame: FrameType) -> bool:
+def _is_internal(frame: FrameType) -> bool:
     return str(frame.f_globals.get("__name__")).startswith(f"{PACKAGE}.")
 
 
@@ -188,7 +188,7 @@ def _path_after(instructions: list[dis.Instruction], index: int) -> Iterator[dis
             return
         step = instructions[index]
         index = index_at[step.argval] if step.opname in _JUMPS else index + 1
-        if step.opname not in _JUMPS and step.opname not in _IDLE:
+        if step.opname not in _JUMPS and step.opname not in _NO_OPS:
             yield step
 
 
@@ -203,7 +203,9 @@ def _find_load_of_saved(instructions: list[dis.Instruction], after: int, key: ob
 
 def _names_before_call(instructions: list[dis.Instruction], index: int) -> tuple[object, object]:
     """Return the two names that are loaded just before the expression of the call at ``index``, as in ``a.b(call)``."""
-    steps = [step for step in instructions[: _start_of_expression(instructions, index + 1)] if step.opname not in _IDLE]
+    steps = [
+        step for step in instructions[: _start_of_expression(instructions, index + 1)] if step.opname not in _NO_OPS
+    ]
     return (steps[-2].argval, steps[-1].argval) if len(steps) >= 2 else (None, None)
 
 
@@ -212,7 +214,7 @@ def _start_of_expression(instructions: list[dis.Instruction], end: int) -> int:
     n_pushed = 0
     while n_pushed < 1 and end:  # An expression is the shortest suffix whose net stack effect is one value.
         end -= 1
-        if (step := instructions[end]).opname not in _IDLE:
+        if (step := instructions[end]).opname not in _NO_OPS:
             n_pushed += dis.stack_effect(step.opcode, step.arg, jump=False)
     return end
 
@@ -248,8 +250,10 @@ def _without_round_trip(path: list[dis.Instruction]) -> list[dis.Instruction]:
     if not path or path[0].opname not in ("STORE_FAST", "STORE_DEREF"):
         return path
     # A compiled async function has ``if not $at:`` before each statement.
-    rest = list(dropwhile(lambda step: step.argval == "$at" or step.opname.startswith(_TESTS), path[1:]))
+    remainder = list(dropwhile(lambda step: step.argval == "$at" or step.opname.startswith(_TESTS), path[1:]))
     is_loaded = (
-        bool(rest) and rest[0].opname.startswith(("LOAD_FAST", "LOAD_DEREF")) and rest[0].argval == path[0].argval
+        bool(remainder)
+        and remainder[0].opname.startswith(("LOAD_FAST", "LOAD_DEREF"))
+        and remainder[0].argval == path[0].argval
     )
-    return rest[1:] if is_loaded else path
+    return remainder[1:] if is_loaded else path

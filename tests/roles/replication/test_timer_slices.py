@@ -11,7 +11,7 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray.objects.semaphores import Semaphore
 from concoord_ray.objects.values import Map
-from concoord_ray.protocol.applied import TurnWanted
+from concoord_ray.protocol.applied import SliceWanted
 from concoord_ray.protocol.commands import Delete
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.runtime.methods import readonly
@@ -77,7 +77,7 @@ def wake_ups(client: Client, pollers: list[int], seconds: float) -> list[int]:
 
 def note_of(cluster: Cluster) -> str:
     core = cluster.leader.core
-    return core.batcher.turns.describe_polling(core.clock.now_ns(cluster.now_s))
+    return core.batcher.timer_slices.describe_polling(core.clock.now_ns(cluster.now_s))
 
 
 def test_objects_that_poll_share_a_fifth_of_the_time_in_short_turns_however_many_tasks_they_have(
@@ -174,7 +174,7 @@ def test_the_items_of_a_map_expire_without_a_turn() -> None:
         client.call(items, "put", ttl_s, "value", ttl=ttl_s)
     pass_time(log, 1.5)
     assert log.applied.next_deadline_ns is not None
-    assert not log.applied.events_of(TurnWanted)
+    assert not log.applied.events_of(SliceWanted)
 
 
 def test_a_restored_replica_fires_the_same_timers_in_any_turns() -> None:

@@ -11,7 +11,7 @@ from typing import Any
 GRACE_S = 3.0
 
 
-class Shelf:
+class RefStore:
     """Refs by key, with mark-and-sweep eviction. Thread-safe."""
 
     def __init__(self) -> None:
@@ -35,7 +35,7 @@ class Shelf:
             self._refs[key] = ref
             self._unused_since_s.pop(key, None)
 
-    def keep(self, refs: Mapping[str, Any]) -> None:
+    def add(self, refs: Mapping[str, Any]) -> None:
         """Add or unpin refs. They are evicted once they have been unused for ``GRACE_S``."""
         with self._lock:
             self._refs.update(refs)

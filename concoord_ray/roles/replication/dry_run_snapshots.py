@@ -11,14 +11,14 @@ from concoord_ray.paxos.replica import Replica
 from concoord_ray.roles.replication.snapshot_transfer import Snapshot
 
 #: The minimum pause after a dry run.
-_TRIAL_INTERVAL_S = 1.0
+_MIN_INTERVAL_S = 1.0
 #: The pause after a dry run is this long for each byte of the snapshot, 2 s for 1 MB.
 _PAUSE_S_PER_BYTE = 2.0 / (1 << 20)
 #: The minimum pause after a failed snapshot, unless a fault record comes sooner.
 SNAPSHOT_RETRY_S = 5.0
 
 
-class Trials:
+class DryRunSchedule:
     """Schedules one replica's dry-run snapshots. Any other snapshot counts as a dry run too."""
 
     def __init__(self) -> None:
@@ -26,7 +26,7 @@ class Trials:
         self.failure = ""
         #: The slot of the last dry run. A leader performs none, and relies on the followers' later results.
         self.seen_slot = 0
-        self._pause_s = _TRIAL_INTERVAL_S
+        self._pause_s = _MIN_INTERVAL_S
         self._not_before_s = 0.0
         self._was_due_at_tick = False
         self._is_requested = False
@@ -55,7 +55,7 @@ class Trials:
         """Record a snapshot that was taken or restored successfully."""
         self.failure = ""
         self.seen_slot = snapshot.slot
-        self._pause_s = max(_TRIAL_INTERVAL_S, _PAUSE_S_PER_BYTE * len(snapshot.data))
+        self._pause_s = max(_MIN_INTERVAL_S, _PAUSE_S_PER_BYTE * len(snapshot.data))
         self._not_before_s = now_s + self._pause_s
         self._was_due_at_tick = self._is_requested = False
 

@@ -11,13 +11,13 @@ import ray
 
 from concoord_ray.on_ray.ray_private import find, signs_of_change
 from concoord_ray.on_ray.ray_private.ref_counts import RefAlias
-from concoord_ray.on_ray.ray_private.worker import ReadyRef, is_ray_client, own_job, worker_id
+from concoord_ray.on_ray.ray_private.worker import ReadyRef, current_job, is_ray_client, worker_id
 from concoord_ray.protocol.callers import cluster_of
 from concoord_ray.protocol.outgoing import ObjectPlace
 
 
 def _core_worker() -> Any:
-    if is_ray_client() or not own_job():
+    if is_ray_client() or not current_job():
         raise TypeError(
             "Only a process of the Ray cluster can store an ObjectRef, or read a stored one; not one that is forked "
             "or uses Ray Client. Do that in a task, or ray.get the ref first."
@@ -25,7 +25,7 @@ def _core_worker() -> Any:
     return find("ray._private.worker", "global_worker.core_worker")
 
 
-def place_of(ref: Any) -> ObjectPlace:
+def location_of(ref: Any) -> ObjectPlace:
     """Return the plain data from which ``ref_at`` rebuilds a ref. Raises TypeError outside the cluster.
 
     If Ray's internals change: this raises, and no ref can be stored.
@@ -34,11 +34,11 @@ def place_of(ref: Any) -> ObjectPlace:
     if isinstance(ref, RefAlias):
         ref = ref.shared()
     if type(ref) is ReadyRef:
-        return ObjectPlace(cluster_of(own_job()), *ref._parts)
-    return ObjectPlace(cluster_of(own_job()), ref.binary(), core.get_owner_address(ref))
+        return ObjectPlace(cluster_of(current_job()), *ref._parts)
+    return ObjectPlace(cluster_of(current_job()), ref.binary(), core.get_owner_address(ref))
 
 
-def ref_at(place: ObjectPlace) -> ray.ObjectRef[Any] | None:
+def ref_at(location: ObjectPlace) -> ray.ObjectRef[Any] | None:
     """Rebuild a ref from plain data, or return None if it was in another cluster. Raises TypeError outside the cluster.
 
     The owner learns of this borrower only when the process also gets the ref from Ray, as in the result of a call.
@@ -46,19 +46,19 @@ def ref_at(place: ObjectPlace) -> ray.ObjectRef[Any] | None:
     If Ray's internals change: this raises, and no stored ref can be read.
     """
     core = _core_worker()
-    if place.cluster != cluster_of(own_job()):
+    if location.cluster != cluster_of(current_job()):
         return None
-    if place.inline:
-        return ReadyRef(place.id, place.owner_address, place.inline)
-    address: Any = place.owner_address  # Ray's stubs declare it as a string.
-    ref: ray.ObjectRef[Any] = ray.ObjectRef(place.id, address, "", skip_adding_local_ref=False)
-    core.deserialize_and_register_object_ref(place.id, ray.ObjectRef.nil(), place.owner_address, b"")
+    if location.inline:
+        return ReadyRef(location.id, location.owner_address, location.inline)
+    address: Any = location.owner_address  # Ray's stubs declare it as a string.
+    ref: ray.ObjectRef[Any] = ray.ObjectRef(location.id, address, "", skip_adding_local_ref=False)
+    core.deserialize_and_register_object_ref(location.id, ray.ObjectRef.nil(), location.owner_address, b"")
     return ref
 
 
 def is_owned_here(ref: Any) -> bool:
     """Return whether this process owns a ref, so that the value is lost when this process exits."""
-    return worker_id() in place_of(ref).owner_address
+    return worker_id() in location_of(ref).owner_address
 
 
 def sizes_of(refs: list[ray.ObjectRef[Any]]) -> list[int]:

@@ -28,12 +28,12 @@ def drained_nodes() -> set[str]:
     return {key.removeprefix("drain:") for key in records().keys("drain:")}
 
 
-def mark_drained(node_id: str, *, is_drained: bool, patience_s: float = 0.0) -> None:
+def mark_drained(node_id: str, *, is_drained: bool, timeout_s: float = 0.0) -> None:
     """Add a node to ``drained_nodes``, or remove it. ``timeout_s`` is how long the drain may wait for holders."""
-    _put_or_delete(f"drain:{node_id}", str(patience_s).encode() if is_drained else None)
+    _put_or_delete(f"drain:{node_id}", str(timeout_s).encode() if is_drained else None)
 
 
-def drain_patience_s(node_id: str) -> float:
+def drain_timeout_s(node_id: str) -> float:
     """Return how long the drain of a node may wait for holders; 0 if ``concoord drain`` has not marked it."""
     return float(records().get(f"drain:{node_id}") or 0)
 
@@ -52,15 +52,15 @@ def set_monitor_mode(head_id: str, mode: MonitorMode) -> None:
 # Ray's version.
 
 
-def find_losses() -> list[str]:
+def find_ray_failures() -> list[str]:
     """Return the features that fail with this Ray, according to a registry's last ``ray_private.self_test``."""
     encoded = records().get("losses")
     return msgspec.msgpack.decode(encoded, type=list[str]) if encoded else []
 
 
-def set_losses(losses: list[str]) -> None:
+def set_ray_failures(failures: list[str]) -> None:
     """Record the result of ``ray_private.self_test``."""
-    records().put("losses", msgspec.msgpack.encode(losses), overwrite=True)
+    records().put("losses", msgspec.msgpack.encode(failures), overwrite=True)
 
 
 # Ensembles that wait for nodes, have left, or have stopped.
@@ -71,8 +71,8 @@ def explain_waiting_start(name: str) -> str:
     encoded = records().get(f"waiting:{name}")
     if encoded is None:
         return ""
-    n_joined, n_wanted, noted_s = msgspec.msgpack.decode(encoded)
-    if time.time() > noted_s + _WAITING_VALID_S:
+    n_joined, n_wanted, recorded_s = msgspec.msgpack.decode(encoded)
+    if time.time() > recorded_s + _WAITING_VALID_S:
         return ""
     return (
         f"A start of it is waiting for nodes: {n_joined} of {n_wanted} have joined the cluster. Wait for it with "
@@ -80,12 +80,12 @@ def explain_waiting_start(name: str) -> str:
     )
 
 
-def note_waiting_start(name: str, n_joined: int, n_wanted: int) -> None:
+def record_waiting_start(name: str, n_joined: int, n_wanted: int) -> None:
     """Record, or renew, that a start is waiting for nodes."""
     _put_or_delete(f"waiting:{name}", msgspec.msgpack.encode((n_joined, n_wanted, time.time())))
 
 
-def forget_waiting_start(name: str) -> None:
+def clear_waiting_start(name: str) -> None:
     """Record that a start is no longer waiting for nodes."""
     _put_or_delete(f"waiting:{name}", None)
 
@@ -136,14 +136,14 @@ def mark_spread(family: str, spread: Spread, *, is_spread: bool) -> None:
 # Jobs.
 
 
-def find_keepers(name: str) -> list[str]:
+def find_referrers(name: str) -> list[str]:
     """Return the jobs and processes whose end has yet to be reported to this ensemble (``ended_jobs``)."""
     return [key.removeprefix(f"keeper:{name}:") for key in records().keys(f"keeper:{name}:")]
 
 
-def mark_keeper(name: str, keeper: str, *, is_keeper: bool) -> None:
+def mark_referrer(name: str, referrer: str, *, is_referrer: bool) -> None:
     """Add a job or a process to ``find_referrers``, or remove it."""
-    _put_or_delete(f"keeper:{name}:{keeper}", b"1" if is_keeper else None)
+    _put_or_delete(f"keeper:{name}:{referrer}", b"1" if is_referrer else None)
 
 
 def find_job_default(job_id: str) -> str | None:

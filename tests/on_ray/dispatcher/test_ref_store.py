@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from concoord_ray.on_ray.dispatcher.shelf import GRACE_S, Shelf
+from concoord_ray.on_ray.dispatcher.ref_store import GRACE_S, RefStore
 
 
 def test_a_ref_goes_only_after_a_whole_grace_without_a_use() -> None:
-    shelf = Shelf()
+    shelf = RefStore()
     keys = ("running", "in the state", "leased", "just taken", "unused")
-    shelf.keep(dict.fromkeys(keys, "ref"))
+    shelf.add(dict.fromkeys(keys, "ref"))
     shelf.pin("running", "ref")
     shelf.sweep({"in the state", "just taken"}, 0.0)
     shelf.renew(["leased", "running", "unknown"])

@@ -11,9 +11,15 @@ from typing import Any
 
 from concoord_ray.protocol.tags import stored
 
-_OF_ITERTOOLS = "accumulate compress cycle dropwhile filterfalse groupby islice starmap takewhile zip_longest"
+_ITERTOOLS_WRAPPERS = "accumulate compress cycle dropwhile filterfalse groupby islice starmap takewhile zip_longest"
 #: The wrapper types that call ``iter`` on their inner iterators when they are unpickled.
-REWINDING: tuple[type, ...] = enumerate, zip, map, filter, *(getattr(itertools, name) for name in _OF_ITERTOOLS.split())
+REWINDING: tuple[type, ...] = (
+    enumerate,
+    zip,
+    map,
+    filter,
+    *(getattr(itertools, name) for name in _ITERTOOLS_WRAPPERS.split()),
+)
 
 
 def reduce_iterator(iterator: Any) -> Any:
@@ -26,12 +32,12 @@ def reduce_iterator(iterator: Any) -> Any:
 def reduce_wrapper(wrapper: Any) -> Any:
     """Reduce a wrapper of other iterators so that unpickling it does not restart them."""
     make, parts, *state = reduce_iterator(wrapper)
-    return make, as_they_are(parts), *state
+    return make, without_rewinding(parts), *state
 
 
-def as_they_are(parts: Iterable[Any]) -> tuple[Any, ...]:
+def without_rewinding(parts: Iterable[Any]) -> tuple[Any, ...]:
     """Return a wrapper's arguments, with user-defined iterators shielded from ``iter``, which might rewind them."""
-    return tuple(_Begun(part) if _is_users_iterator(part) else part for part in parts)
+    return tuple(_StartedIterable(part) if _is_users_iterator(part) else part for part in parts)
 
 
 def _is_users_iterator(value: Any) -> bool:
@@ -39,7 +45,7 @@ def _is_users_iterator(value: Any) -> bool:
 
 
 @stored("Begun")
-class _Begun:
+class _StartedIterable:
     """An iterable whose ``__iter__`` returns a started iterator without calling that iterator's ``__iter__``."""
 
     def __init__(self, iterator: Any) -> None:
@@ -49,4 +55,4 @@ class _Begun:
         return self._iterator
 
     def __reduce__(self) -> Any:
-        return _Begun, (self._iterator,)
+        return _StartedIterable, (self._iterator,)

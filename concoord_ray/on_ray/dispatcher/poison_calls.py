@@ -19,18 +19,18 @@ import ray
 
 from concoord_ray.protocol.outgoing import CallSpec
 
-_LOSSES_OF_SUSPECT = 2
+_SUSPECT_THRESHOLD = 2
 #: A call is abandoned when this many dispatchers have died while unpickling for it. One death may be a coincidence.
-MOST_CRASHES = 3
+MAX_CRASHES = 3
 #: It is also abandoned when ``CallSpec.n_fruitless_losses`` reaches this number.
-MOST_FRUITLESS_LOSSES = 10
+MAX_UNPRODUCTIVE_LOSSES = 10
 #: The crash counts of this many calls are remembered.
 _REMEMBERED = 100
 
 
 def is_suspect(call: CallSpec) -> bool:
     """Return whether a call was lost so often that it may be the cause."""
-    return call.n_losses >= _LOSSES_OF_SUSPECT
+    return call.n_losses >= _SUSPECT_THRESHOLD
 
 
 class CrashCounts:
@@ -53,12 +53,12 @@ class CrashCounts:
 
     def check(self, call_id: str, call: CallSpec) -> None:
         """Raise WorkerCrashedError, as the call's result, if the call has caused too many crashes or losses."""
-        if (n_crashes := self._counts.get(call_id, 0)) >= MOST_CRASHES:
+        if (n_crashes := self._counts.get(call_id, 0)) >= MAX_CRASHES:
             reason = (
                 f"{n_crashes} dispatchers have crashed or hung while they unpickled its code, its arguments or its "
                 f"result. They run on the head node. Pass and return plain data, and import libraries inside the task."
             )
-        elif call.n_fruitless_losses >= MOST_FRUITLESS_LOSSES:
+        elif call.n_fruitless_losses >= MAX_UNPRODUCTIVE_LOSSES:
             reason = (
                 f"{call.n_fruitless_losses} dispatchers in a row were lost while it was unfinished, so it may be what "
                 f"kills them. Look for the cause in their logs on the head node, and in that node's memory."

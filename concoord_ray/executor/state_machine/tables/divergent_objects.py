@@ -17,7 +17,7 @@ from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.runtime.pickling.state.state import named
 
 #: The status names at most this many objects.
-_MOST_WARNINGS = 10
+_MAX_WARNINGS = 10
 _CONSEQUENCE = "The leader's state counts, so its values may change in a failover or a restart."
 _REMEDY = (
     "The usual causes are id(), a set of a library's objects, a clock in native code, and a @readonly method that "
@@ -35,7 +35,7 @@ class Difference(msgspec.Struct, array_like=True):
     #: The sessions that were warned.
     warned: set[int] = set()
 
-    def is_news(self, fault: FaultRecord) -> bool:
+    def adds_detail(self, fault: FaultRecord) -> bool:
         """Return whether a fault names an attribute or method that this record is still missing."""
         if fault.kind is not FaultKind.STATE:
             return not self.method
@@ -48,7 +48,7 @@ class Difference(msgspec.Struct, array_like=True):
         return f"{name} differs between the replicas{where}{answers}. {_CONSEQUENCE} {_REMEDY}"
 
 
-class DifferingObjects(dict[int, Difference]):
+class DivergentObjects(dict[int, Difference]):
     """The divergence of each reported object or family, by id."""
 
     __slots__ = ("_objects",)
@@ -59,14 +59,14 @@ class DifferingObjects(dict[int, Difference]):
 
     def find(self, object_id: int) -> Difference | None:
         """Return the difference of an object or of its family. None if neither is reported."""
-        return self.get(self._objects.family_or_own(object_id)) if self else None
+        return self.get(self._objects.family_or_self(object_id)) if self else None
 
     def explain(self, object_id: int) -> str:
         """Return the warning about an object or its family. It is empty if neither is reported."""
         difference = self.find(object_id)
         if difference is None:
             return ""
-        return difference.describe(self._objects.effects.named(self._objects.family_or_own(object_id)))
+        return difference.describe(self._objects.effects.named(self._objects.family_or_self(object_id)))
 
     def report(self, faults: Iterable[FaultRecord]) -> None:
         """Apply the divergence reports in ``Batch.differences``. Only the first attribute and method are recorded."""
@@ -74,12 +74,12 @@ class DifferingObjects(dict[int, Difference]):
             (object_id,) = fault.objects
             if self._objects.info(object_id) is None:  # It was deleted since.
                 continue
-            difference = self.setdefault(self._objects.family_or_own(object_id), Difference())
+            difference = self.setdefault(self._objects.family_or_self(object_id), Difference())
             if fault.kind is FaultKind.STATE:
                 difference.attribute = difference.attribute or fault.method
             else:
                 difference.method = difference.method or fault.method
-        self._objects.effects.report_differences()
+        self._objects.effects.report_divergence()
 
     def owes_warning(self, object_id: int, session: int) -> bool:
         """Return whether an object is reported, and a session has not been warned of that."""
@@ -90,7 +90,7 @@ class DifferingObjects(dict[int, Difference]):
         """Return the warning for a caller of an object, once per session. Otherwise return ""."""
         if not self.owes_warning(object_id, session):
             return ""
-        self[self._objects.family_or_own(object_id)].warned.add(session)
+        self[self._objects.family_or_self(object_id)].warned.add(session)
         return self.explain(object_id)
 
     def forget_ended(self, open_sessions: Container[int]) -> None:
@@ -102,14 +102,14 @@ class DifferingObjects(dict[int, Difference]):
         """End the report of an object or a family that is upgraded or deleted. Return whether it had one."""
         was_reported = self.pop(object_id, None) is not None
         if was_reported:
-            self._objects.effects.report_differences()
+            self._objects.effects.report_divergence()
         return was_reported
 
     def describe(self, slot: int) -> tuple[Divergence, ...]:
         """Return the warnings for the status. Objects with divergent replies come first, since alerts count them."""
         in_order = sorted(self, key=lambda object_id: not self[object_id].method)
         warnings = []
-        for info in islice(filter(None, map(self._objects.info, in_order)), _MOST_WARNINGS):
+        for info in islice(filter(None, map(self._objects.info, in_order)), _MAX_WARNINGS):
             difference = self[info.object_id]
             name = named(info)
             warnings.append(Divergence(slot, name, difference.describe(name), answers_differ=bool(difference.method)))

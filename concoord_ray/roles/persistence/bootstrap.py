@@ -22,7 +22,7 @@ from concoord_ray.storage.archive.bucket import Bucket
 from concoord_ray.storage.archive.chain import Chain, key_of
 
 
-class ReplicaSeeding:
+class ReplicaBootstrap:
     """One replica's bootstrap snapshot, from when it is expected until the replica has started from it."""
 
     def __init__(self, messenger: Messenger) -> None:
@@ -60,7 +60,7 @@ class ReplicaSeeding:
         boot = self._messenger.boot
         return Chain(boot.config.archive, boot.name).bucket
 
-    def ask_for_patience(self, client: Member, messages: list[WireMessage]) -> None:
+    def ask_to_wait(self, client: Member, messages: list[WireMessage]) -> None:
         """Answer a client's ``KeepAlive`` with ``HandingOver``, if a snapshot is expected. Ignore other messages."""
         if self._progress_at_s is None:
             return
@@ -80,7 +80,7 @@ class ReplicaSeeding:
         self.loaded = None
         self.is_done.clear()
 
-    def note_loaded(self, applied: Applied | None) -> None:
+    def on_loaded(self, applied: Applied | None) -> None:
         """Store the executor's result of loading the snapshot, until there is a core to pass it to."""
         self.loaded = applied
         self.is_done.set()
