@@ -43,9 +43,6 @@ from tests.formats.transcripts import constructs
 __all__ = ["Endpoints", "constructs", "operator", "samples"]
 globals().update({name: getattr(samples, name) for name in samples.__all__})
 replicated: Any = concoord.replicated(determinism="ignore")
-# Earlier releases write their stories with this module too.
-acquires: Any = getattr(concoord, "acquires", None) or concoord.takes  # type: ignore[attr-defined]
-releases: Any = getattr(concoord, "releases", None) or concoord.gives_back  # type: ignore[attr-defined]
 
 
 def create(name: str, cls: Any, *args: Any, **kwargs: Any) -> Any:
@@ -330,11 +327,11 @@ class Gate:
         self.pages: list[Any] = [bytes(range(256)) * 2000, np.arange(100_000) % 7]
         self.times_ns: list[int] = []
 
-    @acquires
+    @concoord.acquires
     def enter(self, blocking: bool = True, timeout: float = 30) -> bool:
         return self.lock.acquire(blocking, timeout)
 
-    @releases
+    @concoord.releases
     def leave(self) -> None:
         self.lock.release()
 
