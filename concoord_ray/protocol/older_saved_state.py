@@ -32,9 +32,8 @@ from concoord_ray.protocol.version_compatibility import RELEASE
 _MAX_SHUTDOWN_NS = 60 * 10**9
 #: The commands that the leader proposes by itself, besides those in the sessions of objects.
 _LEADER_COMMANDS = (ExpireSession, Deliver, ReportError, WithdrawWaits)
-#: The commands of processes that neither change an object nor answer a call; and those that a process logs as it exits.
-_INERT = {Acknowledge, Flush}
-_EXIT_COMMANDS = {*_INERT, CloseSession}
+#: The commands that a process logs as it exits. Only ``CloseSession`` can change an object or answer another call.
+_EXIT_COMMANDS = {Acknowledge, Flush, CloseSession}
 
 
 class OlderLog:
@@ -45,8 +44,11 @@ class OlderLog:
         self._commands_below = 0
         #: The last slot with one of the ``_EXIT_COMMANDS``. Its process may have got a reply from any earlier slot.
         self._exit_slot = 0
-        #: (slot, ensemble time) for each slot that has a timestamp and is not inert.
+        #: (slot, ensemble time) for each slot that has a timestamp and a command that is not one of ``_EXIT_COMMANDS``,
+        #: or no command.
         self._stamps: list[tuple[int, int]] = []
+        #: The slots in which a process has closed its session, which may have granted its locks to waiters.
+        self._closing_slots: list[int] = []
 
     def add(self, slot: int, value: bytes) -> None:
         """Classify a slot's commands, for ``needed_below``. Slots may be added in any order, and more than once."""
@@ -56,8 +58,11 @@ class OlderLog:
             self._commands_below = max(self._commands_below, slot + 1)
         if _EXIT_COMMANDS.intersection(kinds):
             self._exit_slot = max(self._exit_slot, slot)
-        is_inert = 0 < len(batch.entries) == sum(kind in _INERT for kind in kinds)
-        if batch.wall_ns and not is_inert:  # A batch that only fills a gap, or carries digests, has no time.
+        if CloseSession in kinds:
+            self._closing_slots.append(slot)
+        # The cluster may keep running for any time after a driver's exit, so the age of such a slot shows no crash.
+        is_exit = 0 < len(batch.entries) == sum(kind in _EXIT_COMMANDS for kind in kinds)
+        if batch.wall_ns and not is_exit:  # A batch that only fills a gap, or carries digests, has no time.
             self._stamps.append((slot, batch.stamp_ns))
 
     @property
@@ -69,7 +74,8 @@ class OlderLog:
             for slot, stamp_ns in self._stamps
             if slot < self._exit_slot or stamp_ns < end_ns - _MAX_SHUTDOWN_NS
         )
-        return max(self._commands_below, max(before_the_stop, default=0))
+        before_an_exit = (slot + 1 for slot in self._closing_slots if slot < self._exit_slot)
+        return max([self._commands_below, *before_the_stop, *before_an_exit])
 
 
 def older_log_error(origin: str, writer: str) -> OtherVersion:

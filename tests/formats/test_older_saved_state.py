@@ -81,6 +81,7 @@ OF_A_SHUTDOWN = {
     "a change of members": [slot_at(0), stop_sign(FIRST)],
     "a driver's exit": [slot_at(1000, Acknowledge()), slot_at(1001, Flush()), slot_at(1002, CloseSession())],
     "timers after a driver's exit": [slot_at(1000, Flush()), slot_at(1001, CloseSession()), slot_at(1002)],
+    "a timer long after a driver's exit": [slot_at(1000, Flush()), slot_at(1001, CloseSession()), slot_at(1070)],
 }
 OF_A_CRASH = {
     "a call": [slot_at(1000, calling(1, "add")), slot_at(1001)],
