@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable
 from typing import Any, Protocol, TypeVar, get_origin, overload
 
 from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.protocol.commands import PROXY_DESCRIBE, MethodFlag
 from concoord_ray.runtime.accepted_calls import builtin_class_of
+from concoord_ray.runtime.safe_repr import annotations_of
 
 T = TypeVar("T")
+_AWAITABLE_HINT = re.compile(r"(<class ')?[\w.]*\b(Awaitable|Coroutine|Future)\b")
 
 
 class _Decorated(Protocol[T]):
@@ -84,8 +87,11 @@ def proxy(handle: object, cls: Any) -> Any:
 
 def _is_plain_method(cls: type, name: str) -> bool:
     """Return whether ``cls`` has a method of this name that its callers do not await."""
-    method = getattr(cls, name, None)
+    # ``dir`` omits the methods of the metaclass, such as ``ABCMeta.register``, which ``getattr`` would find.
+    method: Any = getattr(cls, name, None) if name in dir(cls) else None
     if name in ("__aenter__", "__aexit__", "__anext__") or not inspect.isroutine(method):
+        return False
+    if _AWAITABLE_HINT.match(str(annotations_of(method).get("return"))):  # An interface for async implementations.
         return False
     # A decorator's synchronous wrapper returns the coroutine of the async function that it wraps.
     return not inspect.iscoroutinefunction(inspect.unwrap(method, stop=inspect.iscoroutinefunction))

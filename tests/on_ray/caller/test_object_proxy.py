@@ -11,7 +11,7 @@ import gc
 import inspect
 import pickle
 import weakref
-from collections.abc import Callable, Iterable, Iterator, MutableMapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, MutableMapping
 from typing import Any
 
 import numpy as np
@@ -358,3 +358,19 @@ def test_an_async_override_blocks_if_the_method_is_plain_in_the_given_class() ->
         ]
 
     assert asyncio.run(main()) == [4, 5, 6, 7]
+
+
+class Directory(abc.ABC):
+    @abc.abstractmethod
+    def fetch(self) -> Awaitable[int]: ...
+
+
+def test_an_async_method_is_awaited_unless_the_given_class_itself_has_a_plain_one() -> None:
+    members = dict.fromkeys(("fetch", "register", "__call__"), AsyncLimiter.acquire)
+    cls: Any = concoord.replicated(type("Shared", (Directory,), {"__module__": __name__, "count": 0, **members}))
+    directory: Any = concoord.proxy(cls.remote(), Directory)
+
+    async def main() -> list[int]:
+        return [await directory.fetch(), await directory.register(), await directory()]
+
+    assert asyncio.run(main()) == [1, 2, 3]
