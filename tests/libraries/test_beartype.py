@@ -8,10 +8,12 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 import concoord_ray as concoord
+from concoord_ray.runtime.pickling.class_versions import code_versions
 from concoord_ray.testing import local
 
 pytestmark = pytest.mark.weekly
@@ -61,6 +63,17 @@ def test_an_edited_hint_takes_effect(tmp_path: Path, old: str, new: str) -> None
     edited = _account(tmp_path / "new.py", new)
     assert edited.remote().pay(1.5) == 1.5
     assert concoord.upgrade(account, edited).pay(1.5) == 1.5
+
+
+def test_migrate_does_not_run_for_the_unedited_class_of_an_object_of_rc3(tmp_path: Path) -> None:
+    with mock.patch.dict(code_versions._Graph.__init__.__kwdefaults__, hashes_hints=False):
+        account = _account(tmp_path / "old.py", "int").remote()
+    unedited = _account(tmp_path / "new.py", "int")
+    with pytest.raises(concoord.UpgradeRefused, match="Upgrade once without migrate"):
+        concoord.upgrade(account, unedited, lambda _: 1 / 0)
+    concoord.upgrade(account, unedited)
+    with pytest.raises(ZeroDivisionError):
+        concoord.upgrade(account, _account(tmp_path / "next.py", "float"), lambda _: 1 / 0)
 
 
 def test_unchanged_hints_have_one_version_in_all_processes(tmp_path: Path) -> None:

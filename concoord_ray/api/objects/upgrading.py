@@ -20,7 +20,7 @@ from concoord_ray.api.class_checks.library_classes import (
     with_package_hash,
 )
 from concoord_ray.api.ensembles.ensemble import advising_take_over
-from concoord_ray.api.objects.class_encoding import encode_for_ensemble
+from concoord_ray.api.objects.class_encoding import encode_for_ensemble, imports_unchanged
 from concoord_ray.api.objects.class_warnings import EditedClassWarning, warn_caller, warn_of_unsent_edit
 from concoord_ray.api.objects.creation import ClassWithOptions, find_options
 from concoord_ray.api.objects.decorator import check_class
@@ -41,12 +41,12 @@ from concoord_ray.errors import (
 )
 from concoord_ray.on_ray.caller.actor_compatibility import concurrency_limit, with_call_order
 from concoord_ray.on_ray.caller.handle import Handle, SpreadHandle
-from concoord_ray.protocol.commands import EndWait, Lookup, MethodFlag, ObjectInfo, Upgrade, any_has
+from concoord_ray.protocol.commands import About, EndWait, Lookup, MethodFlag, ObjectInfo, Upgrade, any_has
 from concoord_ray.protocol.lineage import lineage_of
 from concoord_ray.protocol.reports import UpgradeReport, decode_upgrade_report
 from concoord_ray.runtime.constructor_attributes import constructed_attributes
 from concoord_ray.runtime.pickling.class_versions.class_names import found_at
-from concoord_ray.runtime.pickling.class_versions.code_versions import OtherPython, function_version
+from concoord_ray.runtime.pickling.class_versions.code_versions import OtherPython, function_version, id_without_hints
 from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.state.state import named
@@ -175,6 +175,8 @@ def upgrade(
     handle = _find_handle(name_or_handle, decorated, ensemble)
     decorated = _with_preserved_order(_with_sent_class(decorated, handle), handle)
     command, may_call_ray = _make_command(decorated, migrate, classes)
+    if migrate is not None and not force:
+        _refuse_repeated_migration(decorated.cls, command.about, handle.concoord_info())
     warn_of_unsent_edit(decorated.cls, command.about, handle.concoord_info(), handle.concoord_connection().plan.name)
     command = replace(command, force=force, skips_checks=not check, is_trial=dry_run)
     if dry_run:
@@ -256,6 +258,21 @@ def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Seque
         max_concurrency=concurrency_limit(cls, decorated.options),
     )
     return command, new_class.may_call_ray
+
+
+def _refuse_repeated_migration(cls: type, new: About, info: ObjectInfo) -> None:
+    """Raise UpgradeRefused if a class is a new version only because 1.0.0rc3 computed its version differently.
+
+    A deployment script relies on ``migrate`` being skipped for unedited code, so running it could convert data twice.
+    """
+    if info.about.class_id == new.class_id:
+        return
+    if imports_unchanged(info.about, cls) or (goes_by_value(cls) and info.about.class_id == id_without_hints(cls)):
+        raise UpgradeRefused(
+            f"migrate might convert the data of {named(info)} a second time. The methods of {cls.__name__} are "
+            f"unchanged, and it is a new version only because it uses beartype, or was imported as a library so far. "
+            f"Nothing was changed. Upgrade once without migrate. If migrate has yet to run, pass force=True (--force)."
+        )
 
 
 def _version_of_migration(migrate: Callable[[Any], object]) -> bytes:

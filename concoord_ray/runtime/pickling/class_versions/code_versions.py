@@ -241,7 +241,9 @@ class _Graph:
     were found, or on how many copies of a function Ray has made.
     """
 
-    def __init__(self, root: Any, *, is_task: bool = False, follows_annotations: bool = False) -> None:
+    def __init__(
+        self, root: Any, *, is_task: bool = False, follows_annotations: bool = False, hashes_hints: bool = True
+    ) -> None:
         """Discover the vertices breadth-first from ``root``, hash each, and compute the transitive closure.
 
         A Ray task affects the version but is not a vertex, since replicas do not run it: it gets a separate graph, with
@@ -269,7 +271,7 @@ class _Graph:
             if self._uses_pydantic:
                 complete_model(vertex)  # Only then do quoted annotations have their classes.
                 content += declarations_of(vertex)
-            self._has_checked_hints = follows_annotations and is_beartype_wrapper(vertex)
+            self._has_checked_hints = follows_annotations and hashes_hints and is_beartype_wrapper(vertex)
             if self._has_checked_hints:
                 content += annotations_of(vertex).items()
             parts = [digest(part, budget=_BUDGET, seed=0, substitute=substitute) for part in content]
@@ -347,6 +349,11 @@ class _Graph:
         """Return the tokens of all vertices that the vertex ``index`` reaches, including its own."""
         lowest_bit_first = f"{self.reach[index]:b}"[::-1]
         return {token for token, bit in zip(self.tokens, lowest_bit_first, strict=False) if bit == "1"}
+
+
+def id_without_hints(cls: type) -> bytes:
+    """Return the ``Version.id`` that 1.0.0rc3 gave a class, which ignored the type hints that beartype checks."""
+    return _Graph(cls, follows_annotations=True, hashes_hints=False).id_of(0)
 
 
 def function_version(function: FunctionType) -> bytes:
