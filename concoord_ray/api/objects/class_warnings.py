@@ -93,7 +93,8 @@ def warn_of_unsent_edit(cls: type, local: About, info: ObjectInfo, ensemble: str
             f"package on every node, and call concoord.restart({ensemble!r}) now. Until then the old code runs, and a "
             f"replica that fails replays earlier calls with the new code, which can change or quarantine the object. "
             f"After the restart, one upgrade with force=True and without migrate ends this warning. If the class is "
-            f"your own, then put @concoord.replicated on its definition and upgrade, so that upgrades send its edits."
+            f"your own, then put @concoord.replicated on its definition, upgrade, and restart once more. From then on, "
+            f"upgrades send its edits."
         )
         warn_caller(text, EditedClassWarning)
 

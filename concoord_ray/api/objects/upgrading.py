@@ -6,6 +6,7 @@ A *family* has one object per key. If it spans several ensembles, each ensemble'
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import FunctionType
 from typing import Any, Literal, NamedTuple, overload
@@ -13,6 +14,7 @@ from typing import Any, Literal, NamedTuple, overload
 from msgspec.structs import replace
 
 from concoord_ray.api.class_checks.library_classes import (
+    LIBRARY,
     class_to_send,
     empty_subclass,
     is_library_class,
@@ -53,6 +55,13 @@ from concoord_ray.runtime.pickling.state.state import named
 from concoord_ray.runtime.pickling.values.class_resolution import package_of
 from concoord_ray.runtime.pickling.values.values import encode
 from concoord_ray.runtime.typed import Family, Typed
+
+logger = logging.getLogger(__name__)
+
+_RESTART_ADVICE = (
+    "%r no longer imports its class from the installed package. Call concoord.restart(%r) once now. Until then, a "
+    "replica that fails replays the calls from before this upgrade with whichever version of the package is installed."
+)
 
 _Target = str | int | Handle[Any] | Typed | Family[Any]
 _Migrate = Callable[[Any], object] | None
@@ -178,6 +187,7 @@ def upgrade(
     if migrate is not None and not force:
         _refuse_repeated_migration(decorated.cls, command.about, handle.concoord_info())
     warn_of_unsent_edit(decorated.cls, command.about, handle.concoord_info(), handle.concoord_connection().plan.name)
+    was_imported = handle.concoord_info().about.module == LIBRARY != command.about.module
     command = replace(command, force=force, skips_checks=not check, is_trial=dry_run)
     if dry_run:
         return _dry_run_shards(handle, command)
@@ -187,6 +197,8 @@ def upgrade(
             _upgrade_shards(handle, command)
         else:
             _upgrade_one(handle, command)
+    if was_imported:
+        logger.warning(_RESTART_ADVICE, handle, handle.concoord_connection().plan.name)
     return handle
 
 

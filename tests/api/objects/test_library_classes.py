@@ -339,13 +339,14 @@ def test_rays_copy_of_a_function_under_python_m_knows_its_package(shop: Path) ->
     assert cloudpickle.loads(cloudpickle.dumps(main["task"]))() is main["models"].Till
 
 
-def test_python_m_takes_over_an_object_that_imports_its_class(shop: Path) -> None:
+def test_python_m_takes_over_an_object_that_imports_its_class(shop: Path, caplog: pytest.LogCaptureFixture) -> None:
     till = _deploy(importlib.import_module(f"{shop.name}.models"))  # As 1.0.0rc3 created it under ``python -m``.
     main = _run_main(shop, "concoord.replicated(models.Till).options(name='till', get_if_exists=True).remote()")
     with pytest.raises(concoord.UpgradeRefused, match="Upgrade once without migrate"):
         concoord.upgrade(till, main["models"].Till, _count_migration)
     assert concoord.upgrade(till, main["models"].Till).concoord_info().about.module == f"{shop.name}.models"
-    assert till.release() == "first"
+    assert concoord.upgrade(till, main["models"].Till).release() == "first"
+    assert caplog.text.count("Call concoord.restart('default') once now") == 1
 
 
 _GRAPH = """
