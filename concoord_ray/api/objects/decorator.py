@@ -34,7 +34,8 @@ from concoord_ray.api.class_checks.library_classes import (
     module_name_in,
 )
 from concoord_ray.api.objects.class_encoding import attach_sources, needs_asyncio, set_refused_methods
-from concoord_ray.api.objects.creation import LocalClass, ReplicatedClass
+from concoord_ray.api.objects.class_warnings import warn_caller
+from concoord_ray.api.objects.creation import LocalClass, ReplicatedClass, find_options
 from concoord_ray.errors import (
     ConfigurationError,
     NotDeterministic,
@@ -240,6 +241,7 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
         if is_library_class(decorated, caller):
             decorated = empty_subclass(decorated)
         ReplicatedClass(decorated, **options)  # Checks the options.
+        _warn_of_replaced_name(decorated, options)
         if executing() is None:  # Otherwise an executor is importing the module as a library of some object.
             pin(authors_module(decorated))
         chosen = _Attribute.inherited_options(decorated) | options
@@ -253,6 +255,19 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
         return decorated
 
     return decorate if cls is None else decorate(cls)
+
+
+def _warn_of_replaced_name(cls: type, options: Mapping[str, Any]) -> None:
+    """Warn if decorating a class again redirects the first decoration's result, which is the same class object."""
+    previous = find_options(cls)
+    for option in ("name", "ensemble"):
+        if previous and (replaced := previous.options.get(option)) and replaced != options.get(option):
+            text = (
+                f"{cls.__name__} was already decorated with {option}={replaced!r}. The decorator changes a class in "
+                f"place, so all references to {cls.__name__} now have the new options. For several objects, decorate "
+                f"the class once, and use {cls.__name__}.options({option}=...)."
+            )
+            warn_caller(text, UserWarning)
 
 
 def check_class(cls: type, determinism: Determinism, max_concurrency: int = 0) -> None:

@@ -334,6 +334,12 @@ def test_python_m_checks_a_class_of_its_own_package(shop: Path) -> None:
         _run_main(shop, "concoord.replicated(models.Till)")
 
 
+def test_decorating_a_class_again_with_another_name_warns(shop: Path) -> None:
+    till = _run_main(shop, "for _ in range(2): concoord.replicated(name='eu')(models.Till)")["models"].Till
+    with pytest.warns(UserWarning, match=r"already decorated with name='eu'.*Till\.options\(name="):
+        concoord.replicated(name="us")(till)
+
+
 def test_rays_copy_of_a_function_under_python_m_knows_its_package(shop: Path) -> None:
     main = _run_main(shop, "def task(): return concoord.replicated(models.Till)")
     assert cloudpickle.loads(cloudpickle.dumps(main["task"]))() is main["models"].Till
