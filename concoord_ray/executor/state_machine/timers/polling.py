@@ -15,7 +15,7 @@ _LISTED = 5
 _ADVICE = (
     "Every wake-up is work for all replicas, so repeated sleeps and timers get a bounded share of the time. To wait "
     "for a change, await an asyncio.Event, Condition or Queue instead of a loop with a sleep. For "
-    " regular work, sleep longer."
+    "regular work, sleep longer."
 )
 
 
