@@ -416,7 +416,7 @@ async def test_a_process_that_ends_gives_up_its_waiting_terminate_and_says_so(
 ) -> None:
     named = replace(FIRST, name="writer")
     caller.make("w1", flags=MethodFlag.PARKS, about=named)
-    caller.make("terminate", is_last=True, about=named)
+    caller.make("terminate", is_terminate=True, about=named)
     caller.step(caller.tracker.close_session, lambda: None)
     assert caller.out() == ["w1", "CloseSession"]
     caller.refuse("w1", "OutcomeUnknown")

@@ -49,7 +49,7 @@ class Ensemble:
             self.now_s = max(self.now_s, turn_s)
             mark.ended_at_s = turn_s
 
-        vars(mark)["wait_for_turn"] = wait_for_turn
+        vars(mark)["wait_until_reached"] = wait_for_turn
         return mark
 
 

@@ -45,7 +45,7 @@ class FakeConnection:
     def send_now(self, payload: bytes) -> bool:
         return self.has_room and self.send(payload)
 
-    def when_room(self, callback: Callable[[], None]) -> None:
+    def when_drained(self, callback: Callable[[], None]) -> None:
         """Never call back."""
 
     def close(self) -> None:

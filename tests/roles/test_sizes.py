@@ -43,7 +43,7 @@ def test_a_snapshot_lists_its_largest_objects_and_families() -> None:
 
 
 @pytest.mark.parametrize(
-    ("megabytes", "is_quiescent", "wanted_slot"),
+    ("megabytes", "is_at_rest", "wanted_slot"),
     [
         ((30, 130, 32), False, 3),
         ((30, 130), False, 0),

@@ -50,7 +50,7 @@ class SimulatedExecutor:
         self._process.call_later(0.001, self._deliver, [Forked(1)])
         return copy
 
-    def note_forked(self, pid: int) -> None:
+    def on_forked(self, pid: int) -> None:
         self.pid = pid
 
     def send(self, request: ExecutorRequest) -> None:

@@ -23,7 +23,7 @@ from tests.executor.state_machine.log import Log, result
 def ensemble(monkeypatch: pytest.MonkeyPatch) -> None:
     """An ensemble in this process."""
     caller = Log().open()
-    tracker = SimpleNamespace(tasks=SimpleNamespace(note_caller=lambda _: None))
+    tracker = SimpleNamespace(tasks=SimpleNamespace(watch_caller=lambda _: None))
     client = SimpleNamespace(call=lambda command: result(caller.ask(command)), tracker=tracker)
     connection = SimpleNamespace(client=client, plan=SimpleNamespace(name="default", ensemble="here", config=Config()))
     monkeypatch.setattr(creation, "attach_or_init", lambda _: connection)

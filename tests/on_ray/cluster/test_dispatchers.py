@@ -28,4 +28,4 @@ def test_a_shutdown_waits_for_dispatchers_only_while_members_with_disks_serve(
     monkeypatch.setattr("concoord_ray.on_ray.cluster.records.gcs.find_run", parts.find_run)
     dispatchers.stop_dispatchers(Mock(config=Config(storage=storage, archive=archive)))
     assert parts.named_actors.find_actor.return_value.leave.remote.called is is_awaited
-    assert parts.forget_dispatcher.called
+    assert parts.delete_dispatcher_records.called

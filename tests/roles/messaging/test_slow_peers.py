@@ -44,7 +44,7 @@ class FakePeers:
     def has_capacity(self, to: Member) -> bool:
         return to not in self.crowded
 
-    def when_room(self, to: Member, callback: Callable[[], None]) -> None:
+    def when_drained(self, to: Member, callback: Callable[[], None]) -> None:
         self.wanted[to] = callback
 
     def send(self, to: Member, payload: Payload, *, urgent: bool = False) -> bool:
@@ -224,7 +224,7 @@ async def test_requests_wait_until_the_connection_has_room(
         client.flush()
 
     monkeypatch.setattr(client.messenger.peers, "has_capacity", peers.has_capacity)
-    monkeypatch.setattr(client.messenger.peers, "when_room", peers.when_room)
+    monkeypatch.setattr(client.messenger.peers, "when_drained", peers.when_drained)
     client.connected(LEADER)
     client.receive(LEADER, [Leading()])
     peers.crowded.add(LEADER)
