@@ -33,7 +33,7 @@ CREATING = "Create and call these objects [like any other](handles.md), as in `c
 REFERENCE = {
     "handles": (
         "Objects and handles",
-        """Every class, yours or shipped, creates objects by `remote`, `aio` or `keyed`, and takes a name by `options`.
+        """Every class, yours or built-in, creates objects by `remote`, `aio` or `keyed`, and takes a name by `options`.
         You get a `Handle`, whose methods you can call directly, by `remote` or by `aio`. The examples in this reference
         leave out their usual imports, such as `import concoord_ray as concoord`.""",
         "ReplicatedClass runtime.typed.Options Handle Method Family proxy get list_objects delete durable_map",
