@@ -136,7 +136,7 @@ def __getattr__(name: str) -> Any:
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     public = getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
-    if _MODULES[name].startswith("api.") and type(public) is FunctionType:
+    if _MODULES[name].startswith("api.") and type(public) is FunctionType:  # Not a class or an instance.
         public.__module__ = __name__  # Pickles then use the public path, which is the same in every release.
     globals()[name] = public
     return public

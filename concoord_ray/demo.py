@@ -2,8 +2,7 @@
 
 Six worker processes share a semaphore with two permits, and a counter, on an ensemble of three acceptors and three
 replicas. Half-way the leader's process is killed. At the end the workers' own records are compared with the ensemble's
-state: no increment is lost or counted twice, and there are never more holders than permits. Otherwise the exit code is
-1.
+state. The exit code is 1 if an increment was lost or counted twice, or if there were more holders than permits.
 """
 
 from __future__ import annotations
@@ -61,7 +60,7 @@ class Worker:
         self._is_over = threading.Event()
 
     def work(self) -> WorkerLog:
-        """Work until ``stop`` is called."""
+        """Until ``stop`` is called, increment the counter while holding a permit. Return the log for the checks."""
         while not self._is_over.is_set():
             self._acquire()
             held_since_s = time.monotonic()
@@ -118,9 +117,9 @@ class Demo:
         ensemble = concoord.init(timeout_s=TIMEOUT_S)
         semaphore = concoord.Semaphore.remote(PERMITS)
         counter = concoord.Counter.remote()
-        actor: Any = ray.remote(Worker).options(num_cpus=0, max_concurrency=2)
+        actor: Any = ray.remote(Worker).options(num_cpus=0, max_concurrency=2)  # ``stop`` must run during ``work``.
         workers = [actor.remote(semaphore, counter, by_ref=number % 2 == 0) for number in range(WORKERS)]
-        ray.get([worker.progress.remote() for worker in workers], timeout=TIMEOUT_S)
+        ray.get([worker.progress.remote() for worker in workers], timeout=TIMEOUT_S)  # Wait until all have started.
 
         self.say(f"{WORKERS} workers share {PERMITS} permits and a counter; half of them call by .remote()")
         work = [worker.work.remote() for worker in workers]

@@ -171,19 +171,19 @@ class NetworkLogger(SocketHandler):
         self, where: Address, encoder: _Encoder, recent: Iterable[bytes] = (), *, gives_up: bool = False
     ) -> None:
         super().__init__(*where)
-        self.retryStart, self.retryMax = _RECONNECT_S
+        self.retryStart, self.retryMax = _RECONNECT_S  # The limits of ``SocketHandler``'s reconnect backoff.
         self._where = where
         self._encoder = encoder
-        self._gives_up = gives_up
+        self._gives_up = gives_up  # Whether to remove this handler after ``_GIVE_UP_S`` without a connection.
         self._tls = load_tls_contexts()
         #: Why the last attempt to connect has failed.
         self._fault = ""
-        self._pid = os.getpid()
+        self._pid = os.getpid()  # Detects a forked child, which has no sending thread.
         self._lines: queue.Queue[bytes] = queue.Queue()
-        self._dropped = 0
+        self._dropped = 0  # The number of dropped lines that have not been reported yet.
         self._is_closed = False
-        self._is_failing = False
-        for line in recent:
+        self._is_failing = False  # Whether the last attempt to send a line has failed.
+        for line in recent:  # These lines were logged before this handler existed.
             self._lines.put(line)
         threading.Thread(target=self._run, name=f"concoord-log-to-{where}", daemon=True).start()
 
@@ -202,7 +202,7 @@ class NetworkLogger(SocketHandler):
         except OSError as error:
             self._fault += str(error)
             raise
-        self._fault = "the connection was closed"
+        self._fault = "the connection was closed"  # If a later send fails, this is why.
         return connection
 
     def send(self, s: Any) -> None:
@@ -251,7 +251,7 @@ class NetworkLogger(SocketHandler):
                 return True
             if self._gives_up and time.monotonic() - began_s > _GIVE_UP_S:
                 return False
-            if not was_failing:
+            if not was_failing:  # Warn only once per outage.
                 logger.warning("cannot send the log to %s (%s); retrying", self._where, self._fault)
             time.sleep(self.retryStart)
         return False
@@ -273,7 +273,7 @@ class ProcessLog:
         the environment is only logged, since the process has to start.
         """
         self._encoder = _Encoder(source)
-        self._recent = _Recent(self._encoder)
+        self._recent = _Recent(self._encoder)  # A ring buffer, for receivers and terminals that connect later.
         self._network: dict[Address, NetworkLogger] = {}
         logging.basicConfig(handlers=[ConsoleLogger()])  # Does nothing if Ray or the user has set up logging.
         level_error = ""
@@ -296,13 +296,13 @@ class ProcessLog:
     def send_to(self, where: str, level: str = "INFO", *, gives_up: bool = True) -> None:
         """Also send log messages to the ``LogReceiver`` at ``where``, starting with recent ones. Safe to repeat.
 
-        Raises ConfigurationError for an invalid address or level.
+        With ``gives_up``, sending ends if the receiver stays unreachable. Raises ConfigurationError for bad arguments.
         """
         address = Address.parse(where, DEFAULT_PORT)
         number = level_of(level)
         known = self._network.get(address)
         _package.setLevel(min(_package.level, number))
-        if known is not None and known in logging.getLogger().handlers:
+        if known is not None and known in logging.getLogger().handlers:  # A handler that gave up has removed itself.
             known.setLevel(min(known.level, number))
             return
         handler = NetworkLogger(

@@ -2,7 +2,8 @@
 
 Replicas cannot call Ray themselves. A *dispatcher* actor, one per Ray job, submits the calls with that job's
 environment and *files* (its ``working_dir`` and ``py_modules``). An object is assigned to the job that created it,
-until another job *claims* its future calls. After a rollback, an object's calls are *held* until ``resume``.
+until another job *claims* its future calls. After a rollback, an object's calls are *held* until ``resume``. The
+dispatcher also owns the calls' ObjectRefs (*refs*). ``Enlist`` registers an object for dispatch, and returns its job.
 """
 
 from __future__ import annotations
@@ -71,11 +72,12 @@ def claim_calls(connection: EnsembleConnection, object_id: int, reason: Grounds)
 def _prepare_claim(connection: EnsembleConnection, object_id: int, reason: Grounds) -> ClaimCalls | None:
     """Dry-run a claim, start the dispatcher that it needs, and return the real command. Return None if it is refused.
 
-    The dispatcher must exist first: readers of refs look it up, and it keeps the files alive if this process dies.
+    The dispatcher must exist first: clients fetch refs from it, and it keeps the files alive if this process dies.
     """
     environment = local_environment()
-    if environment is None:
+    if environment is None:  # This process cannot start dispatchers, for example because it is a forked child.
         return None
+    # A *guest* is a cluster other than that of the members and dispatchers, which cannot use the guest's files.
     run = in_cluster(gcs.find_current, connection.plan)
     command = ClaimCalls(object_id, reason, current_job(), environment, is_guest=run is not None and run.is_guest)
     job = connection.client.call(msgspec.structs.replace(command, is_trial=True))
@@ -90,16 +92,18 @@ def moving_calls(shards: Sequence[Handle[Any]], *, may_call_ray: bool, force: bo
     """Wrap an upgrade so that it moves the object's outgoing calls to this job. Yield the ``Upgrade.claim`` to send.
 
     On exit, start the dispatchers, and warn if the calls still run in another environment. ``shards`` holds one
-    object's handle, or the handles of a family's shards. ``may_call_ray`` describes the new class.
+    object's handle, or one handle per ensemble for a sharded family (one object per key). ``may_call_ray`` describes
+    the new class. ``force`` moves the calls even if they lose their files, or return to an earlier environment.
     """
     environment = local_environment()
+    # An upgrade from the command line has only a throwaway job, which claims the calls only if it brings files.
     may_claim = environment is not None and (environment.has_files or not _is_shell.get())
-    claim = None
+    claim = None  # All shards get the same claim.
     for shard in shards if may_claim else ():
         connection = shard.concoord_connection()
         object_id = shard.concoord_info().object_id
         try:
-            if may_call_ray:  # The old class may be unregistered, and ``migrate`` may start a task that calls Ray.
+            if may_call_ray:  # The old class may not have needed a dispatcher, and ``migrate`` may call Ray.
                 connection.client.call(Enlist(object_id))
             claim = _prepare_claim(connection, object_id, Grounds.FORCED_UPGRADE if force else Grounds.UPGRADE) or claim
         except ConcoordError:
@@ -172,8 +176,11 @@ def read_summary(connection: EnsembleConnection, timeout_s: float | None = None,
 
 
 def outgoing_notices(plan: Plan, *, has_unserved_jobs: bool) -> list[str]:
-    """Return the status notices about outgoing calls and stored refs. Skip the leader query if there can be none."""
-    cluster = cluster_of(current_job()) if plan.config.archive else ""
+    """Return the status notices about outgoing calls and stored refs. Skip the leader query if there can be none.
+
+    ``has_unserved_jobs`` says whether a replica has reported a job that needs a dispatcher and has none.
+    """
+    cluster = cluster_of(current_job()) if plan.config.archive else ""  # Only an archive is shared among clusters.
     if not cluster and not has_unserved_jobs and not dispatchers.jobs_with_dispatchers(plan):
         return []
     try:

@@ -104,7 +104,7 @@ class MultiLock(ContextManager):
 
     def __init__(self, locks: Iterable[Handle[Any] | objects.Lock | str], *, ensemble: str | None = None) -> None:
         super().__init__()
-        if isinstance(locks, str):
+        if isinstance(locks, str):  # A string would be iterated as one name per character.
             raise TypeError(f"MultiLock({locks!r}): give a list of locks or names")
         handles = [_named_lock(lock, ensemble) if isinstance(lock, str) else lock for lock in locks]
         if not handles:
@@ -115,6 +115,8 @@ class MultiLock(ContextManager):
         #: Every call is sent to the first lock, with the other locks as an argument.
         self._first: Any = handles[0]
         self._others: list[Any] = handles[1:]
+        # A ``StoredHandle`` means that we run inside a replicated method, on a replica. There is no client there, so
+        # switch to the subclass whose ``with`` makes its calls from within the state machine.
         if type(self._first) is StoredHandle:
             self.__class__ = _MultiLockInMethod
 

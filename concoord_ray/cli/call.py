@@ -27,7 +27,7 @@ _PYTHON_CONSTANTS = {"True": True, "False": False, "None": None}
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    """Add the subcommand."""
+    """Add the subcommand. ``anywhere`` is the parent parser with ``--address``, the option that selects the cluster."""
     parser = add_command(
         subparsers,
         anywhere,
@@ -48,7 +48,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         help="JSON, or else a string; KEY=VALUE for a keyword. '\"17\"' and '\"a=b\"' are strings",
     )
     parser.add_argument("--json", action="store_true", help="for programs: print the result as JSON")
-    parser.set_defaults(reserves_stdout=True)
+    parser.set_defaults(reserves_stdout=True)  # Only the result goes to stdout. Ray's output goes to stderr.
 
 
 def _call(options: argparse.Namespace) -> int:
@@ -59,15 +59,16 @@ def _call(options: argparse.Namespace) -> int:
     try:
         result = method(*args, **kwargs)
     except Exception as error:
-        cause = error.__cause__
-        if isinstance(error, OutcomeUnknown) and cause is not None:  # It may wrap the error of a nested call.
+        cause = error.__cause__  # An error that the method raised has its ``RemoteTraceback`` as the cause.
+        # If the method did not catch the error of a call of its own, ``OutcomeUnknown`` wraps that error.
+        if isinstance(error, OutcomeUnknown) and cause is not None:
             cause = cause.__cause__ or cause
         if not isinstance(cause, RemoteTraceback):  # The error did not come from the method.
             raise
         print(printable(cause.text.rstrip(), "\n\t"), file=sys.stderr)
         return 1
     if options.json:
-        print(_as_json(result), file=options.results, flush=True)
+        print(_as_json(result), file=options.results, flush=True)  # ``results`` is the real stdout.
     elif result is not None:
         text = _as_text(result)
         # A pipe gets the raw string. A terminal would interpret its control characters, so escape them.
@@ -92,7 +93,7 @@ def parse_arguments(texts: Sequence[str]) -> tuple[list[Any], dict[str, Any]]:
 
 def _parse_value(text: str) -> Any:
     """Parse one argument as JSON, falling back to a string. Raises ConfigurationError if it is ambiguous."""
-    if text in _PYTHON_CONSTANTS:
+    if text in _PYTHON_CONSTANTS:  # "True", "False" and "None", since results are printed in Python's spelling.
         return _PYTHON_CONSTANTS[text]
     try:
         value = json.loads(text, parse_constant=_refuse_constant)
@@ -104,7 +105,7 @@ def _parse_value(text: str) -> Any:
                 f"""'{{"a": 1}}'. If you mean a string, write '{json.dumps(text)}'."""
             ) from None
         return text
-    # A release such as 3.10, or a commit such as 12e4567, only looks like a number.
+    # Refuse a number that does not print as it was typed: it may be a version such as 3.10, or a commit like 12e4567.
     if type(value) in (int, float) and repr(value) != text:
         raise ConfigurationError(
             f"The argument {text} would become the number {value!r}, so the method was not called. "
@@ -127,14 +128,14 @@ def _refuse_constant(word: str) -> NoReturn:
 def _method_of(handle: Handle[Any], name: str) -> Method[..., Any]:
     """Return a handle's method by name. Raises ConfigurationError if it cannot be called from the command line."""
     info = handle.concoord_info()
-    if info.is_family:
+    if info.is_family:  # A family has one object per key, and no methods of its own to call.
         raise ConfigurationError(f"{info.name!r} is a family. Name one of its keys, as in '{info.name}[17]'.")
-    if info.methods.get(name, 0) & MethodFlag.IN_CALLER:
+    if info.methods.get(name, 0) & MethodFlag.IN_CALLER:  # It runs in the client, like ``Condition.wait_for``.
         raise ConfigurationError(f"{name} works only in a Python program. To hold a lock, use 'concoord lock'.")
     try:
         return handle.__getattr__(name)  # ``getattr`` would also find the handle's own attributes, such as ``name``.
     except AttributeError as error:
-        text = f"{str(error).rstrip('.')}{'' if str(error).endswith('?') else '.'}"
+        text = f"{str(error).rstrip('.')}{'' if str(error).endswith('?') else '.'}"  # It may end in "Did you mean ...?"
         raise ConfigurationError(f"{text} Its methods: {', '.join(sorted(info.methods))}.") from None
 
 

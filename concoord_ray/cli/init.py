@@ -28,7 +28,7 @@ _SETTLING_S = 15.0
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    """Add the subcommand."""
+    """Add the subcommand. ``anywhere`` is the parent parser with the options of all commands (``--address``)."""
     parser = add_command(
         subparsers,
         anywhere,
@@ -84,14 +84,14 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--timeout", type=float, default=600.0, metavar="SECONDS", help="give up after this long; default: %(default)g"
     )
-    add_settings(parser, "other settings")
+    add_settings(parser, "other settings")  # An option for each setting that has none above.
 
 
 def _init(options: argparse.Namespace) -> int:
     """Optionally wait for nodes, start or attach to the ensemble, and print its settings and any warnings."""
     given = {name: value for name, value in vars(options).items() if name in Config.__struct_fields__}
     for name, text in given.items():
-        if isinstance(text, str) and name != "storage":  # With Ray Client, only the cluster can resolve a path.
+        if isinstance(text, str) and name != "storage":  # Keep a path raw: with Ray Client the cluster resolves it.
             given[name] = parse(name, text, f"--{name.replace('_', '-')}")
     config = config_of(**with_environment(given))  # Report impossible settings before waiting for nodes.
     if not options.timeout > 0:
@@ -100,11 +100,11 @@ def _init(options: argparse.Namespace) -> int:
     connect(options.address)
     has_all_nodes = not options.wait_for_nodes or _wait_for_nodes(options.name, options.wait_for_nodes, config, until_s)
     left_s = max(1.0, until_s - time.monotonic())
-    desired = DesiredState.OWN if options.take_over else None
-    # If saved data ended the wait early, require that state: its nodes may leave, and the start would find nothing.
+    desired = DesiredState.OWN if options.take_over else None  # Take the archive over from another cluster.
+    # If data on the nodes' disks ended the wait early, refuse to start empty: those nodes may have left since.
     started = ensemble.start_or_attach(options.name, given, {}, left_s, desired, needs_state=not has_all_nodes)
     print(f"Ensemble {started.name!r} runs: {_settings_as_text(started.config)}.")
-    until_s = min(until_s, time.monotonic() + _SETTLING_S)
+    until_s = min(until_s, time.monotonic() + _SETTLING_S)  # Let members catch up, or the warnings would be noise.
     while not (status := started.status()).is_ready and time.monotonic() < until_s:
         time.sleep(_POLL_INTERVAL_S)
     for warning in status.warnings:
@@ -139,7 +139,7 @@ def _wait_for_nodes(name: str, wanted: int, config: Config, until_s: float) -> b
                 if has_enough_data(config.storage, name):
                     print(f"{n_joined} of {wanted} nodes have joined, and their data suffice.", file=sys.stderr)
                     return False
-                scan_at_s = time.monotonic() + _SCAN_INTERVAL_S
+                scan_at_s = time.monotonic() + _SCAN_INTERVAL_S  # Scanning disks costs more than counting nodes.
             if time.monotonic() > until_s:
                 raise ConfigurationError(f"{n_joined} of {wanted} nodes have joined the cluster before the timeout.")
             gcs_entries.record_waiting_start(name, n_joined, wanted)

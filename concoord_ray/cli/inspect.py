@@ -28,7 +28,7 @@ _NAME_CHARACTERS = 50
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    """Add the subcommand."""
+    """Add the subcommand. ``anywhere`` is the parent parser with the options of all commands (``--address``)."""
     parser = add_command(
         subparsers,
         anywhere,
@@ -65,28 +65,29 @@ def report_on(target: str | int, name: str, limit: int) -> ObjectReport:
 
 
 def report_as_plain(report: ObjectReport) -> dict[str, Any]:
-    """Return the report as a dictionary, for JSON."""
+    """Return the report as one flat dictionary, for ``--json``."""
     info = report.info
-    use = msgspec.to_builtins(report.use)
+    use = msgspec.to_builtins(report.use)  # The object's identity, holders and waiters.
     return {
-        **{name: use.pop(name) for name in ("object_id", "name", "class_name")},
+        **{name: use.pop(name) for name in ("object_id", "name", "class_name")},  # Popped, so that they come first.
         "class": report.origin,
-        "source": info.about.place or None,
+        "source": info.about.place or None,  # The class's "file:line".
         "version": info.about.class_id.hex(),
         "version_number": info.version,
         "methods": {name: _kind(flags) for name, flags in info.methods.items()},
+        # The constructor's arguments. ``given`` also lists their individual fields, which are omitted here.
         "arguments": {name: text for name, text in info.given.items() if not is_field(name)},
         "size_bytes": report.size_bytes,
-        "fault": report.fault or None,
-        "difference": report.difference or None,
+        "fault": report.fault or None,  # Why the object cannot be saved in a snapshot.
+        "difference": report.difference or None,  # A warning if its state diverges between replicas.
         "timer_failure": None if report.timer_failure is None else dataclasses.asdict(report.timer_failure),
         "repr": report.text,
         "state": [{"name": entry.name, "value": entry.text} for entry in report.state],
-        "n_state": report.n_state,
+        "n_state": report.n_state,  # The total number of attributes or entries; ``state`` may have only the first.
         "deadlocks": msgspec.to_builtins(report.deadlocks),
-        "n_outgoing": report.n_outgoing,
+        "n_outgoing": report.n_outgoing,  # Its unfinished calls to Ray tasks and actors.
         "outgoing": msgspec.to_builtins(report.outgoing),
-        "older": msgspec.to_builtins(report.older),
+        "older": msgspec.to_builtins(report.older),  # Calls that still run code from before an upgrade.
         **use,
     }
 
@@ -98,24 +99,24 @@ def report_as_text(report: ObjectReport) -> str:
     methods = [f"{name} ({kind})" if kind else name for name, kind in kinds.items()]
     rows = [
         ("class", report.origin),
-        ("source", info.about.place or "comes with concoord_ray"),
+        ("source", info.about.place or "comes with concoord_ray"),  # Built-in classes record no "file:line".
         ("version", f"{info.version} ({info.about.class_id.hex()[:6]})"),
         ("methods", ", ".join(methods)),
         ("size", _size_as_text(report)),
     ]
     repeats_state = report.state and report.text.startswith(f"{info.class_name}({report.state[0].name}=")
-    if report.text and not repeats_state:
+    if report.text and not repeats_state:  # ``text`` is the repr. Omit it if it only lists the attributes again.
         rows.append(("repr", _cut(report.text, _REPR_CHARACTERS)))
     lines = columns(rows) + _state_lines(report)
-    if report.difference:
+    if report.difference:  # A warning that the object's state diverges between replicas.
         lines = [*lines, "", printable(report.difference)]
     if (failure := report.timer_failure) is not None:
         at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(failure.at_s))
         heading = f"Exceptions in the background: {failure.count}. The last, at {at}:"
         lines = [*lines, "", heading, *map(printable, failure.traceback.splitlines())]
     _, *use_lines = object_lines([report.use])  # Without the empty line that begins a block.
-    use_lines += outgoing_lines(report.outgoing, report.n_outgoing)
-    use_lines += older_lines(report.older)
+    use_lines += outgoing_lines(report.outgoing, report.n_outgoing)  # Its unfinished calls to Ray tasks and actors.
+    use_lines += older_lines(report.older)  # Calls that still run code from before an upgrade.
     return "\n".join([*use_lines, *deadlock_lines(report.deadlocks), "", *lines])
 
 

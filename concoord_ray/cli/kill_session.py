@@ -18,7 +18,7 @@ from concoord_ray.protocol.reports import SessionUses
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    """Add the subcommand."""
+    """Add the subcommand. ``anywhere`` is the parent parser with the options of all commands (``--address``)."""
     parser = add_command(
         subparsers,
         anywhere,
@@ -33,14 +33,14 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     parser.add_argument("session", type=int, metavar="ID", help="its number, as 'concoord ps' shows it")
     parser.add_argument("-y", "--yes", action="store_true", help="do not ask")
     parser.add_argument("--json", action="store_true", help="for programs: what was released, as JSON")
-    parser.set_defaults(watch=False)
+    parser.set_defaults(watch=False)  # ``show`` reads this option, which this command does not offer.
 
 
 def _kill_session(options: argparse.Namespace) -> int:
     """End the session, and print what was released. On a terminal, first ask the user, unless ``--yes`` is given."""
     connect(options.address)
     if not options.yes and sys.stdin.isatty():
-        uses = sessions.session_lock_table(options.session, ensemble=options.name)
+        uses = sessions.session_lock_table(options.session, ensemble=options.name)  # Show what would be revoked.
         print(_session_lines(uses, "holds", "Waiting calls"), file=sys.stderr)
         print(f"End session {options.session}? [y/N] ", end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
@@ -59,11 +59,11 @@ def ended_as_text(uses: SessionUses) -> str:
 
 def _session_lines(uses: SessionUses, verb: str, waiting: str) -> str:
     """Describe a session: its process, each object that it holds or held, and the number of its waiting calls."""
-    held = [(use, holder) for use in uses.used for holder in use.holders]
+    held = [(use, holder) for use in uses.used for holder in use.holders]  # Each ``use`` is one object.
     rows = [(title_of(use), f"for {duration(holder.for_s)}", grant_of(holder), line_of(holder)) for use, holder in held]
     lines = [f"Session {uses.session} ({printable(uses.process)}) {verb}{':' if rows else ' nothing.'}"]
     lines += columns(rows, "  ")
-    more = sum(use.n_holders for use in uses.used) - len(rows)
+    more = sum(use.n_holders for use in uses.used) - len(rows)  # ``holders`` may be truncated.
     if more:
         lines.append(f"  ... and {more:,} more")
     if uses.n_waiting:

@@ -45,10 +45,10 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         f"the program's, or {os.EX_TEMPFAIL} if the lock did not come in time, or 1 if it was lost.",
     )
     parser.add_argument("object", metavar="OBJECT", help=OBJECT_OR_KEY_HELP)
-    parser.add_argument("misplaced", nargs="*", default=[], help=argparse.SUPPRESS)
+    parser.add_argument("misplaced", nargs="*", default=[], help=argparse.SUPPRESS)  # Words that lack the "--".
     add_number(parser, "--permits", int, (1, 1_000_000), "use a semaphore, which lets so many programs run at once")
     add_number(parser, "--timeout", float, (0, 31_536_000), "give up if the lock is not free by then; 0 does not wait")
-    parser.set_defaults(reserves_stdout=True)
+    parser.set_defaults(reserves_stdout=True)  # Only the program may write to stdout; Ray's output goes to stderr.
 
 
 def _lock(options: argparse.Namespace) -> int:
@@ -65,7 +65,7 @@ def _lock(options: argparse.Namespace) -> int:
     descriptors = inherited_descriptors()
     connect(options.address)
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # Ray's handler would print a stack.
-    # 'concoord ps' shows this name, so it omits the program's arguments, which may be secret.
+    # Prepare the acquisition. 'concoord ps' shows the name, so it omits the program's arguments, which may be secret.
     grant = _find_or_create(options).holding(options.timeout, name=PurePath(options.program[0]).name)
     if not grant.acquire():
         print(
@@ -78,19 +78,19 @@ def _lock(options: argparse.Namespace) -> int:
         environment[TOKEN_VARIABLE] = str(token)
     losses: queue.SimpleQueue[str] = queue.SimpleQueue()
     threading.Thread(target=_await_loss, args=(grant, losses), name="concoord-lost", daemon=True).start()
-    with running(options.program, environment, options.results, descriptors) as program:
+    with running(options.program, environment, options.results, descriptors) as program:  # ``results``: stdout.
         exit_code = program.wait(until=lambda: not losses.empty())
         if exit_code is None:
             raise GrantLost(f"{options.object!r} was lost, so the program was stopped: {losses.get()}")
     _release(grant, options.object)
     if signal.SIGINT in program.signals and exit_code == 128 + signal.SIGINT:
-        raise KeyboardInterrupt
+        raise KeyboardInterrupt  # Ctrl-C has killed the program. Die of it too, so that a calling script stops.
     return exit_code
 
 
 def _find_or_create(options: argparse.Namespace) -> Any:
     """Return the lock or semaphore, creating it if needed. Raises ConfigurationError for another kind of object."""
-    existing_plan(options.name)
+    existing_plan(options.name)  # Raises if the ensemble does not exist.
     try:
         handle = find_handle(options)
     except NoSuchObject:
@@ -105,7 +105,7 @@ def _find_or_create(options: argparse.Namespace) -> Any:
     if not {"holding", "lost", "release"} <= info.methods.keys():
         raise ConfigurationError(f"{options.object!r} is a {info.class_name}, not a lock or semaphore. Name another.")
     # Check the permit count: a program that expects to be one of two must not run as one of ten.
-    permits = info.given.get("value") if "resize" in info.methods else None
+    permits = info.given.get("value") if "resize" in info.methods else None  # Only a semaphore has ``resize``.
     if options.permits is not None and permits != str(options.permits):
         kind = f"a {info.class_name}" if permits is None else f"a semaphore that was created with {permits} permits"
         raise ConfigurationError(f"{options.object!r} is {kind}. Leave out --permits to use it, or name another.")

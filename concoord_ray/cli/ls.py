@@ -22,13 +22,13 @@ from concoord_ray.protocol.reports import ListedObject
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    """Add the subcommand."""
+    """Add the subcommand. ``anywhere`` is the parent parser with the options of all commands (``--address``)."""
     parser = add_command(
         subparsers,
         anywhere,
         "ls",
         _ls,
-        takes_name=False,
+        takes_name=False,  # ``--ensemble`` is added below instead, without its usual default.
         help="list the ensembles, or the objects of one",
         description="List the ensembles of the cluster; with --ensemble, the named objects of that ensemble.",
     )

@@ -133,7 +133,7 @@ def make_parser(command: str | None = None) -> argparse.ArgumentParser:
             advice = f"takes {name}, which is not installed: pip install {requirement}"
             for subcommand, its_module in SUBCOMMANDS.items():
                 if its_module == module:
-                    subparsers.add_parser(subcommand, help=advice)
+                    subparsers.add_parser(subcommand, help=advice)  # A stub, only to be listed in the help.
             if command in SUBCOMMANDS:
                 raise ConfigurationError(
                     f"This requires {name}, which is not installed for {sys.executable}: pip install {requirement}"
@@ -149,16 +149,16 @@ def _hide_token(arguments: Sequence[str], *flags: str) -> None:
     """
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     parser.add_argument(*flags)
-    parser.add_argument("-d", dest="debug", action="append_const", const="-d", default=[])  # For "-dt TOKEN".
+    parser.add_argument("-d", dest="debug", action="append_const", const="-d", default=[])  # Splits "-dt TOKEN".
     try:
         parsed, others = parser.parse_known_args(arguments)
-    except argparse.ArgumentError:  # The command's own parser reports it.
+    except argparse.ArgumentError:  # The command's own parser reports the error.
         return
     if parsed.token:
         from concoord_ray.cli.classic.join_ticket import TOKEN_VARIABLE  # noqa: PLC0415
 
         os.environ[TOKEN_VARIABLE] = parsed.token
-        os.execv(sys.executable, [*sys.orig_argv[: -len(arguments)], *others, *parsed.debug])
+        os.execv(sys.executable, [*sys.orig_argv[: -len(arguments)], *others, *parsed.debug])  # The same command.
 
 
 def _choose_auth_mode(command: str | None, arguments: Sequence[str]) -> None:
@@ -170,7 +170,7 @@ def _choose_auth_mode(command: str | None, arguments: Sequence[str]) -> None:
     """
     is_named = os.environ.get("RAY_ADDRESS") or any(argument.startswith("--address") for argument in arguments)
     may_start_cluster = command in ("replica", "acceptor") and not is_named
-    uses_token = user_clusters()
+    uses_token = user_clusters()  # For each of the user's local clusters, whether it uses token authentication.
     needs_token = all(uses_token.values()) if uses_token else may_start_cluster
     if needs_token:
         os.environ.setdefault("RAY_AUTH_MODE", "token")
@@ -211,7 +211,7 @@ def _die_of_sigint() -> None:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Parse and run one command, and return the exit code. Library errors become a message on standard error."""
-    is_process = arguments is None  # A test passes arguments, and keeps its signals, environment and output.
+    is_process = arguments is None  # Tests pass arguments, and need signals, environment and output left alone.
     arguments = sys.argv[1:] if arguments is None else arguments
     command = next((argument for argument in arguments if not argument.startswith("-")), None)
     program: Sequence[str] = ()
@@ -226,16 +226,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
             if isinstance(sys.stdout, io.TextIOWrapper):  # Escape what the locale cannot encode, as stderr does.
                 sys.stdout.reconfigure(errors="backslashreplace")
             if command in ("replica", "acceptor"):
-                _hide_token(arguments, "-t", "--token")
+                _hide_token(arguments, "-t", "--token")  # Re-exec without the token, which other users could see.
             elif command == "nameserver":
                 _hide_token(arguments, "--token")
-            _choose_auth_mode(command, arguments)
+            _choose_auth_mode(command, arguments)  # Before ``make_parser`` imports Ray, which reads it once.
         options = make_parser(command).parse_args(arguments)
         if is_process:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
             if getattr(options, "json", False) or getattr(options, "reserves_stdout", False):
-                results = _reserve_stdout()
-        options.results = results
+                results = _reserve_stdout()  # Ray's own prints go to stderr from now on.
+        options.results = results  # The stream to which commands print their result.
         options.program = program
         exit_code: int = options.run(options)
         sys.stdout.flush()
@@ -243,8 +243,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(f"{_subject_of(command, options)}: {error}", file=sys.stderr)
         return 2 if isinstance(error, (ConfigurationError, NoSuchObject)) else 1
     except KeyboardInterrupt:
-        if is_process and _is_operator_command(command):
-            _die_of_sigint()
+        if is_process and _is_operator_command(command):  # Any command but those of ``cli.classic``.
+            _die_of_sigint()  # After a mere exit code, a calling shell would continue its script.
         return 128 + signal.SIGINT
     except BrokenPipeError:  # The reader has closed the pipe; the interpreter's last flush must not fail.
         os.dup2(os.open(os.devnull, os.O_WRONLY), results.fileno())

@@ -34,18 +34,18 @@ _KEYED = re.compile(r"""(?P<family>.+?)\[(?:(?P<number>0|-?[1-9][0-9]*)|(['"]?)(
 
 def add_command(
     subparsers: Any,
-    anywhere: argparse.ArgumentParser,
+    anywhere: argparse.ArgumentParser,  # The parent parser with the options of all commands (``--address``).
     name: str,
-    run: RunCommand,
+    run: RunCommand,  # ``main`` calls it with the parsed options, and exits with its result.
     *,
     takes_name: bool = True,
-    **texts: str,
+    **texts: str,  # argparse's ``help``, ``description`` and ``usage``.
 ) -> argparse.ArgumentParser:
     """Add a subcommand that needs a cluster. With ``takes_name`` it is for one ensemble, and has ``--ensemble``."""
     parser: argparse.ArgumentParser = subparsers.add_parser(name, parents=[anywhere], **texts)
     parser.set_defaults(run=run)
     if takes_name:
-        add_ensemble(parser, or_default())
+        add_ensemble(parser, or_default())  # The default ensemble's name. The option is stored as ``name``.
     return parser
 
 
@@ -122,7 +122,7 @@ def find_handle(options: argparse.Namespace) -> Handle[Any]:
         family, key = found
         handle: Handle[Any] = family[key]
         return handle
-    # A plain number is a name here: 'concoord lock 17' must not acquire whichever object has that id.
+    # '#17' is an id, unless an object has that name. A plain 17 is only a name: 'concoord lock 17' must not mean an id.
     return lookup.handle_of(meanings_of(options)[0] if text.startswith("#") else text, options.name)
 
 

@@ -37,14 +37,14 @@ def show(
     as_plain: Callable[[_T], Any] = msgspec.to_builtins,
 ) -> _T:
     """Print the result of ``fetch()`` as text or as JSON, and return it. With ``--watch``, repeat until Ctrl-C."""
-    logging.getLogger("concoord_ray").setLevel(logging.ERROR)  # The result itself names unresponsive members.
+    logging.getLogger("concoord_ray").setLevel(logging.ERROR)  # The result shows outages, so log no warnings.
     result = fetch()
-    if options.watch:  # Only Ctrl-C ends this.
+    if options.watch:  # ``watch`` never returns: only Ctrl-C ends it.
         watch = partial(_watch_as_json, as_plain) if options.json else partial(_watch_as_text, as_text)
         watch(_repeated(fetch, result, options.interval), options)
     text = json.dumps(as_plain(result), indent=2) if options.json else as_text(result)
     if text:  # For an empty list, print no empty line.
-        print(text, file=options.results, flush=True)
+        print(text, file=options.results, flush=True)  # ``results`` is the real standard output.
     return result
 
 
@@ -79,7 +79,7 @@ def _watch_as_text(
     console = Console(file=options.results, highlight=False)
     screen = Live(console=console, screen=True, auto_refresh=False) if console.is_terminal else contextlib.nullcontext()
     with screen as live:
-        for result, fault in updates:
+        for result, fault in updates:  # If a fetch has failed, ``fault`` is its error, and ``result`` is stale.
             now = time.strftime("%H:%M:%S")
             if fault:
                 title = f"{now}: {fault}\n\nAs it was before:"
@@ -106,7 +106,7 @@ def columns(rows: Iterable[Sequence[str]], indent: str = "") -> list[str]:
 
 def duration(seconds: float) -> str:
     """Return a duration in its two largest units: "12 s", "3 min 20 s", "2 d 4 h"."""
-    if seconds < 9.95:  # Anything more is rounded to 10.
+    if seconds < 9.95:  # Short durations get one decimal. Anything more would round to 10.
         return f"{max(0.0, seconds):.1f} s"
     left = round(seconds)
     units = [(unit, size) for unit, size in _UNITS if size <= left]

@@ -85,13 +85,13 @@ def running(
     """Start a program under a watcher, and forward signals to it. Leaving the block stops its remaining processes."""
     gate, opener = os.pipe()
     with open(opener, "wb", buffering=0) as gate_opener, open(gate, "rb"):
-        line = ["/bin/sh", "-c", _GATE, "concoord lock", str(gate), *command]
-        passed = [gate, *descriptors]
+        line = ["/bin/sh", "-c", _GATE, "concoord lock", str(gate), *command]  # Wait at the gate, then ``exec``.
+        passed = [gate, *descriptors]  # ``descriptors`` are further files that the program inherits.
         process = subprocess.Popen(line, env=environment, stdout=stdout, pass_fds=passed, start_new_session=True)
         program = RunningProgram(process)
         with _watching(process.pid), _forwarding_signals_to(program):
             try:
-                gate_opener.write(b"\n")
+                gate_opener.write(b"\n")  # Open the gate: the watcher is running now.
                 yield program
             finally:
                 program.stop()
@@ -123,4 +123,4 @@ def _forwarding_signals_to(program: RunningProgram) -> Iterator[None]:
         yield
     finally:
         for number, handler in before.items():
-            signal.signal(number, signal.SIG_DFL if handler is None else handler)
+            signal.signal(number, signal.SIG_DFL if handler is None else handler)  # None: not installed by Python.

@@ -1,4 +1,7 @@
-"""``concoord ps``: show the lock table: the holders and waiters of each object, and any deadlocks."""
+"""``concoord ps``: show the lock table: the holders and waiters of each object, and any deadlocks.
+
+An ``ObjectUse`` is one object's entry. Its lists may be truncated; ``n_holders`` and ``n_waiting`` are the totals.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ _FOLDERS_OF_AWAIT = re.compile(r"(?<= at )/.*/(?=[^/]+:\d+$)")
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    """Add the subcommand."""
+    """Add the subcommand. ``anywhere`` is the parent parser with the options of all commands (``--address``)."""
     parser = add_command(
         subparsers,
         anywhere,
@@ -68,12 +71,12 @@ def older_lines(older: Sequence[OlderTasks]) -> list[str]:
 
 
 def outgoing_lines(calls: Sequence[OutgoingCall], count: int) -> list[str]:
-    """Return a block with a line for each of these outgoing calls, of which there are ``count`` in all."""
+    """Format the unfinished calls that objects have made to Ray tasks, actors or objects: some out of ``count``."""
     if not count:
         return []
     rows = [
         (
-            title_of(call),
+            title_of(call),  # The calling object.
             f"calls {call.target}",
             f"{call.state}, {duration(call.age_s)} old",
             f"attempt {call.attempt}",
@@ -97,14 +100,14 @@ def deadlock_lines(deadlocks: Sequence[Deadlock]) -> list[str]:
 
 def _one_deadlock_lines(deadlock: Deadlock) -> list[str]:
     """Format one deadlock: a heading that says whether it is certain, then a waiter row and a holder row per wait."""
-    if deadlock.doubt:
+    if deadlock.doubt:  # Why the cycle may resolve itself, such as a timeout.
         heading = f"Possible deadlock, but {deadlock.doubt}."
     else:
         heading = "DEADLOCK: no caller below can proceed. End one with 'concoord kill-session ID --ensemble ENSEMBLE'."
     waits = [(use, waiting) for use in deadlock.objects for waiting in use.waiting]
     rows = []
-    for use, waiting in waits[:_MAX_DEADLOCKS]:
-        # Name another caller if there is one. Otherwise the caller waits for itself.
+    for use, waiting in waits[:_MAX_DEADLOCKS]:  # The limit on deadlocks also limits the waits shown of each.
+        # Show a holder other than the waiter if there is one. Otherwise the waiter waits for itself.
         other_holders = [holder for holder in use.holders if _identity(holder) != _identity(waiting)]
         holder = (other_holders or use.holders)[0]
         more = f", like {use.n_holders - 1:,} more" if use.n_holders > 1 else ""
@@ -128,10 +131,10 @@ def object_lines(used: Iterable[ObjectUse]) -> list[str]:
     lines = []
     for use in used:
         lines += ["", _heading_of(use)]
-        if use.obstacle:
+        if use.obstacle:  # A notice that a call waits for more permits than exist.
             lines.append(f"  {printable(use.obstacle)}")
         for shown, count, verb in ((use.holders, use.n_holders, "hold it"), (use.waiting, use.n_waiting, "wait")):
-            lines += [next(table) for _ in shown]
+            lines += [next(table) for _ in shown]  # ``rows`` was built in this same order.
             if count > len(shown):
                 lines.append(f"  ... and {count - len(shown):,} more {verb}")
     return lines

@@ -50,6 +50,7 @@ def _resize(options: argparse.Namespace) -> int:
 
 
 def _add_restart(add: AddCommand) -> None:
+    """Add ``concoord restart``. ``add`` creates a subcommand's parser from its name and the function that runs it."""
     parser = add(
         "restart",
         _restart,
@@ -57,7 +58,7 @@ def _add_restart(add: AddCommand) -> None:
         description="Replace all members by new ones, which have this command's release of concoord_ray. Calls wait "
         "meanwhile, and holders keep what they hold. Settings that are not given stay. Safe to repeat.",
     )
-    losers = "proxies and forked children lose what they hold"
+    losers = "proxies and forked children lose what they hold"  # They cannot ask Ray for the new secret.
     parser.add_argument("--new-secret", action="store_true", help=f"give the ensemble a new secret; {losers}")
     add_number(parser, "--timeout", 600.0, (1, 86400), "give up after this long")
     add_settings(parser, "settings")
@@ -75,10 +76,11 @@ def _restart(options: argparse.Namespace) -> int:
 
 
 def _add_drain(add: AddCommand) -> None:
+    """Add ``concoord drain``. ``add`` creates a subcommand's parser from its name and the function that runs it."""
     parser = add(
         "drain",
         _drain,
-        takes_name=False,
+        takes_name=False,  # No ``--ensemble``: a drain applies to all ensembles.
         help="move all members off a node, and return when it may go",
         description="Move the members of all ensembles off a node while calls continue, and return when it may go. If "
         "no other node can take them, it may go once none of them leads and the others can do without them. An "

@@ -1,4 +1,8 @@
-"""The commands that save and restore state: ``backup``, ``recover``, ``restore`` and ``archive``."""
+"""The commands that save and restore state: ``backup``, ``recover``, ``restore`` and ``archive``.
+
+A *backup* is one snapshot. An *archive* is a continuous copy of snapshots and log in object storage, written by one
+cluster at a time, its *owner*. Each ``_add_*`` function defines a subcommand, whose parser ``add`` creates.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +62,7 @@ def progress_bars() -> Iterator[OnProgress]:
 
     def advance(step: str, done: int, total: int) -> None:
         if step not in steps:
-            steps[step] = bars.add_task(step, total=total or None)
+            steps[step] = bars.add_task(step, total=total or None)  # Without a total, the bar only pulses.
         bars.update(steps[step], completed=done, total=total or None)
 
     if not console.is_terminal:  # Even a disabled bar prints an empty line when it stops.
@@ -162,11 +166,11 @@ def _add_restore(add: AddCommand) -> None:
 def _restore(options: argparse.Namespace) -> int:
     """Add a copy of one object, as it was in a backup or at a past time in the archive, to the running ensemble."""
     if options.source is not None:
-        restore_sources.checked_source(options.source)
+        restore_sources.checked_source(options.source)  # Reject a bad path or URL before connecting.
     connect(options.address)
-    existing_plan(options.name)
+    existing_plan(options.name)  # Raises if the ensemble does not exist.
     given = {name: getattr(options, name) for name in ("at", "to", "source")}
-    name = object_name(options)
+    name = object_name(options)  # With any quotes that the shell has removed from a key.
     with progress_bars() as progress:
         restoring.restore(name, ensemble=options.name, timeout_s=options.timeout, progress=progress, **given)
     print(f"Object {name!r} is back, as {options.to or name!r}.")
@@ -213,7 +217,7 @@ def _as_text(contents: Contents) -> str:
         *(("but not", f"from {begin} to {end}") for begin, end in contents.gaps),
         ("snapshots", f"{len(contents.snapshots)}{', the newest are' if len(shown) < len(contents.snapshots) else ''}"),
         *(("", f"{snapshot.time}  slot {snapshot.slot}  {snapshot.url}".strip()) for snapshot in shown),
-        *(("fenced", url) for url in contents.fenced),
+        *(("fenced", url) for url in contents.fenced),  # The last states of owners that were replaced while running.
         *(("damage", fault) for fault in contents.faults),
     ]
     return "\n".join([f"Ensemble {contents.name!r} in {printable(contents.url)}", *columns(rows, "  ")])

@@ -22,7 +22,7 @@ _SHOWN_NAMES = 10
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    """Add the subcommand."""
+    """Add the subcommand. ``anywhere`` is the parent parser with the options of all commands (``--address``)."""
     parser = add_command(
         subparsers,
         anywhere,
@@ -54,14 +54,14 @@ def _describe_loss(name: str) -> str:
     """Describe what a shutdown would erase, for the confirmation prompt. Empty if no object is named or in use."""
 
     def read(command: Command) -> Any:
-        return ask(name, command, timeout_s=_QUERY_TIMEOUT_S)[1]
+        return ask(name, command, timeout_s=_QUERY_TIMEOUT_S)[1]  # Only the result, not the connection.
 
     try:
         names = [object_name for _, object_name in list_all(read, ListObjects())]
-        uses = read_lock_table(read, ListUses(limit=1), decode_uses)
-    except ConcoordError as error:
+        uses = read_lock_table(read, ListUses(limit=1), decode_uses)  # Only its totals are needed.
+    except ConcoordError as error:  # An ensemble is often stopped because it is unresponsive, so still ask the user.
         return f"all of its objects, which cannot be listed now ({type(error).__name__})"
-    if not (names or uses.n_used):
+    if not (names or uses.n_used):  # ``n_used`` counts the objects that are held or waited for.
         return ""
     loss = f"{uses.n_objects:,} {'object' if uses.n_objects == 1 else 'objects'}"
     if names:

@@ -25,7 +25,7 @@ _HEADINGS = ("ROLE", "INDEX", "STATE", "NODE", "PID", "ADDRESS", "APPLIED")
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    """Add the subcommand."""
+    """Add the subcommand. ``anywhere`` is the parent parser with the options of all commands (``--address``)."""
     parser = add_command(
         subparsers,
         anywhere,
@@ -55,12 +55,13 @@ def _status(options: argparse.Namespace) -> int:
         is_well = status.is_ready if options.wait_ready else status.is_healthy
         return is_well and status.tolerates_node_failures >= options.tolerate
 
-    def is_final(status: EnsembleStatus) -> bool:
-        return meets_demands(status) or (status.is_ready and status.stays_on_head)  # No further node would be used.
+    def is_final(status: EnsembleStatus) -> bool:  # Whether further waiting is pointless.
+        # Under an autoscaler the members may stay on the head node. More nodes would then not help ``--tolerate``.
+        return meets_demands(status) or (status.is_ready and status.stays_on_head)
 
     def fetch() -> EnsembleStatus:
-        while time.monotonic() < until_s:
-            plan = gcs.find_plan(options.name)
+        while time.monotonic() < until_s:  # Only with ``--wait-ready``.
+            plan = gcs.find_plan(options.name)  # None until the ensemble is started.
             if plan is not None and is_final(status := health.gather_status(plan)):
                 return status
             time.sleep(_POLL_INTERVAL_S)
@@ -77,8 +78,8 @@ def status_as_plain(status: EnsembleStatus) -> dict[str, Any]:
         return dataclasses.asdict(member) | {"address": address, "state": state_of(member)}
 
     fields: dict[str, Any] = msgspec.to_builtins(status)
-    fields.update(has_quorum=status.has_quorum, is_ready=status.is_ready)
-    fields.update(problem=problem_of(status) or None, faults=faults_of(status))
+    fields.update(has_quorum=status.has_quorum, is_ready=status.is_ready)  # Properties, which are not converted.
+    fields.update(problem=problem_of(status) or None, faults=faults_of(status))  # Why it cannot serve; member faults.
     fields["leader"] = None if status.leader is None else plain(status.leader)
     for role in ("replicas", "acceptors", "registries", "gateways"):
         fields[role] = [plain(member) for member in getattr(status, role)]
@@ -88,7 +89,7 @@ def status_as_plain(status: EnsembleStatus) -> dict[str, Any]:
 def status_as_text(status: EnsembleStatus) -> str:
     """Return a headline, a line for each member, and a line for each fault."""
     problem = problem_of(status)
-    if problem or status.leader is None:
+    if problem or status.leader is None:  # Without a leader there is always a problem.
         summary = problem
     else:
         summary = f"replica {status.leader.index} leads, a majority of acceptors votes."
@@ -99,12 +100,12 @@ def status_as_text(status: EnsembleStatus) -> str:
         domains = "" if n_domains is None else f"; failure domains: {n_domains}"
         lines.append(f"Node failures tolerated: {status.tolerates_node_failures}{domains}.")
         lines += [f"Warning: {warning}" for warning in status.warnings]
-    if status.release is not None:
+    if status.release is not None:  # The members' package version. ``callers`` counts the clients of each version.
         callers = ", ".join(f"{count} of {release}" for release, count in sorted(status.callers.items()))
         lines.append(f"Release {status.release}{f'; callers: {callers}' if callers else ''}.")
     if status.archive_lag_s is not None:
         lines.append(f"Lag of the archive: {status.archive_lag_s:.1f} s.")
-    lines += _load_lines(status.load)
+    lines += _load_lines(status.load)  # What has kept the leader's executor busy.
     lines += [f"Note: {printable(note)}" for note in status.notes]
     lines += [printable(fault) for fault in faults_of(status)]
     return "\n".join(lines)
@@ -134,7 +135,7 @@ def faults_of(status: EnsembleStatus) -> list[str]:
     faulty: dict[str, list[str]] = {}
     for member in sorted(_members(status), key=lambda member: member.alive):
         faults = [member.fault] if member.fault else []
-        if member.executing is not None:
+        if member.executing is not None:  # The method that has run for more than a second.
             faults.append(f"executing for long: {member.executing}")
         if member.role == "acceptor" and member.alive and not member.in_view:
             faults.append("started without data, and does not vote before a view change")
@@ -146,14 +147,14 @@ def faults_of(status: EnsembleStatus) -> list[str]:
 def problem_of(status: EnsembleStatus) -> str:
     """Return why the ensemble cannot serve calls, and what to do about it. Empty if the ensemble is healthy."""
     recover = "concoord recover" + ("" if status.name == or_default() else f" --ensemble {status.name}")
-    if status.is_guest and not status.is_healthy:
+    if status.is_guest and not status.is_healthy:  # A guest: the members run in another cluster, not in this one.
         return "THE OTHER CLUSTER DOES NOT SERVE, no call is executed. This one takes over if it has ended or is gone."
     if not status.has_quorum:
         advice = (
             "Wait for the others, or bring them back: their last known state is shown below. The manual's page on "
             "failures says what to do if their nodes are gone."
         )
-        if _has_lost_votes(status):
+        if _has_lost_votes(status):  # No majority would vote even if all silent acceptors came back.
             advice = (
                 f"Too many have started without data. Go on with what is left, which may lack the last calls: {recover}"
             )

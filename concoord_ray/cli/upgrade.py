@@ -24,7 +24,7 @@ _EXIT_LATER_VERSION = 3
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    """Add the subcommand."""
+    """Add the subcommand. ``anywhere`` is the parent parser with the options of all commands (``--address``)."""
     parser = subparsers.add_parser(
         "upgrade",
         parents=[anywhere],
@@ -48,16 +48,17 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 
 
 def _upgrade(options: argparse.Namespace) -> int:
-    """Load the new class and upgrade the object, or do a dry run. Return 0, or 3 if the downgrade was skipped."""
+    """Upgrade the object, or do a dry run. Return 0, or 3 if it keeps a later version: it has had this one before."""
     cls = load_class(options.objectname)
-    if getattr(objects, cls.__name__, None) is cls:  # Objects use the decorated subclass of a built-in class.
+    if getattr(objects, cls.__name__, None) is cls:  # A built-in class: objects run its decorated subclass instead.
         cls = getattr(shipped, cls.__name__)
     migrate = load_function(options.migrate) if options.migrate else None
     classes = [load_class(name) for name in options.classes]
     connect(options.address)
-    handle = lookup.handle_of(meanings_of(options)[0], options.name)
+    handle = lookup.handle_of(meanings_of(options)[0], options.name)  # OBJECT as a name or an id.
     before = handle.concoord_info()
     try:
+        # ``as_shell``: this command's Ray job takes over the object's outgoing calls only if it has uploaded files.
         with warnings.catch_warnings(record=True) as caught, as_shell():
             outcome = upgrade(
                 handle, cls, migrate, classes=classes, force=options.force, check=options.check, dry_run=options.dry_run
@@ -71,9 +72,9 @@ def _upgrade(options: argparse.Namespace) -> int:
     if options.dry_run:
         print(f"Nothing has changed: this was a dry run.\n{outcome}")
         return _EXIT_LATER_VERSION if outcome.keeps_later else 0
-    after = outcome.concoord_info()
+    after = outcome.concoord_info()  # Unless it is a dry run, ``upgrade`` returns a handle.
     verb = "stays at" if after == before else "has"
     print(f"{options.object!r} {verb} version {after.version} ({after.class_name}, {after.about.class_id.hex()[:6]}).")
-    # Only a dry run's report distinguishes a repeated upgrade from an attempted downgrade.
+    # An unchanged object means a repeated upgrade or a skipped downgrade. Only a dry run's report tells which.
     keeps_later = after == before and upgrade(handle, cls, classes=classes, dry_run=True).keeps_later
     return _EXIT_LATER_VERSION if keeps_later else 0

@@ -67,7 +67,7 @@ _MAX_CONNECTIONS = 64
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    """Add the subcommand."""
+    """Add the subcommand. ``anywhere`` is the parent parser with the options of all commands (``--address``)."""
     parser = subparsers.add_parser(
         "web",
         parents=[anywhere],
@@ -90,7 +90,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     """Serve the page until Ctrl-C."""
     connect(options.address)
-    existing_plan(options.name)
+    existing_plan(options.name)  # Raises if the ensemble does not exist.
     logging.getLogger("concoord_ray").setLevel(logging.ERROR)  # The page itself shows members that do not answer.
     status = partial(ensemble.status, options.name)
     uses = partial(_lock_table, options.name, options.limit)
@@ -98,7 +98,7 @@ def run(options: argparse.Namespace) -> int:
     objects = ObjectBrowser(options.name, options.limit)
     with Server(options.listen, options.port, state, objects, show_values=options.show_values) as server:
         print(f"Ensemble {options.name!r} is shown at {server.url} until Ctrl-C.", flush=True)
-        if not server.is_local:
+        if not server.is_local:  # It listens on an address that other machines can reach.
             names = "the names of objects, hosts and processes"
             readable = f"{names}, and the state of objects" if options.show_values else names
             print(f"There is no password: whoever reaches it can read {readable}.", file=sys.stderr)
@@ -170,10 +170,10 @@ class Server(ThreadingHTTPServer):
         self, address: str, port: int, state: PageData, objects: ObjectBrowser, *, show_values: bool = False
     ) -> None:
         """Start listening. Raises ConfigurationError if the address is not an IP address, or cannot be bound."""
-        self.state = state
-        self.objects = objects
-        self._show_values = show_values
-        self._connections: list[socket.socket] = []
+        self.state = state  # The source of ``/state``.
+        self.objects = objects  # The source of ``/objects`` and ``/object``.
+        self._show_values = show_values  # Whether to show objects' state even if other machines can connect.
+        self._connections: list[socket.socket] = []  # The open connections; the oldest is closed if there are too many.
         try:
             self.is_local = address == "localhost" or ipaddress.ip_address(address).is_loopback
         except ValueError:
@@ -181,7 +181,7 @@ class Server(ThreadingHTTPServer):
         self.address_family = socket.AF_INET6 if ":" in address else socket.AF_INET
         try:
             super().__init__((address, port), PageHandler)
-        except (OSError, OverflowError) as error:
+        except (OSError, OverflowError) as error:  # OverflowError: the port is out of range.
             text = f"Cannot listen at {address}, port {port}: {error}. Choose another by -p."
             raise ConfigurationError(text) from error
 
@@ -257,11 +257,11 @@ class PageHandler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         """Send the web page for ``/``, or a part of its data as JSON."""
         path, _, query = self.path.partition("?")
-        if not self.server.accepts(self.headers.get("Host", "")):
+        if not self.server.accepts(self.headers.get("Host", "")):  # The check against DNS rebinding.
             self._answer(403, "text/plain", b"This page is for this machine alone.\n")
         elif path == "/":
             self._answer(200, "text/html", _PAGE.encode())
-        # Another site could not read the response, but could keep the ensemble busy, or time a filter to guess names.
+        # Refuse requests from other sites. They cannot read the reply, but could cause load, or guess names by timing.
         elif self.headers.get("Sec-Fetch-Site", "none") not in ("same-origin", "none"):
             self._answer(403, "text/plain", b"These data are only for the page itself.\n")
         elif path == "/state":

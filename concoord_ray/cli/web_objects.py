@@ -37,14 +37,15 @@ class ObjectBrowser:
     def page(self, wanted: str, after: int) -> dict[str, Any]:
         """Return the page of objects after id ``after`` whose name or class contains ``wanted``, ignoring case."""
         with self._lock:
+            # ``folds_keys``: a family (objects addressed by key) is one row; a key appears only if ``wanted`` picks it.
             command = ListObjects(unnamed=True, after=after, details=True, containing=wanted, folds_keys=True)
             rows = list_all(self._read, command)
             objects = (msgspec.convert(row, ListedObject) for _, row in rows)
-            found = list(islice(objects, PAGE_ROWS + 1))
+            found = list(islice(objects, PAGE_ROWS + 1))  # One extra shows whether there is a next page.
             shown = found[:PAGE_ROWS]
             return {
                 "rows": [row for each in shown if (row := self._row_of(each)) is not None],
-                "next": shown[-1].object_id if len(found) > PAGE_ROWS else None,
+                "next": shown[-1].object_id if len(found) > PAGE_ROWS else None,  # The next page's ``after``.
             }
 
     def text_of(self, object_id: int, *, with_values: bool) -> str:
@@ -59,6 +60,7 @@ class ObjectBrowser:
             report = decode_report(self._read(DescribeObject("", 1, listed.object_id, only_size=True)))
         except NoSuchObject:
             return None
+        # The size is also None if the object cannot be pickled (``fault``), or is quarantined (out of service).
         is_too_large = report.size_bytes is None and not report.fault and report.text != "<quarantined>"
         return {
             "object_id": listed.object_id,
@@ -66,7 +68,7 @@ class ObjectBrowser:
             "class_name": listed.class_name,
             "is_family": report.info.is_family,
             "size_bytes": report.size_bytes,
-            "least_bytes": MAX_MEASURED_BYTES if is_too_large else None,
+            "least_bytes": MAX_MEASURED_BYTES if is_too_large else None,  # A lower bound for the unmeasured size.
         }
 
 

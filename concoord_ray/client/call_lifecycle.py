@@ -1,8 +1,10 @@
 """The client-side state machine of a call: send it, retry or cancel it, and acknowledge its reply.
 
 A *grant* is a lock, permit or item that a call acquires, and a *release* is a call that releases a grant. A call is
-*parked* while it waits in the ensemble, and *pipelined* if its caller continues without the reply. Acknowledging a
-reply lets the replicas evict it from the session's reply cache. ``pending_call.CallState`` has the diagram. Invariants:
+*parked* while it waits in the ensemble (``PARKS`` if it may), and *pipelined* if its caller continues without the
+reply. Its ``entry`` is its command with a sequence number (seq). Its ``outcome`` is None while its caller still waits.
+A nonzero ``call.session`` binds it to that session. Acknowledging a reply lets the replicas evict it from the session's
+reply cache. Unnamed objects are reference-counted, by ``Keep`` commands. Invariants:
 
 - Calls take effect in the order in which they start. ``calls_awaiting_refs`` holds back the calls whose ``ObjectRef``
   arguments are not ready, and ``call_order`` then decides when each call may be sent.
@@ -12,8 +14,9 @@ reply lets the replicas evict it from the session's reply cache. ``pending_call.
   commands, such as ``Cancel``.
 
 Only the tracker sends commands. It relies on ``call_timeouts`` to time calls out, on ``session`` for the current
-session, on ``loss_errors`` to report grants lost in a restart or recovery, and on ``ended_tasks`` to detect finished
-Ray tasks. The *gateway* is a per-node actor that resolves ``ObjectRef``s and detects the death of client processes.
+session, on ``loss_errors`` (``_loss``) to fail one call as a report that a restart or recovery has lost grants, and on
+``ended_tasks`` to detect finished Ray tasks. The *gateway* is a per-node actor that resolves ``ObjectRef``s and detects
+the death of client processes. ``pending_call.CallState`` has the state diagram.
 
 All of this runs on the client's event loop (the *loop*), except for the methods that the *fast path* uses, on which a
 blocked thread sends its call and reads the reply itself.
@@ -138,9 +141,11 @@ class CallTracker(LeaderConnection):
         on_stop: Callable[[], None] = lambda: None,
         on_tick: Callable[[], None] = lambda: None,
     ) -> None:
-        """``gateway`` is the index of this node's gateway, if known. ``limits`` returns ``KeepAlive.limits``.
+        """``boot`` has the ensemble's identity and settings, and ``discovery`` finds its members.
 
-        ``on_stop`` is called when no more calls can be made. ``on_tick`` runs the finalizers that are due.
+        ``description`` names this process in ``concoord ps``. ``gateway`` is the index of this node's gateway, if
+        known. ``limits`` returns the usage of the in-flight limits, which keepalives report for the status. ``on_stop``
+        is called when no more calls can be made. ``on_tick`` runs the finalizers of garbage-collected objects.
         """
         super().__init__(boot, None, discovery)
         self.gateway = GatewayConnection(self.messenger, gateway)
@@ -152,44 +157,44 @@ class CallTracker(LeaderConnection):
             send_internal=self._send_internal,
             abandon=self._abandon_timed_out,
         )
-        self.tasks = TasksWithGrants(is_task_running)
+        self.tasks = TasksWithGrants(is_task_running)  # The Ray tasks whose locks are released when they end.
         #: Whether the ensemble was shut down, or another ensemble has taken its name.
         self.is_gone = False
         #: Whether the ensemble is gone because a recovered ensemble has taken over its state.
         self.is_recovered = False
-        #: Unnamed objects whose last handle is gone, to be reported at the next tick.
+        #: Unnamed objects whose last handle in this process is gone. The next tick drops the references to them.
         self.unused: list[HandleRef] = []
         #: How many calls of this process's callers have been answered.
         self.answer_count = 0
-        self._loss = LossNotice()
+        self._loss = LossNotice()  # Tracks whether a restart or recovery has lost grants, until a caller is told.
         self._config = boot.config
         self._limits = limits
         self._on_stop = on_stop
         self._on_tick = on_tick
-        #: The leader according to the gateway, stored until this process is connected to that replica.
+        #: The gateway's report of who leads, stored until this process connects to that replica. Empty if none.
         self._gateway_hint = Serving()
-        #: The ``QUEUED`` calls: waiting for ObjectRefs, for earlier calls or a session, and for a retry.
+        #: The ``QUEUED`` calls, waiting respectively for ObjectRefs, for earlier calls or a session, and for a retry.
         self._held_calls = HeldCalls()
         self._order = CallOrder()
         self._overloaded: dict[PendingCall, None] = {}
-        #: The calls that are ``SENT``, ``ANSWERED`` and ``CANCELLING``.
+        #: The calls that await a reply, that await their caller's receipt of it, and that await their ``Cancel``.
         self._sent: dict[Key, PendingCall] = {}
         self._answered: dict[PendingCall, None] = {}
         self._cancelling: dict[Key, PendingCall] = {}
         #: When ``_retry_queued`` runs next.
         self._retry_at_s = 0.0
-        self.requests.on_new_leader = self._renumber_reads
+        self.requests.on_new_leader = self._renumber_reads  # So that a previous leader's late replies are ignored.
 
     # Steps that callers hand to the loop.
 
     def begin(self, call: PendingCall) -> None:
         """Start a ``NEW`` call, or hold it until its dependencies are ready. The fast path may have sent it already."""
-        if call.state is not NEW:
+        if call.state is not NEW:  # ``cancel`` may have begun or finished it already.
             return
         if call.deadline_s is not None:
             self.timeouts.watch_deadline(call)
         held = self._held_calls
-        if call.is_terminate:
+        if call.is_terminate:  # A ``__ray_terminate__`` awaits its caller's earlier calls, and warns if that is slow.
             earlier = held.wait_for_earlier(call, self._unfinished_calls(), self.cancel)
             call.wait_timer = asyncio.get_running_loop().call_later(_EXPLAIN_AFTER_S, _explain_terminate, call, earlier)
         # A call that the fast path has sent precedes the calls that were held since then, so it must not wait for them.
@@ -225,6 +230,7 @@ class CallTracker(LeaderConnection):
         if call.flags & RELEASES:
             self.begin(call)
             return
+        # No ``Cancel`` is needed for an unsent call, for a read, or if the end of its session has revoked its grant.
         if entry is None or call.readonly or entry.session != self.session_id:
             self._finish(call)
         elif call.state is not CANCELLING and call.state is not DONE:
@@ -233,7 +239,7 @@ class CallTracker(LeaderConnection):
             self._cancelling[entry.session, entry.seq] = call
             self._send_internal(Cancel(entry.seq, is_abandoned=is_abandoned), entry.session)
             self._order.remove(call)  # Only after sending the ``Cancel``, so that later calls wait for that instead.
-        # Wake the caller last, or its next call could take effect before this one.
+        # Wake the caller last, or its next call could take effect before the cancellation.
         call.fail(error or CallCancelled(_NOT_SENT if entry is None else _MAY_HAVE_RUN))
 
     def interrupt(self, call: PendingCall) -> None:
@@ -263,7 +269,7 @@ class CallTracker(LeaderConnection):
             if terminate.about is not None and terminate.about.name is not None:
                 logger.warning(_NOT_TERMINATED, terminate.about.name)
         if self._has_queued or (self.session_id and self.requests.leader is not None):
-            # The leader forwards printed output that no reply carries only after it has received a ``KeepAlive``.
+            # Send any keepalive that is due: only after one does the leader forward prints that no reply carries.
             if self.sessions.current is not None:
                 self.sessions.current.tick(time.monotonic(), self._limits)
             # An exiting process waits only briefly, so cancel the reads that could delay the queued writes.
@@ -311,8 +317,8 @@ class CallTracker(LeaderConnection):
     def assign_seq(self, call: PendingCall) -> Entry | None:
         """Assign the session's next seq to a call, and return its entry.
 
-        Return None if the call's session is not open, or if the call may have to fail to report lost grants. If the
-        command cannot be encoded, fail the call and return None.
+        Return None if the call's session is not open, or if the call must stay unsent because it may be the one that
+        fails to tell its caller of lost grants. If the command cannot be encoded, fail the call and return None.
         """
         session = self.sessions.current
         if session is None or session.id is None or (call.session and call.session != session.id):
@@ -332,11 +338,11 @@ class CallTracker(LeaderConnection):
         The reply is acknowledged now, unless it may carry a grant. A grant must stay revocable until the caller has
         received the result (``PendingCall.is_received``), so ``acknowledge_received`` handles that reply later.
         """
-        if reply.output:
+        if reply.output:  # What the method has printed on the leader.
             self.show_output(reply.output)
         if call.outcome is None:
             self.answer_count += 1
-        if call.flags & PARKS and call.outcome is None:
+        if call.flags & PARKS and call.outcome is None:  # Only a call that may park can carry a grant.
             call.state = ANSWERED
             self._answered[call] = None
         else:
@@ -379,14 +385,14 @@ class CallTracker(LeaderConnection):
 
     def _start(self, call: PendingCall) -> None:
         """Send a call whose dependencies are ready, or queue it behind earlier calls or until a session is open."""
-        if call.wait_s is not None and call.wait_timer is None:
+        if call.wait_s is not None and call.wait_timer is None:  # ``wait_s`` is as in ``acquire(timeout=1)``.
             self.timeouts.watch_wait(call, call.wait_s)
         if call.session and call.session != self.session_id:
             self._send(call)  # Its session has ended, so this fails the call without waiting for a new session.
         elif not self._order.admit(call):
             call.state = QUEUED
             call.queued_at_s = time.monotonic()
-        elif not self._send(call):
+        elif not self._send(call):  # ``_send`` has queued the call, because no session is open.
             call.queued_at_s = time.monotonic()
             self.open_session()
 
@@ -396,17 +402,19 @@ class CallTracker(LeaderConnection):
         Return False if the call was requeued instead, because there is no usable session yet.
         """
         command = call.command
-        if type(command) is Keep and self.sessions.last_id != OWN:  # Sent without a session: handles outlive sessions.
+        # Handles outlive sessions. So once there has been a session (``last_id != OWN``), a ``Keep`` is sent outside
+        # any session, and only names the latest, under which the ensemble records this process's references.
+        if type(command) is Keep and self.sessions.last_id != OWN:
             command = msgspec.structs.replace(command, session=self.sessions.last_id)
-            call.entry = Entry(0, _new_nonce(), (), encode_message(command))
-        entry = call.entry or self.assign_seq(call)
+            call.entry = Entry(0, _new_nonce(), (), encode_message(command))  # Session 0; a random seq identifies it.
+        entry = call.entry or self.assign_seq(call)  # The fast path may have assigned the seq already.
         if entry is not None:
             call.state = SENT
             self._sent[entry.session, entry.seq] = call
             self._order.sent(call)
             message = Read(entry) if call.readonly else Request(entry)
-            persists = call.flags & RELEASES != 0
-            follows = call.readonly and call.is_pipelined and self._order.has_writes
+            persists = call.flags & RELEASES != 0  # If so, it is retried even after a timeout.
+            follows = call.readonly and call.is_pipelined and self._order.has_writes  # It must run after those writes.
             self.requests.submit(
                 message,
                 time.monotonic(),
@@ -416,10 +424,10 @@ class CallTracker(LeaderConnection):
                 follows=follows,
             )
             return True
-        if self._loss.is_for(call):
+        if self._loss.is_for(call):  # Fail this call to report a loss, after querying the details for the error.
             boot = self.messenger.boot
             self._start(self._loss.query_and_report(call, name=boot.name, ensemble=boot.ensemble))
-        elif call.session or self.sessions.must_report_expiry:
+        elif call.session or self.sessions.must_report_expiry:  # A session has expired: tell this caller.
             call.state = DONE
             self.sessions.expiry_reported()
             call.fail(unsent_expiry_error(call))
@@ -427,7 +435,7 @@ class CallTracker(LeaderConnection):
             call.state = QUEUED
             self._order.requeue(call)
             return False
-        self._order.remove(call)
+        self._order.remove(call)  # The call will not be sent, so later calls need not wait for it.
         return True
 
     @override
@@ -443,14 +451,14 @@ class CallTracker(LeaderConnection):
             self.tasks.watch_again(call.caller)  # The Ray task may have ended while there was no session to notify.
             self._start(call)
         while (ready := self._order.pop_ready()) is not None:
-            if type(ready) is Mark:
+            if type(ready) is Mark:  # A pacing marker is never sent. It only waits for the calls before it.
                 self._finish(ready)
                 ready.end(NO_RESULT)
             elif not self._send(ready):
-                if self.sessions.refusal is None:  # After a refusal, ``tick`` asks again.
+                if self.sessions.refusal is None:  # After a refusal of a session, ``tick`` asks again, at intervals.
                     self.open_session()
                 break
-        self._send_barrier(is_late=False)
+        self._send_barrier(is_late=False)  # A read may wait for a parked write: a no-op's reply then unblocks it.
         return bool(self.requests.outbox or self.requests.outcomes)
 
     def _send_barrier(self, *, is_late: bool) -> None:
@@ -473,15 +481,16 @@ class CallTracker(LeaderConnection):
     def ended(self, outcome: CallOutcome) -> None:
         """Dispatch a request's reply or failure to its call, or to the session if it was a session request.
 
-        A read is requeued if it ran out of order, or has to go through the log. The reply to a ``Cancel`` also finishes
-        the call that was cancelled.
+        A read normally bypasses the log. It is requeued if it overtook an earlier call, or if the leader demands that
+        it go through the log. The reply to a ``Cancel`` also finishes the call that was cancelled, unless it was sent
+        for a timeout: that call gets a reply of its own, with its result or CallTimeout.
         """
         call = self._sent.pop((outcome.session, outcome.seq), None)
         if call is None:
             if self.sessions.current is not None and self.sessions.current.is_opened_by(outcome):
                 self._opening_ended(outcome)
             elif isinstance(outcome, Reply) and is_refused_as(outcome, SessionExpired):
-                self.sessions.expired(outcome, reaches_caller=False)  # The reply to a plain ``Acknowledge``.
+                self.sessions.expired(outcome, reaches_caller=False)  # A background ``Acknowledge`` has no caller.
         elif not isinstance(outcome, Reply):
             self._on_failed(call, outcome)
         elif call.readonly and type(call.command) is Call and is_refused_as(outcome, ProtocolViolation):
@@ -501,21 +510,22 @@ class CallTracker(LeaderConnection):
 
     def _on_executed(self, call: PendingCall, reply: Reply) -> None:
         """End an executed call with its result or exception, and unblock the calls that were ordered after it."""
-        if not self._order.is_clear:
+        if not self._order.is_clear:  # Some calls are queued or pipelined, and may be waiting for this reply.
             # A read, a fast-path request and a sessionless ``Keep`` name no predecessor, so their replies do not prove
             # that earlier writes have been applied.
             if call.readonly or call.sent_by_fast_path or not reply.session:
                 self._order.remove(call)
             else:
-                self._order.executed(call)
-        if type(call.command) is SetLease:
+                self._order.executed(call)  # This also marks all earlier writes as applied.
+        if type(call.command) is SetLease:  # A longer lease may be relied on only once the log has confirmed it.
             self.sessions.lease_confirmed(call.command.ttl_ns / 1e9)
         self.answered(call, reply)
 
     def _on_failed(self, call: PendingCall, failure: Failed) -> None:
-        """Fail a call whose request got no reply, and cancel it if it may have been sent.
+        """Fail a call whose request got no reply, and cancel it if it may have been sent, so that it keeps no grant.
 
-        A release that was sendable stays in flight: only its caller gets an error.
+        A release stays in flight, or its lock would stay held: only its caller gets an error. It ends only if it can
+        never be sent, because it is too large or the leader's package version does not accept it.
         """
         was_not_sent = isinstance(failure.error, (FrameTooLarge, OtherVersion))
         if not call.flags & RELEASES:
@@ -533,11 +543,12 @@ class CallTracker(LeaderConnection):
     def _on_refused(self, call: PendingCall, reply: Reply) -> None:
         """Handle the ensemble's refusal of a call: retry the call if that is safe and may succeed, or else end it.
 
-        A call is retried after a temporary overload, and in a new session if its session expired without holding a
-        grant, since its caller has then lost nothing.
+        A call is retried after a temporary overload. It is also retried, in a new session, if its session expired
+        without holding a grant, since its caller has then lost nothing. A call that has timed out is not retried,
+        because a new seq would evade the ``Cancel`` that was sent for it.
         """
         if reply.output:
-            self.show_output(reply.output)
+            self.show_output(reply.output)  # What the method has printed on the leader.
         if is_refused_as(reply, SessionExpired):
             held_nothing = self.sessions.expired(reply, reaches_caller=call.outcome is None)
             if held_nothing and not call.session and not self.timeouts.has_timed_out(call):
@@ -545,19 +556,19 @@ class CallTracker(LeaderConnection):
                 return
             call.fail(expiry_error(call, decode_refusal(reply.payload).message))
         elif is_refused_as(reply, Overloaded) and self._may_retry_later(call):
-            self._finish(call)
+            self._finish(call)  # Acknowledge the refused seq. The retry gets a new seq.
             call.state = QUEUED
             call.entry = None
             call.sent_by_fast_path = False
             self._overloaded[call] = None
             return
-        elif call.flags & AWAITS_LOSS and is_refused_as(reply, NoSuchObject):
-            call.end(_IS_LOST)
-        # These two refusals replace a result, so the method may have run, and ``cancel`` must revoke its grant. Later
-        # requests that name this call as their predecessor also need the ``Cancel``.
+        elif call.flags & AWAITS_LOSS and is_refused_as(reply, NoSuchObject):  # ``lost()`` waits for a grant's loss.
+            call.end(_IS_LOST)  # The object was deleted, and the grant with it, so ``lost()`` returns True.
+        # These two refusals replace a result, so the method may have run, and ``cancel`` must revoke its grant. A call
+        # that later requests name as predecessor is cancelled too: acknowledging it now would unblock them too early.
         may_be_granted = is_refused_as(reply, ResultTooLarge) or is_refused_as(reply, OutcomeUnknown)
         if (may_be_granted or self.requests.is_in_chain(reply.session, reply.seq)) and not call.flags & RELEASES:
-            call.end(reply)
+            call.end(reply)  # Only the first outcome counts, so the caller gets this error, not CallCancelled.
             self.cancel(call)
         else:
             self._finish(call)
@@ -694,12 +705,12 @@ class CallTracker(LeaderConnection):
         To wait until the log has confirmed the new lease, pass a ``call``, which ends at that point.
         """
         command = SetLease(int(self.sessions.wanted_lease_s() * 1e9))
-        self.sessions.shorten_lease()
+        self.sessions.shorten_lease()  # To be safe, assume a shorter lease at once, but a longer only when confirmed.
         if call is not None:
             call.command = command
             self.begin(call)
         elif self.sessions.current is not None:
-            call = PendingCall(command, flags=RELEASES)
+            call = PendingCall(command, flags=RELEASES)  # The flag has it retried until it is answered, like a release.
             call.outcome = NO_RESULT  # Nobody waits for it.
             self.begin(call)
 
@@ -722,13 +733,13 @@ class CallTracker(LeaderConnection):
             self.sessions.refused(error)
             self._fail_queued([*self._order.unsent(), *self._overloaded], error)
             return
-        last_id = self.sessions.last_id
+        last_id = self.sessions.last_id  # ``OWN`` if this is the first session.
         self.sessions.opened(session_id)
         if last_id != OWN:  # Transfer this process's references to unnamed objects to the new session.
             self._send_internal(Keep(OWN, Keeping.GOES_ON, last_session=last_id), session_id)
-        elif self._loss.is_possible:
+        elif self._loss.is_possible:  # The ensemble has restarted: ask whether this process held a grant before.
             self._send(self._loss.query_previous_session(session_id))
-        self.gateway.watch(session_id)
+        self.gateway.watch(session_id)  # The gateway will end the session if this process dies.
 
     def _fail_queued(self, queued: list[PendingCall], error: ConcoordError) -> None:
         """Fail calls that have not been sent. A release stays queued, and only its caller gets an error."""
@@ -747,9 +758,9 @@ class CallTracker(LeaderConnection):
         if not self._order.has_unsent:
             return
         self.open_session()
-        self._send_barrier(is_late=True)
-        # A queued call may be behind a release, which is retried forever, so it has to time out here. Calls that wait
-        # for a session fail when the request for that session does.
+        self._send_barrier(is_late=True)  # A no-op whose reply proves that any parked writes were applied.
+        # A queued call may be behind a release, which is retried forever, so it has to time out here once the leader
+        # has been missing or busy for too long. Calls that wait for a session fail when the request for it does.
         error = None if self.sessions.is_opening else self.requests.error_for_unsent(now_s)
         if error is not None:
             cutoff_s = now_s - self._config.quorum_timeout_s
@@ -777,16 +788,16 @@ class CallTracker(LeaderConnection):
         """Run the periodic work: acknowledgements, timeouts, ended tasks, retries, keepalives and gateway updates."""
         self.acknowledge_received(self._on_tick)
         self.timeouts.tick(now_s)
-        self._end_tasks()
+        self._end_tasks()  # Have the locks of finished Ray tasks released.
         self._drop_unused_refs()
         if now_s >= self._retry_at_s:
             self._retry_at_s = now_s + self._config.retransmit_interval_s
             self._retry_queued(now_s)
         if (session := self.sessions.current) is not None:
             session.tick(now_s, self._limits)
-            if session.may_be_lost(now_s):
+            if session.may_be_lost(now_s):  # The lease may have expired, so tell the callers that wait in ``lost()``.
                 self._resolve_lost_calls()
-        self.gateway.tick(now_s, is_busy=self.is_busy)
+        self.gateway.tick(now_s, is_busy=self.is_busy)  # Stay connected to it while this process may hold a grant.
         super().tick(now_s)
 
     @property
@@ -819,18 +830,23 @@ class CallTracker(LeaderConnection):
 
     @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
-        """Handle the gateway's greeting, shutdown notice or ``OpenSession`` reply. Delegate replicas' messages."""
+        """Handle the gateway's greeting, shutdown notice or ``OpenSession`` reply. Delegate replicas' messages.
+
+        ``served_by`` adopts a gateway as this process's, and sends it the results for any unresolved ``ObjectRef``s.
+        The greeting, ``Serving``, names the leader. If this process is not connected to that replica yet, the hint is
+        stored, so that calls can be sent as soon as it connects, without awaiting the replica's own announcement.
+        """
         if source.role is not Role.GATEWAY:
             super().receive(source, messages)
             return
         for message in messages:
             if type(message) is ShuttingDown:
-                self.gateway.served_by(source)
-                self.gone(message.following)
+                self.gateway.served_by(source)  # First, so that the failures of refs can still be delivered through it.
+                self.gone(message.following)  # The argument is the id of the successor ensemble, if there is one.
             elif type(message) is Serving:
                 self.gateway.served_by(source)
                 self._gateway_hint = Serving() if message.leader in self._replicas.values() else message
-                self._open_early(source)
+                self._open_early(source)  # While no leader is known, ask the gateway for the session, to save time.
             elif type(message) is Reply:  # The gateway has opened the session.
                 self.requests.answered(message, time.monotonic())
                 self.flush()

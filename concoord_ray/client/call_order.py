@@ -3,7 +3,7 @@
 Order matters only after a *pipelined* call, whose caller continues without the reply, as after ``.remote()``. A
 blocking call ends before its caller makes the next, and runs concurrently with the calls of other threads. A pipelined
 call precedes all later calls of the process, as with a Ray actor, since its thread may start the thread that makes the
-next.
+next. A call's ``position`` is its rank in the order in which the process made its calls.
 
 A call is *applied* once it has been executed, even if it then parks (waits in its object, as for a lock). A *release*
 is a call that releases a lock or permit. Reads bypass the log, so each kind of pair needs a different mechanism:
@@ -20,7 +20,7 @@ is a call that releases a lock or permit. Reads bypass the log, so each kind of 
   retried when the first is answered. The order of replies is meaningful only if both come from one leader, so the reads
   get new seqs for each new leader.
 
-This module does no I/O. It runs on the client's loop.
+This module does no I/O. It runs on the client's loop. On the *fast path*, a blocked thread sends its call itself.
 """
 
 from __future__ import annotations
@@ -39,20 +39,20 @@ class CallOrder:
     """The calls that wait to be sent, and the pipelined calls that were sent and may not have been applied."""
 
     def __init__(self) -> None:
-        #: Whether there is no such call, so that a new call cannot overtake any. Any thread may read this.
+        #: Whether no call is unsent or pipelined in flight, so that a new call overtakes none. Any thread may read it.
         self.is_clear = True
-        #: The ``position`` of the call that was made last, and of the write or pipelined read that was sent last.
+        #: The position of the last call made, and of the last write or pipelined read sent, which a ``Cancel`` shares.
         self._last_made = 0
         self._last_sent = 0
         #: The calls that wait to be sent in order, by position.
         self._queue: dict[int, PendingCall] = {}
         #: A heap of those positions, with lazy deletion.
         self._positions: list[int] = []
-        #: The pipelined reads of built-in classes that were queued after the last queued pipelined write.
+        #: The pipelined reads of built-in classes behind the last queued pipelined write. They may go through the log.
         self._trailing_reads: _Calls = OrderedDict()
         #: The unsent reads whose callers block. No call has to follow them, so they wait outside ``_queue``.
         self._blocking_reads: _Calls = OrderedDict()
-        #: The pipelined calls that were sent.
+        #: The pipelined reads that await their replies, and the pipelined writes that may not have been applied.
         self._reads: _Calls = OrderedDict()
         self._writes: _Calls = OrderedDict()
 
@@ -88,14 +88,14 @@ class CallOrder:
         # The fast path has sent the call already. No call was outstanding then, so it has overtaken nothing.
         if call.sent_by_fast_path:
             return True
-        if call.readonly and not call.is_pipelined:
+        if call.readonly and not call.is_pipelined:  # No call has to wait for a blocking read: keep it apart.
             self._blocking_reads[call] = None
             return False
         if not self._queue and self._may_send(call):
             return True
         self._enqueue(call)
         if call.readonly:
-            if _is_builtin(call):
+            if _is_builtin(call):  # Only such a read is safe to send through the log later.
                 self._trailing_reads[call] = None
         elif call.is_pipelined and not call.flags & RELEASES:  # Releases are too rare to be worth logging reads for.
             while self._trailing_reads:  # Route these reads through the log, so that this write need not await them.
@@ -120,16 +120,16 @@ class CallOrder:
 
     def pop_ready(self) -> PendingCall | None:
         """Dequeue a call that may be sent now, or return None. Pass the call to ``sent``, ``requeue`` or ``remove``."""
-        first = self._head()
-        if self._blocking_reads:
+        first = self._head()  # The earliest queued call.
+        if self._blocking_reads:  # They wait outside the queue, since no call has to follow them.
             read = _first(self._blocking_reads)
-            if not self._has_call_before(read, first):
+            if not self._has_call_before(read, first):  # Every earlier call has been applied.
                 del self._blocking_reads[read]
                 return read
         if first is None or not self._may_send(first):
             return None
         del self._queue[first.position]
-        self._trailing_reads.pop(first, None)
+        self._trailing_reads.pop(first, None)  # It is too late now to route it through the log.
         return first
 
     def sent(self, call: PendingCall) -> None:
@@ -152,12 +152,12 @@ class CallOrder:
 
     def executed(self, write: PendingCall) -> None:
         """Record that a write was applied, which implies that all the writes sent before it were applied too."""
-        writes = self._writes
-        if write in writes:
+        writes = self._writes  # The pipelined writes in flight, in the order of sending.
+        if write in writes:  # Compare by identity: an internal command such as ``Cancel`` may share a position.
             removed = None
             while removed is not write:
                 removed, _ = writes.popitem(last=False)
-        else:
+        else:  # A blocking write is not tracked here, but it also follows the pipelined writes before it.
             while writes and _first(writes).position < write.position:
                 writes.popitem(last=False)
         if not writes:
@@ -192,15 +192,15 @@ class CallOrder:
     def _may_send(self, call: PendingCall) -> bool:
         """Return whether ``call`` can be sent now without overtaking the pipelined calls in flight."""
         if call.readonly:
-            # A read that was early once could be early on every retry, and a read that writes a file must not run
-            # twice. Both therefore wait until nothing is in flight.
+            # A read that was answered out of order once (``was_early``) could be so on every retry, and a read that
+            # writes a file (``MAY_SAVE``) must not run twice. Both therefore wait until nothing is in flight.
             if call.was_early or call.flags & MAY_SAVE:
                 return not (self._writes or self._reads)
             if not self._writes:
                 return True
             # Send only one read optimistically: if it is too early, any reads behind it would be wasted.
             return not self._reads and not _is_builtin(call)
-        if self._reads:
+        if self._reads:  # A write could overtake a read in flight, which would then see its effect.
             return False
         # A requeued call waits for later writes that are in flight, so that ``_writes`` stays sorted.
         return not self._writes or next(reversed(self._writes)).position <= call.position

@@ -44,13 +44,14 @@ def warn_if_awaited(method: str, result: object) -> None:
     """Suggest ``.aio`` if the user's next bytecode instruction awaits the non-awaitable result of a blocking call.
 
     Python's TypeError follows, but only names the type of the result. Call this directly from the method that the user
-    has called: it counts frames. It only warns, because a Python builtin such as ``min`` may have made the call.
+    has called: it counts frames. It warns instead of raising, because the guess can be wrong: a Python builtin such as
+    ``min`` has no frame, so it may have made the call, and the user may be awaiting the builtin's result instead.
     """
     frame = sys._getframe(1).f_back
     if frame is None or not frame.f_code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR):
         return
-    start = frame.f_lasti + 2
-    following = frame.f_code.co_code[start : start + _CACHE_BYTES].lstrip(b"\0")
+    start = frame.f_lasti + 2  # The bytecode after the call instruction, which has two bytes.
+    following = frame.f_code.co_code[start : start + _CACHE_BYTES].lstrip(b"\0")  # Skip the call's inline cache.
     if following.startswith(_GET_AWAITABLE) and not inspect.isawaitable(result):
         text = (
             f"{method}() has blocked, and has returned its result, which cannot be awaited. Write: await "
@@ -66,8 +67,8 @@ def current_site() -> CallSite:
 
 @functools.lru_cache(maxsize=1024)
 def call_site(line: SourceLine, task: str, actor: str, *, is_blocked: bool, has_timeout: bool) -> CallSite:
-    """Return a ``CallSite`` that can always be encoded, even if a file's name is not valid UTF-8."""
-    file, number, function, in_block = line
+    """Return a call's location for the log: with short strings, and encodable even if a file name is not UTF-8."""
+    file, number, function, in_block = line  # ``in_block``: the line enters a ``with`` block.
     file, function, task, actor = (
         text[-_MAX_CHARACTERS:].encode(errors="backslashreplace").decode() for text in (file, function, task, actor)
     )
@@ -75,9 +76,9 @@ def call_site(line: SourceLine, task: str, actor: str, *, is_blocked: bool, has_
         file=file,
         line=number,
         function=function,
-        task=task,
+        task=task,  # The names of the caller's Ray task and actor, if any.
         actor=actor,
         in_block=in_block,
-        is_blocked=is_blocked,
+        is_blocked=is_blocked,  # Whether the caller is stuck until the reply, which matters for finding deadlocks.
         has_timeout=has_timeout,
     )

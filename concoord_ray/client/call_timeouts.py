@@ -8,8 +8,8 @@ that is not answered within ``cancel_timeout_s``, the call is abandoned with Out
 executor like any call. If the call is still unanswered after that timeout, an ``EndWait`` asks the replicas to time it
 out now. If that is not answered either, the call is abandoned.
 
-While a hand-over to another cluster makes progress, no call that may have run is abandoned, and no *release* (of a lock
-or permit) times out. Only a call that was never sent still ends at its caller's deadline: it certainly has no effect.
+While a hand-over of the ensemble to another cluster makes progress, no call that may have run is abandoned, and no
+*release* (of a lock or permit) times out. An unsent call still ends at its caller's deadline: it has had no effect.
 
 All of this runs on the client's event loop.
 """
@@ -73,8 +73,8 @@ class CallTimeouts:
         self._timed_out: dict[PendingCall, float] = {}
         #: No overdue call is abandoned before this time, so that the first leader after a hand-over can answer it.
         self._grace_until_s = 0.0
-        self._check_interval_s = _ABANDON_AT * config.cancel_timeout_s / _WAIT_CHECKS
-        #: The latest ``EndWait`` commands, the oldest first.
+        self._check_interval_s = _ABANDON_AT * config.cancel_timeout_s / _WAIT_CHECKS  # See ``_check_wait``.
+        #: The latest ``EndWait`` commands, the oldest first. They are throttled while all of these are unanswered.
         self._end_waits: deque[PendingCall] = deque(maxlen=_MAX_END_WAITS)
 
     # The caller's timeout.
@@ -95,9 +95,9 @@ class CallTimeouts:
         if call.outcome is not None:
             return
         entry = call.entry
-        if call.state is NEW:  # The calling thread may still send it, so let it time out once the loop has begun it.
+        if call.state is NEW:  # Its thread may be sending it itself. The loop sets the timer when it begins the call.
             call.deadline_s = time.monotonic()
-        elif call.flags & RELEASES and time.monotonic() < self._grace_until_s:
+        elif call.flags & RELEASES and time.monotonic() < self._grace_until_s:  # A hand-over: postpone the deadline.
             call.deadline_s = self._grace_until_s
             call.timer = None
             self.watch_deadline(call)
@@ -138,20 +138,21 @@ class CallTimeouts:
         """Periodically check a call that is still unanswered although its method's timeout has elapsed.
 
         Send an ``EndWait`` for the call, and abandon the call when ``checks`` reaches ``_WAIT_CHECKS``. ``checks``
-        includes this check, and ``end_wait`` is the ``EndWait`` if one was sent already.
+        includes this check, and ``end_wait`` is the ``EndWait`` if one was sent already. Counting checks instead of
+        seconds excludes any time in which this process was paused.
         """
         if end_wait is not None and end_wait.state is DONE:
-            return  # The call may now wait for something else, as ``Condition.wait`` does for its lock.
+            return  # The timeout has fired. The call may still wait, as ``Condition.wait`` does for its lock.
         requests = self._requests
-        entry = (end_wait or call).entry
+        entry = (end_wait or call).entry  # The request whose reply is due; None if the call is still unsent.
         since_s = time.monotonic() - self._check_interval_s
-        is_throttled = end_wait is None and self._has_too_many_end_waits()
+        is_throttled = end_wait is None and self._has_too_many_end_waits()  # A burst must not flood the log.
         # Reset the count while the ensemble is slow but not stuck. A call whose ``EndWait`` is throttled is part of a
         # burst of timeouts, and any reply shows that the leader is working through that burst.
         is_making_progress = (
             requests.leadership.is_handing_over(time.monotonic())
             or (is_throttled and requests.replied_at_s >= since_s)
-            or (entry is not None and requests.is_catching_up(entry.seq, since_s))
+            or (entry is not None and requests.is_catching_up(entry.seq, since_s))  # Earlier seqs are being answered.
         )
         if is_making_progress:
             checks = 1
@@ -161,7 +162,7 @@ class CallTimeouts:
             end_wait = self._send_internal(EndWait(entry.seq), entry.session)
             if end_wait is not None:
                 self._end_waits.append(end_wait)
-        self._check_later(call, self._check_interval_s, checks, end_wait)
+        self._check_later(call, self._check_interval_s, checks, end_wait)  # This does nothing if the call has ended.
 
     def _has_too_many_end_waits(self) -> bool:
         latest = self._end_waits
@@ -178,8 +179,8 @@ class CallTimeouts:
         if waits_for_refs:
             cause = "It waited for an ObjectRef among its arguments, or those of an earlier call to the same object."
         elif requests.leader is None:
-            cause = str(requests.leadership.absence())
-        elif requests.slow_method:
+            cause = str(requests.leadership.absence())  # Why there is no leader.
+        elif requests.slow_method:  # The long-running method that the leader has reported, if any.
             cause = f"It waited behind {requests.slow_method}: an ensemble executes one call at a time."
         else:
             cause = "concoord.status() shows the leader and what it is executing."

@@ -91,8 +91,8 @@ def current_owner(*, with_ray_task: bool = True) -> str:
 
     A ``threading.RLock`` is held by a thread; a replicated lock is held by a caller. A caller is identified by this
     name and its session, which the ensemble adds. The name has up to three parts: a thread number, which is never
-    reused; a number for the asyncio task, if any; and the name of the Ray task, if any (see
-    ``ray_private.running_task``).
+    reused; a number for the asyncio task, if any; and, if ``with_ray_task``, the name of the Ray task, if any (see
+    ``ray_private.running_task``). Successive Ray tasks share a worker's thread, but must not share its locks.
     """
     name = _thread.name
     if not name:
@@ -100,5 +100,5 @@ def current_owner(*, with_ray_task: bool = True) -> str:
     loop = asyncio._get_running_loop()
     if loop is not None and (task := asyncio.current_task(loop)) is not None:
         name = _name_of(task, name)
-    ray_task = ray_tasks.of_caller() if ray_tasks is not None and with_ray_task else ""
-    return f"{name}{IN_TASK}{ray_task}" if ray_task else name
+    ray_task = ray_tasks.of_caller() if ray_tasks is not None and with_ray_task else ""  # None outside a Ray worker.
+    return f"{name}{IN_TASK}{ray_task}" if ray_task else name  # ``IN_TASK`` is the separator.

@@ -3,8 +3,9 @@
 Pickled ``ObjectRef`` values refer to ``_decoded`` and ``EncodedError`` in this module, and processes of other releases
 read those pickles. So neither these names nor the module's may change.
 
-The picklers are imported only where they are needed. They would be a quarter of all that a process's first call loads,
-and a call whose arguments and result are of ``PLAIN_TYPES`` does not need them.
+A ``PLAIN`` outcome is a value of simple types, which needs no pickle. The picklers are imported only where they are
+needed: they would be a quarter of all that a process's first call loads. A ``MakeHandle`` function builds the handle
+for each replicated object in a decoded value. Unnamed objects live only as long as handles to them exist.
 """
 
 from __future__ import annotations
@@ -70,7 +71,10 @@ def _unpickled(payload: bytes, handles: MakeHandle) -> Any:
 
 
 def error_of(outcome: Outcome, payload: bytes, handles: MakeHandle) -> BaseException:
-    """Return the exception that a reply carries: the method's exception, or the error for the ensemble's refusal."""
+    """Return the exception that a reply carries: the method's exception, or the error for the ensemble's refusal.
+
+    ``ray_equivalents`` substitutes a subclass that is also Ray's error for the case, so that Ray code can catch it.
+    """
     if outcome == Outcome.RAISED:
         from concoord_ray.runtime.pickling.values.exceptions import decode_exception  # noqa: PLC0415
 
@@ -120,12 +124,15 @@ def has_handles(call_outcome: CallOutcome) -> bool:
 
 
 def handles_in(reply: Reply) -> list[Any]:
-    """Return a new handle for each unnamed (reference-counted) object in a result or exception. Runs user code."""
+    """Return a new handle for each unnamed object in a result or exception, to keep it alive until the result is read.
+
+    The payload is decoded only to collect the handles. That runs user code.
+    """
     handles: list[Any] = []
 
     def make(ensemble: str, info: ObjectInfo) -> Any:
         handle = make_handle(ensemble, info)
-        if handle.concoord_info().name is None:  # ``info`` is only an id if a caller has pickled the handle.
+        if handle.concoord_info().name is None:  # Ask the handle: ``info`` may be only an id, without the name.
             handles.append(handle)
         return handle
 
@@ -138,11 +145,10 @@ def handles_in(reply: Reply) -> list[Any]:
 
 
 def for_reader(result: Result, token: object = None) -> Any:
-    """Return the value for an ``ObjectRef``, or raise its error.
+    """Return the value that the Ray task behind an ``ObjectRef`` should return, or raise the error for that ref.
 
-    A pickled value or an error is wrapped in ``Encoded``, so that only the process that reads the ref decodes it.
-
-    ``token`` keeps the unnamed objects in the result alive (see ``caller.reference_counting``).
+    A pickled value or an error is wrapped in ``Encoded``, so that only the process that reads the ref decodes it: this
+    process may lack the classes. ``token`` keeps the result's unnamed objects alive (``caller.reference_counting``).
     """
     if result.outcome is PLAIN:
         return decode_plain(result.payload)
@@ -178,13 +184,14 @@ instead_of_decoding: Callable[[Result, object], Any] | None = None
 
 def _decoded(result: Result, token: object) -> Any:
     """Unpickle hook of ``Encoded``: decode a ref's result or exception in the process that reads the ref."""
-    handles = pickle.loads(result.make_handle)  # This imports the module that may set ``instead_of_decoding``.
-    if instead_of_decoding is not None:
+    handles = pickle.loads(result.make_handle)  # This imports the module that may set the hook below.
+    if instead_of_decoding is not None:  # A Ray Client server only relays the value, and leaves it encoded.
         return instead_of_decoding(result, token)
-    if token is not None:
+    if token is not None:  # The token keeps the result's unnamed objects alive, so the new handles get it.
         handles = partial(handles, token=token)
     if result.outcome == Outcome.VALUE:
         return _unpickled(result.payload, handles)
     from concoord_ray.runtime.pickling.values.exceptions import as_cause  # noqa: PLC0415
 
+    # Ray raises this cause from ``ray.get``. If Ray could not handle the error's class, ``as_cause`` wraps the error.
     return as_cause(error_of(result.outcome, result.payload, handles), (_decoded, (result, token)))

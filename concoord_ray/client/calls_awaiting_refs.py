@@ -34,12 +34,12 @@ def allows_out_of_order(info: ObjectInfo) -> bool:
     The option ``allow_out_of_order_execution`` decides. By default they may if any method can wait, as with Ray's async
     actors. The wait of ``watch()`` does not count: a ``Map`` is used like a plain actor even while it is watched.
     """
-    is_watched = any(type(declared) is WatchLoop for declared in info.about.in_caller.values())
+    is_watched = any(type(declared) is WatchLoop for declared in info.about.in_caller.values())  # Has it a ``watch()``?
     flags = 0
     for name, method_flags in info.methods.items():
-        if not (is_watched and name == "changes"):
+        if not (is_watched and name == "changes"):  # ``changes`` is the long poll behind ``watch()``.
             flags |= method_flags
-    if flags & MethodFlag.IN_ORDER:
+    if flags & MethodFlag.IN_ORDER:  # The option is False. ``OUT_OF_ORDER``: it is True. ``PARKS``: a method can wait.
         return False
     return bool(flags & (MethodFlag.OUT_OF_ORDER | MethodFlag.PARKS))
 
@@ -75,10 +75,11 @@ class HeldCalls:
         """Make a ``__ray_terminate__`` depend on its caller's earlier calls to the object that are held or may block.
 
         Return the live set of those calls, from which each is removed when it ends. If one ends with an unknown
-        outcome, its method may still be running, so the deletion is cancelled.
+        outcome, its method may still be running, so ``cancel`` cancels the deletion. Other earlier calls need no such
+        wait: FIFO order already has them finish before the deletion.
         """
-        key = _queue_key(terminate)
-        # Only pipelined calls count: an unfinished blocking call must belong to another thread or task.
+        key = _queue_key(terminate)  # It identifies the calling Ray task and the object.
+        # Only pipelined (non-blocking) calls count: an unfinished blocking call must belong to another thread or task.
         waiting = (call for call in unfinished if call.is_pipelined and (call.flags & PARKS or call in self))
         earlier = {call for call in waiting if call.outcome is None and _queue_key(call) == key}
         terminate.awaits_dependencies = bool(earlier)
@@ -86,7 +87,7 @@ class HeldCalls:
         def ended(call: PendingCall) -> None:
             earlier.remove(call)
             terminate.awaits_dependencies = bool(earlier)
-            self.completed(terminate)
+            self.completed(terminate)  # Have ``pop_ready`` check the deletion again.
             if _may_still_run(call.outcome):
                 cancel(terminate, OutcomeUnknown(_NOT_DELETED))
 
@@ -124,12 +125,12 @@ class HeldCalls:
 
     def remove(self, call: PendingCall) -> None:
         """Stop holding a call, if it is held, and mark its queue as changed so that the next call is checked."""
-        self._expected.pop(call, None)
-        key = self._key_of.pop(call, None)
+        self._expected.pop(call, None)  # Its thread may have announced it, before the loop came to hold it.
+        key = self._key_of.pop(call, None)  # There is one queue for each object and calling Ray task.
         if key is None:
             return
         if call.is_terminate:
-            self._terminating.discard(key)
+            self._terminating.discard(key)  # The keys of the queues that contain a ``__ray_terminate__``.
         del self.queues[key][call]
         if self.queues[key]:
             self.changed.append(key)
@@ -140,14 +141,14 @@ class HeldCalls:
         """Yield the calls that need not be held any longer, in order.
 
         Each call leaves its queue only after the consumer has processed it. Otherwise another thread could find the
-        call neither here nor in ``call_order``, and overtake it on the fast path.
+        call neither here nor in ``call_order``, and overtake it by sending its own call directly (the fast path).
         """
-        while self.changed:
+        while self.changed:  # The keys of the queues whose first call may have become ready.
             queue = self.queues.get(self.changed.pop())
             call = next(iter(queue)) if queue else None
             if call is not None and not call.awaits_dependencies:
                 yield call
-                self.remove(call)
+                self.remove(call)  # This marks the queue as changed again, so its next call is checked too.
 
 
 def _may_be_overtaken(call: PendingCall) -> bool:

@@ -2,9 +2,12 @@
 
 One thread with one event loop (the *loop*) runs the ``CallTracker``. Other threads pass it work through an inbox, as
 ``begin`` does with a call. ``call``, ``call_async`` and ``submit`` deliver a call's result by blocking, by ``await`` or
-through a ``Future``. A blocking call first tries the *fast path*, on which the calling thread does the I/O itself. A
-*window* limits the calls in flight. The *gateway* is a per-node actor that resolves ``ObjectRef``s and detects the
-death of client processes. A *release* is a call that releases a lock or permit, and is never cancelled.
+through a ``Future``. A blocking call first tries the *fast path*, on which the calling thread does the I/O itself. The
+*gateway* is a per-node actor that resolves ``ObjectRef``s and detects the death of client processes.
+
+A call's ``flags`` describe its method. ``PARKS``: it may wait in the ensemble, as for a lock. ``RELEASES``: it is a
+*release* of a lock or permit, and is never cancelled. A *window* limits the calls in flight; calls that may park have a
+separate window, so that they cannot lock out the calls that would wake them. A ``readonly`` call bypasses the log.
 
 The loop never depends on another thread, and shares no lock with one. That could deadlock: the garbage collector can
 run a finalizer on any thread at any moment, and that finalizer may make a call and wait for the loop. A log handler may
@@ -79,7 +82,7 @@ def _warn_blocked_loop(called: ObjectInfo | None) -> None:
     """Warn, once for each line of user code, about a call that blocks an event loop."""
     if called is not None and called.about.module == MAP_MODULE:  # ``durable_map`` is meant to block, and has no aio.
         return
-    file, line, _, _ = calling_line()
+    file, line, _, _ = calling_line()  # The innermost frame outside this package.
     if (file, line) not in _warned:
         _warned.add((file, line))
         logger.warning(
@@ -201,13 +204,13 @@ class Client:
         if self.is_closed:
             return
         self.is_closed = True
-        self.on_loop(self.tracker.close_session, self._stop)
-        if not self.is_on_loop:
+        self.on_loop(self.tracker.close_session, self._stop)  # ``_stop`` runs once the session is closed.
+        if not self.is_on_loop:  # A finalizer on the loop's thread must not wait for that thread.
             self._thread.join(timeout_s)
             self.on_loop(self._stop)  # In case the leader has not answered. The session then ends with its lease.
             self._thread.join(timeout_s)
-            self._logs.has_ended.wait(timeout_s)
-            self._printer.flush()
+            self._logs.has_ended.wait(timeout_s)  # Let the remaining log records be handled.
+            self._printer.flush()  # Print what remote methods have printed.
 
     @property
     def is_gone(self) -> bool:
@@ -275,16 +278,17 @@ class Client:
 
     def _run_call(self, call: PendingCall) -> None:
         """Block until a call has ended: try the fast path, then hand the call to the loop and wait."""
-        if not self._inbox and self.tracker.may_bypass_loop(call):  # This is ``try_fast_path``, inlined for speed.
+        # This is ``try_fast_path``, inlined for speed. The call must not overtake a call that the loop already has.
+        if not self._inbox and self.tracker.may_bypass_loop(call):
             self._fast_path.attempt(call)
             if call.outcome is not None:
                 return
         self.begin(call)
         if self.is_on_loop:  # A finalizer has made this call. If it waited, the loop could never send it.
             is_release = call.flags & RELEASES
-            call.end(NO_RESULT if is_release else Failed(0, 0, OutcomeUnknown(_IN_FINALIZER)))
-            self.cancel(call)
-        elif call.flags & PARKS and asyncio._get_running_loop() is not None:
+            call.end(NO_RESULT if is_release else Failed(0, 0, OutcomeUnknown(_IN_FINALIZER)))  # A release still runs.
+            self.cancel(call)  # Its caller can never receive a lock that it acquires, so revoke that.
+        elif call.flags & PARKS and asyncio._get_running_loop() is not None:  # It could stall the caller's event loop.
             has_ended = call.wait(_LOOP_BLOCKED_S)
             if not has_ended:
                 _warn_blocked_loop(call.about)
@@ -293,16 +297,19 @@ class Client:
             self._printer.flush()  # Print the method's output before anything that the caller prints next.
 
     def run_briefly(self, call: PendingCall, wait_s: float) -> bool:
-        """Start a call, and return whether it has ended within ``wait_s``. ``.remote()`` can then skip the gateway.
+        """Start a call, and return whether it has ended within ``wait_s``.
 
-        This never blocks a running event loop. Nor does it wait while an earlier pipelined call is outstanding, so only
-        the first call of a burst waits.
+        If it has, ``.remote()`` can return a ref that has its value already, which is cheaper than using the gateway.
+        This never blocks a running event loop. Nor does it wait while an earlier non-blocking call is outstanding, so
+        only the first call of a burst waits. Before the first call, the inbox has only set-up steps, which may be
+        overtaken.
         """
         would_overtake = (self._inbox and self._has_called) or not self.tracker.may_bypass_loop(call)
         if would_overtake or asyncio._get_running_loop():
             self.begin(call)
             return False
         until_s = time.monotonic() + wait_s
+        # A Ray task (unlike a "resident" driver or actor) should free its CPU, but cannot while on the fast path.
         self._fast_path.attempt(call, wait_s if is_resident() else min(wait_s, HOLD_CPU_S))
         if call.outcome is not None:
             return True
@@ -324,15 +331,15 @@ class Client:
         Raises CallTimeout if the cancellation is confirmed, and OutcomeUnknown if it is not within
         ``cancel_timeout_s``. A call that is refused because the ensemble is overloaded is retried for a while.
 
-        ``wait_s`` is the method's timeout argument, as in ``acquire(timeout=1)``; see ``runtime.wait_limits``.
-        ``about`` is the called object, for a trace and for ``calls_awaiting_refs``.
+        ``timeout_s`` is the caller's timeout. ``wait_s`` is the method's timeout argument, as in ``acquire(timeout=1)``
+        (see ``runtime.wait_limits``). ``about`` is the called object, for a trace and for ``calls_awaiting_refs``.
         """
         call = PendingCall(command, readonly=readonly, flags=flags, timeout_s=timeout_s, wait_s=wait_s, about=about)
         try:
             self.run(call)
             return call.result()
         except BaseException:
-            self.cancel(call)
+            self.cancel(call)  # Even after a reply: a lock that the caller never received must be released.
             raise
 
     async def call_async(
@@ -342,9 +349,9 @@ class Client:
         readonly: bool = False,
         timeout_s: float | None = None,
         flags: int = 0,
-        wait_s: float | None = None,
-        line: SourceLine | None = None,
-        about: ObjectInfo | None = None,
+        wait_s: float | None = None,  # The method's own timeout argument, whereas ``timeout_s`` is the caller's.
+        line: SourceLine | None = None,  # The user's source line, if it is no longer on the stack.
+        about: ObjectInfo | None = None,  # The called object.
     ) -> Any:
         """Make a call and await its result, on any event loop. Cancelling the await cancels the call."""
         call = PendingCall(
@@ -353,10 +360,14 @@ class Client:
         return await self.run_async(call)
 
     async def run_async(self, call: PendingCall, begin: Callable[[PendingCall], None] | None = None) -> Any:
-        """Start a call and await its result; cancellation propagates to it. ``begin`` overrides ``self.begin``."""
+        """Start a call and await its result; cancellation propagates to it.
+
+        ``begin`` overrides ``self.begin``, for a call that must first resolve its ``ObjectRef`` arguments. A call with
+        ``REGAINS_LOCK`` is a ``Condition.wait``, whose caller must hold the lock again even if it is cancelled.
+        """
         window = self.windows[call.flags & PARKS]
         try:
-            window.enter(call)
+            window.enter(call)  # This only counts the call. Any wait for capacity comes before this method.
             ended = call.awaitable()
             (begin or self.begin)(call)
             await (self._await_with_lock(call, ended) if call.flags & REGAINS_LOCK else ended)
@@ -372,11 +383,11 @@ class Client:
         try:
             await asyncio.shield(ended)
         except asyncio.CancelledError:
-            self.on_loop(self.tracker.interrupt, wait)
-            while not ended.done():
+            self.on_loop(self.tracker.interrupt, wait)  # End the wait early. Its reply comes once it has the lock.
+            while not ended.done():  # Further cancellations must wait for the lock too.
                 with contextlib.suppress(asyncio.CancelledError):
                     await asyncio.shield(ended)
-            wait.needs_no_cancel = wait.is_received = True
+            wait.needs_no_cancel = wait.is_received = True  # The caller keeps the lock: a ``Cancel`` would revoke it.
             was_notified = is_result(wait.outcome) and wait.result()
             if was_notified:  # This caller will not act on the notification, so pass it to the next waiter.
                 notify = replace(cast("Call", wait.command), method="notify", args=b"")
@@ -393,11 +404,11 @@ class Client:
 
         def ended(call: PendingCall) -> None:
             window.leave(call)
-            self.off_loop(partial(_resolve_future, future, call))
+            self.off_loop(partial(_resolve_future, future, call))  # The future's callbacks are user code.
 
         self.check_open()
-        window.wait(call, self.may_block)
-        self.pacer.pace(call)
+        window.wait(call, self.may_block)  # Backpressure: this does block while too many calls are in flight.
+        self.pacer.pace(call)  # Throttle a loop of calls, so that other threads' calls do not queue behind it.
         window.enter(call)
         call.on_end = ended
         future.add_done_callback(lambda done: self.cancel(call) if done.cancelled() else None)
@@ -426,18 +437,19 @@ class Client:
     def wait_until_open(self, timeout_s: float) -> None:
         """Wait until the ensemble has opened a session for this process.
 
-        Raises QuorumLost or Overloaded if no session is open after ``timeout_s``, not counting a hand-over. Raises
-        ConfigurationError if the ensemble has another version of the protocol or of Python.
+        Raises QuorumLost or Overloaded if no session is open after ``timeout_s``, not counting the time in which the
+        ensemble moves to another cluster (a hand-over). Raises ConfigurationError at once, since retrying would not
+        help, if the ensemble has another version of the protocol or of Python.
         """
         tracker = self.tracker
         sessions = tracker.sessions
-        sleeper = Sleeper()
+        sleeper = Sleeper()  # Unlike ``time.sleep``, it lets a Ray task release its CPU.
         timeout = PausingTimeout(timeout_s, self.tracker.is_handing_over)
         while tracker.session_id is None:
             self.check_open()
-            if isinstance(sessions.refusal, ConfigurationError):
+            if isinstance(sessions.refusal, ConfigurationError):  # ``refusal`` is why the last request failed.
                 refusal = sessions.refusal
-                sessions.refusal = None  # The next wait asks again.
+                sessions.refusal = None  # Raise it only once: a later call of this method asks the ensemble again.
                 raise refusal
             if timeout.is_over():
                 if isinstance(sessions.refusal, Overloaded):
@@ -448,22 +460,22 @@ class Client:
                     f"Ensemble {self.boot.name!r} did not open a session for this process within {timeout_s:.1f} s; "
                     f"nothing was sent. {cause}"
                 )
-            self.on_loop(tracker.open_session)
+            self.on_loop(tracker.open_session)  # This does nothing while a request is in flight.
             sleeper.sleep(_POLL_S if sessions.refusal is None else _SUPERVISE_INTERVAL_S)
 
     @contextlib.contextmanager
     def lease(self, seconds: float) -> Iterator[None]:
-        """Let this process be silent for ``seconds`` within the block, without losing its session."""
-        self.tracker.sessions.leases.append(seconds)
+        """Extend the session's lease in the block, so that this process may send no keepalive for ``seconds``."""
+        self.tracker.sessions.leases.append(seconds)  # Blocks may overlap; the longest of these leases applies.
         try:
-            call = PendingCall(SetLease(0))
+            call = PendingCall(SetLease(0))  # A placeholder: ``update_lease`` fills in the duration.
             self.on_loop(self.tracker.update_lease, call)
-            call.wait()
+            call.wait()  # The longer lease is safe to rely on only once the log has confirmed it.
             call.result()
             yield
         finally:
             self.tracker.sessions.leases.remove(seconds)
-            self.on_loop(self.tracker.update_lease, None)
+            self.on_loop(self.tracker.update_lease, None)  # Shorten the lease again, without waiting.
 
     # The threads.
 
@@ -526,16 +538,16 @@ class Client:
         self.tracker.flush()
 
     def _tick(self) -> None:
-        """Run the finalizers that are due.
+        """Run the periodic work: the steps of the ``Finalizer``s whose objects have been garbage-collected.
 
         The steps in ``_inbox`` run first, so that no finalizer overtakes an earlier call. A call can still be there if
         its thread was interrupted before it woke the loop.
         """
-        self._fast_path.tick()
-        due = [self._due.popleft() for _ in range(len(self._due))]
+        self._fast_path.tick()  # Wake a thread whose reply on the fast path is overdue.
+        due = [self._due.popleft() for _ in range(len(self._due))]  # First, so that all earlier calls are queued.
         self._run_inbox()
         for finalizer in due:
-            self.finalizers.discard(finalizer)
+            self.finalizers.discard(finalizer)  # The set only kept the weak reference alive.
             finalizer.step()
 
     def _fail_closed(self, call: PendingCall) -> None:
@@ -556,10 +568,10 @@ class Client:
     def _run(self) -> None:
         """Run the loop on the client's thread until it is stopped. Then end every call, so that no caller hangs."""
         asyncio.set_event_loop(self._loop)
-        in_background(self._run_callbacks)
+        in_background(self._run_callbacks)  # A thread for work that may block, or that runs user code.
         in_background(self._logs.handle_all)
-        self._logs.begin()
-        watch = self.tracker.messenger.fail_stop.watch
+        self._logs.begin()  # Divert this thread's log records to the thread of ``handle_all``.
+        watch = self.tracker.messenger.fail_stop.watch  # If a watched task raises, all calls fail, and the loop stops.
         tasks = [watch(self._loop.create_task(work)) for work in (self.tracker.start(), self._supervise())]
         try:
             self._loop.run_forever()
@@ -571,8 +583,8 @@ class Client:
             self._loop.run_until_complete(self._shut_down())
             self.tracker.abandon()  # Fail the calls that started during the shutdown.
             self._loop.close()
-            self._fail_inbox()
-            self._callbacks.put(None)
+            self._fail_inbox()  # Only now, since until the loop is closed other threads can still queue calls.
+            self._callbacks.put(None)  # These two lines end the two helper threads.
             self._logs.end()
 
     async def _shut_down(self) -> None:
@@ -583,10 +595,10 @@ class Client:
         """
         until_s = time.monotonic() + CLOSE_TIMEOUT_S
         while True:
-            self._drain()
+            self._drain()  # Run the inbox, so that ``abandon`` also fails the calls that are queued there.
             self.tracker.abandon()
             is_awaited = self.is_gone and self.tracker.gateway.member is not None and time.monotonic() < until_s
-            if not is_awaited or all(window.is_empty for window in self.windows.values()):
+            if not is_awaited or all(window.is_empty for window in self.windows.values()):  # Empty: no ref is pending.
                 break
             await asyncio.sleep(_POLL_S)
         await self.tracker.stop()
@@ -606,7 +618,12 @@ class Client:
             self._loop.stop()
 
     async def _supervise(self) -> None:
-        """Poll for what Ray does not report: its own shutdown, the end of the ensemble, and a missing gateway."""
+        """Poll for what Ray does not report: its own shutdown, the end of the ensemble, and a missing gateway.
+
+        Having no leader may mean that the ensemble is gone, so Ray is then asked, and no gateway is started. Otherwise
+        a gateway is started for a process that stays *busy* (may hold a lock), so that its death is detected at once.
+        When ``_is_wanted`` turns False, because this process has disconnected from Ray, the client closes.
+        """
         tracker = self.tracker
         while self._is_wanted():
             was_busy = tracker.is_busy
@@ -614,11 +631,11 @@ class Client:
             stays_busy = was_busy and tracker.is_busy  # A short task would be over before a gateway has started.
             needs_gateway = self._start_gateway is not None and stays_busy and tracker.gateway.member is None
             is_leaderless = tracker.requests.leadership.leaderless_s(time.monotonic()) > _LEADERLESS_S
-            if (is_leaderless or needs_gateway) and not self._is_asking:
+            if (is_leaderless or needs_gateway) and not self._is_asking:  # One query to Ray at a time.
                 self._is_asking = True
                 in_background(self._ask_ray, None if is_leaderless else self._start_gateway)
         self.on_loop(tracker.close_session, self._stop)
-        await asyncio.sleep(CLOSE_TIMEOUT_S)
+        await asyncio.sleep(CLOSE_TIMEOUT_S)  # A clean close stops the loop sooner. This is for a silent leader.
         self._stop()
 
     def _ask_ray(self, start_gateway: Callable[[], object] | None) -> None:
@@ -627,8 +644,8 @@ class Client:
         This runs on a dedicated thread, since Ray's GCS may not answer for a long time.
         """
         try:
-            if not self._is_current():
-                self.on_loop(self.tracker.gone)  # First, since a log handler may be waiting for a call.
+            if not self._is_current():  # Does the ensemble's name still refer to this ensemble?
+                self.on_loop(self.tracker.gone)  # Before logging: a log handler may be waiting for one of the calls.
                 logger.info("ensemble %r (%s) no longer exists", self.boot.name, self.boot.ensemble)
             elif start_gateway is not None:
                 start_gateway()

@@ -32,15 +32,15 @@ class WaitFor:
 
     def __call__(self, predicate: Callable[[], Any], timeout: float | None = None) -> Any:
         """Wait until ``predicate()`` is true, for at most ``timeout`` seconds, and return its last value."""
-        client, make = self._condition.concoord_caller()
+        client, make = self._condition.concoord_caller()  # ``make`` builds a command from a method name and arguments.
         result = predicate()
         if result:
             return result
         for left_s in _timeouts(timeout):
-            wait = make("wait", (), {"timeout": left_s})
+            wait = make("wait", (), {"timeout": left_s})  # ``PARKS`` below: this call may wait in the ensemble.
             is_notified = client.call(wait, flags=PARKS, wait_s=seconds_of(left_s), about=self._about)
             result = predicate()
-            if result or is_notified is False:
+            if result or is_notified is False:  # ``wait`` returns False when it times out.
                 break
         return result
 
@@ -63,12 +63,12 @@ class WaitFor:
         if result:
             return result
         for left_s in _timeouts(timeout):
-            wait = make("wait", (), {"timeout": left_s})
+            wait = make("wait", (), {"timeout": left_s})  # Only builds the command. ``line`` is the user's source line.
             wait_s = seconds_of(left_s)
-            flags = PARKS | REGAINS_LOCK
+            flags = PARKS | REGAINS_LOCK  # The call may wait in the ensemble, and reacquires the lock if cancelled.
             is_notified = await client.call_async(wait, flags=flags, wait_s=wait_s, line=line, about=self._about)
             result = await _evaluate(predicate)
-            if result or is_notified is False:
+            if result or is_notified is False:  # ``wait`` returns False when it times out.
                 break
         return result
 

@@ -1,14 +1,17 @@
 """``with`` blocks over replicated objects, and values that identify one grant, such as that of ``lock.holding()``.
 
-A *grant* is an acquired lock, permit or item. A *detached* grant outlives its caller and session. A block is entered
-only with a grant, and raises GrantLost at its end if the grant did not last that long. The object's class declares
-which methods a block calls (``runtime.methods.with_block``); a ``Taking`` builds those acquire and release calls.
+A *grant* is an acquired lock, permit or work item. A *detached* grant outlives its caller and session. A block is
+entered only with a grant, and raises GrantLost at its end if the grant did not last that long. The object's class
+declares which methods a block calls (``runtime.methods.with_block``); a ``Taking`` builds those acquire and release
+calls. A work queue's block ``reports_errors``: its release passes on the exception that ended the block. For a grant
+over several objects (a ``MultiLock``), ``release_each`` releases each separately, in case one was deleted.
 
 A signal handler can raise an exception, as Ctrl-C does, on entry to any Python function, before its first line. So no
 ``try`` in ``__exit__`` can guarantee that a lock is released. Instead each ``with`` statement gets a dedicated exit
 function, to which only the interpreter's stack refers. The interpreter looks that function up before it calls
 ``__enter__``, and frees it when the statement is over, even if the function could not run. A finalizer (see
-``Client.finalize``) then calls ``_BlockState.abandon``, which releases the lock or cancels the acquire.
+``Client.finalize``) then calls ``_BlockState.abandon``, which releases the lock or cancels the acquire, unless the
+acquire is marked ``needs_no_cancel``. ``LOST_BY[E]`` is the subclass of GrantLost that is also an ``E``.
 
 No frame may therefore store the exit function in a variable: a traceback would keep it alive, and the lock held.
 """
@@ -259,12 +262,12 @@ class ContextManager:
     async def _enter_async(self, taking: Taking, block: _BlockState) -> Any:
         """Await the in-flight limit and then the acquire call. On any error or cancellation, undo the acquire."""
         client = taking.client
-        window = client.windows[PARKS]
+        window = client.windows[PARKS]  # The limit on calls that may park (wait in the ensemble), as an acquire does.
         try:
-            if window.is_full or window.admission_queue.callers:
+            if window.is_full or window.admission_queue.callers:  # Do not overtake this caller's queued calls.
                 await window.wait_async(block.acquire.caller, is_small=True)
             window.enter(block.acquire)
-            ended = block.acquire.awaitable()
+            ended = block.acquire.awaitable()  # Before ``begin``, or the call could end without waking this task.
             client.begin(block.acquire)
             await ended
             return self._finish_entry(taking, block)
@@ -277,16 +280,15 @@ class ContextManager:
     def _prepare_entry(self, taking: Taking) -> _BlockState:
         """Return the state of the block that is being entered. Call this directly from ``__enter__``: it counts frames.
 
-        If the frame that calls ``__enter__`` has just looked up the exit function, this is a ``with`` statement, and
-        the state is the one bound to that function. Otherwise ``__enter__`` was called explicitly, and the state is
-        new.
+        If the frame that calls ``__enter__`` has just looked up the exit function (``_last`` records each lookup), this
+        is a ``with`` statement: use the state bound to that function. An explicit ``__enter__`` gets a new state.
         """
         leave = None if _last.leave is None else _last.leave()
         _last.leave = None
         # ``ExitStack`` looks the function up on the class, and so binds no object to it.
         if leave is not None and _last.frame == id(sys._getframe(2)) and (not leave.args or leave.args[0] is self):
             block: _BlockState = leave.keywords["block"]
-            block.is_watched = True
+            block.is_watched = True  # A finalizer, set below, cleans up when the exit function is freed.
         else:
             block = _BlockState()
         block.acquire, block.context = taking.acquire()
@@ -298,7 +300,8 @@ class ContextManager:
     def _finish_entry(self, taking: Taking, block: _BlockState) -> Any:
         """Finish entering a block: prepare its release, mark the grant as received, and return the acquire's result.
 
-        Raises CallTimeout if nothing was granted.
+        Raises CallTimeout if nothing was granted. The release is prepared now, as for an interrupted block
+        (``_INTERRUPTED``), so that the finalizer can send it if the exit function never runs.
         """
         outcome = block.acquire.outcome
         assert outcome is not None
@@ -321,10 +324,10 @@ class ContextManager:
         block.release = release
         block.grant = grant
         block.release_each = taking.release_each
-        block.acquire.is_received = True
-        if not block.is_bare:
-            block.context.enter()
-            if not block.is_watched:
+        block.acquire.is_received = True  # The client may now acknowledge the reply.
+        if not block.is_bare:  # A bare ``grant.acquire()`` has no block.
+            block.context.enter()  # Calls inside the block now refer to this grant.
+            if not block.is_watched:  # An explicit ``__enter__``: store the state for the explicit ``__exit__``.
                 self._blocks.setdefault(current_owner(), []).append(block)
         return grant
 
@@ -335,7 +338,7 @@ class ContextManager:
         the last explicit ``__enter__`` is then used instead.
         """
         if block.taking is None:
-            owner = current_owner()
+            owner = current_owner()  # The name of this thread or task.
             if owner not in self._blocks:  # A lock may be released by another thread.
                 if len(self._blocks) != 1:
                     raise RuntimeError(f"{self!r} was exited, but was not entered by this caller or by just one other")
@@ -352,16 +355,16 @@ class ContextManager:
         if client.pid != os.getpid():
             raise SessionExpired("This process was forked inside the block: only its parent can release the object.")
         assert type(release.command) is Call
-        _, _, ray_task = release.command.owner.partition(IN_TASK)
+        _, _, ray_task = release.command.owner.partition(IN_TASK)  # ``idle_ticks`` lists the tasks that have not ended.
         if ray_task and ray_task not in client.tracker.tasks.idle_ticks and not block.context.id.is_detached:
             block.acquire.needs_no_cancel = True  # The grant was released when the Ray task ended.
             release.fail(GrantLost("The Ray task that entered the block has ended, and its grant was released then."))
         elif taking.calls.reports_errors:
             release.command = taking.release(block.context.id, block.grant, error)
         block.context.leave()
-        if client.is_gone:  # The ensemble's grants are gone with it.
+        if client.is_gone:  # The ensemble has ended, so there are no remaining objects to release.
             block.release_each = None
-        block.is_in_doubt = taking.may_have_expired()
+        block.is_in_doubt = taking.may_have_expired()  # If so, an unconfirmed release raises GrantLost.
         release.deadline_s = time.monotonic() + client.boot.config.quorum_timeout_s
         return client, block, release
 
@@ -381,8 +384,8 @@ class ContextManager:
         """Raise the release's error, as GrantLost if the grant had or may have ended early. Only log a late release."""
         try:
             release.result()
-        except OutcomeUnknown as late:
-            if block.is_in_doubt:
+        except OutcomeUnknown as late:  # No reply in time. The client keeps retrying the release in the background.
+            if block.is_in_doubt:  # The grant had a time limit, or the session's lease was not renewed.
                 raise LOST_BY[OutcomeUnknown](f"{self!r} may have been lost during its block. {late}") from None
             logger.warning("%r was not yet released when its with block ended: %s", self, late)
         except Exception as error:
@@ -399,7 +402,9 @@ class ContextManager:
 def _raise_if_lost(error: Exception, grant: BlockId, text: str, release_remaining: Callable[[], None] | None) -> None:
     """Raise GrantLost if a call's error shows that its grant has ended.
 
-    For a grant over several objects, ``release_remaining`` releases the remaining objects if one was deleted.
+    A NoSuchObject with a ``__cause__`` was raised by the method, and so is about another object. That ends only a grant
+    over several objects. For such a grant ``release_remaining`` is given, which releases the objects that still exist.
+    A detached grant survives its session, so SessionExpired does not end it.
     """
     if isinstance(error, SessionExpired) and not grant.is_detached:
         raise LOST_BY[SessionExpired](text) from None
@@ -408,7 +413,7 @@ def _raise_if_lost(error: Exception, grant: BlockId, text: str, release_remainin
         if release_remaining is not None:
             release_remaining()
         raise LOST_BY[NoSuchObject](text) from None
-    if type(error) is RuntimeError and "is_not_held" in vars(error):
+    if type(error) is RuntimeError and "is_not_held" in vars(error):  # The object says that the caller is no holder.
         raise GrantLost(text) from None
 
 
@@ -526,14 +531,15 @@ class GrantValue(Acquisition):
     def _finish_entry(self, taking: Taking, block: _BlockState) -> Any:
         """Finish entering the block, and on the first entry record the grant's id and token for later calls."""
         result = super()._finish_entry(taking, block)
-        self._is_reused = self._id is not None
+        self._is_reused = self._id is not None  # After a second entry, this value no longer identifies one grant.
         if block.release is not None and not self._is_reused:
             self._block = block
             self._result = result
+            # With ``is_exact``, a later release can free only this grant, and no other grant of the same holder.
             self._id = replace(block.context.id, is_exact=True, session=block.release.session)
             if self._id.is_detached:  # The grant outlives this session, so the block may end in a later session.
                 block.release.command = taking.release(self._id, result, None)
-                block.release.session = 0
+                block.release.session = 0  # 0 means any session.
         return result
 
     @override
@@ -568,12 +574,12 @@ class GrantValue(Acquisition):
 
         The caller makes the call in its ``with`` body. An error that shows that the grant has ended becomes GrantLost.
         """
-        _refuse_in_method()
+        _refuse_in_method()  # Replicated methods cannot use a caller's grant.
         if self._id is None:
             raise RuntimeError("Acquire this grant first.")
         if self._is_reused:
             raise RuntimeError(f"This grant was entered twice. {_ONCE}")
-        if self._is_released and not self._id.is_detached:
+        if self._is_released and not self._id.is_detached:  # A retried task may release a detached grant again.
             raise GrantLost(f"This grant of {self!r} was released already.")
         is_release = method == "release"
         release_remaining = None
@@ -581,11 +587,11 @@ class GrantValue(Acquisition):
             raise TypeError("release() of a grant takes no arguments: it releases all of the grant")
         try:
             taking = self._taking()
-            if taking.release_each is not None:
+            if taking.release_each is not None:  # The no-op below only marks the grant as one over several objects.
                 release_remaining = partial(taking.release_each, self._result) if is_release else lambda: None
             if is_release:
                 command = taking.release(self._id, self._result, None)
-            else:
+            else:  # If the acquire has returned a fencing token, pass that token.
                 named = {**kwargs, "token": self._result} if taking.calls.grant else kwargs
                 name = f"{method}_all" if taking.args else method  # Only a ``MultiLock`` has ``args``: its other locks.
                 command = taking.make(name, (*taking.args, *args), named)
@@ -598,10 +604,10 @@ class GrantValue(Acquisition):
     def _name_grant_in(self, grant: BlockId, client: Client, command: Call, *, is_release: bool) -> Call:
         """Return ``command`` tagged with the grant's id, so that the ensemble applies it to exactly this grant.
 
-        In the acquiring process, the command is sent as the holder's own call, whichever thread makes it. Elsewhere the
-        id includes the holder's session, and the ensemble finds the holder from that.
+        In the acquiring process, the command is sent as the holder's own call, whichever thread makes it, and the id
+        needs no session (0). Elsewhere, or for a detached grant, the ensemble finds the holder by the id's session.
         """
-        block = self._block
+        block = self._block  # None in a process that has unpickled the grant. Its ``taking`` is None after the block.
         if block is None or block.taking is None or block.taking.client is not client:
             return replace(command, block=grant)
         if is_release and block.release is not None:  # Stop the end of the block from releasing a second time.

@@ -6,6 +6,8 @@ stored in context variables and sent with the call as a ``BlockId``:
 - The enclosing ``with`` blocks. Python propagates them to asyncio tasks and ``asyncio.to_thread``, but not to threads.
 - The caller's *job*. A pool's thread serves one request after another, so the thread owns a grant only within the job
   (request) that acquired it. Any other thread, and a task, has one job for its whole life.
+
+Code inside a block only hints at a grant. A block's own calls *name* it, and an *exact* release frees no other grant.
 """
 
 from __future__ import annotations
@@ -62,9 +64,10 @@ class BlockContext:
         is_exact: bool = False,
         is_detached: bool = False,
     ) -> None:
-        job = job_of(holder, is_acquire=True)
+        job = job_of(holder, is_acquire=True)  # ``holder`` names the thread or task that enters the ``with`` block.
+        # The id that the block's own acquire and release carry. A detached grant outlives its holder.
         self.id = BlockId(holder, next(_numbers), is_exact=is_exact, job=job, is_named=True, is_detached=is_detached)
-        self.objects = {_key(client, info) for info in objects}
+        self.objects = {_key(client, info) for info in objects}  # Later calls of these objects belong to the block.
 
     def enter(self) -> None:
         """Make the running code, and the tasks that it starts from now on, belong to this block."""
@@ -96,8 +99,9 @@ class BlockContext:
 def origin_of(client: Client, info: ObjectInfo, caller: str, flags: int) -> BlockId | None:
     """Return the ``BlockId`` to send with a call that does not identify a grant explicitly.
 
-    It describes the innermost enclosing block over the object, or else the caller's last job. Return None if the caller
-    is in no such block and has had no job.
+    It describes the innermost enclosing block over the object ``info``, with the holder's other open blocks in
+    ``outer``. Outside of blocks it has no holder, and gives the caller's last job that acquired; without one, return
+    None.
     """
     key = _key(client, info)
     job = job_of(caller, is_acquire=flags & ACQUIRES != 0)

@@ -55,17 +55,18 @@ class FastConnection(BlockingConnection):
     """A connection to the leader on which one exchange costs two system calls: one to send, and one to read."""
 
     def __init__(self, identity: PeerIdentity, secret: bytes, leader: Member, address: Address, config: Config) -> None:
-        """Connect. Raises OSError, or ConcoordError if the handshake fails."""
+        """Connect to the leader, and set the read timeout. Raises OSError, or ConcoordError if the handshake fails."""
         self.leader = leader
         self.max_command_bytes = min(_MAX_BYTES, config.max_payload_bytes)
-        self._late_at_s = math.inf
+        self._late_at_s = math.inf  # When the client's loop may shut the socket down, because a reply is overdue.
         handshake = ConnectorHandshake(identity, secret, leader)
         super().__init__(address, handshake, config.max_frame_bytes, HANDSHAKE_TIMEOUT_S)
         # From now on the kernel times out the reads. Python's socket timeout would cost an extra system call per read.
         self._sock.settimeout(None)
-        read_s = REPLY_TIMEOUT_S if is_resident() else HOLD_CPU_S  # A Ray task that blocks here still occupies its CPU.
+        # A worker for Ray tasks is not resident. It occupies a CPU while it blocks here, so it times out sooner.
+        read_s = REPLY_TIMEOUT_S if is_resident() else HOLD_CPU_S
         self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 0, int(read_s * 1e6)))
-        self._readable = select.poll()
+        self._readable = select.poll()  # For waits that are shorter than that timeout.
         self._readable.register(self._sock, select.POLLIN)
 
     def exchange(
@@ -80,7 +81,7 @@ class FastConnection(BlockingConnection):
         executed then, since the replica may have accepted it while it was the leader.
         """
         began_s = time.monotonic()
-        self._late_at_s = began_s + _LATE_S
+        self._late_at_s = began_s + _LATE_S  # Then the loop shuts the socket down, as signals restart its timeout.
         request = encode(Read(entry) if readonly else Request(entry))
         self._sock.sendall(pack_length(len(request)) + request)
         while True:
@@ -93,7 +94,7 @@ class FastConnection(BlockingConnection):
                 continue
             for payload in payloads:
                 message = decode(payload)
-                if type(message) is Burst:
+                if type(message) is Burst:  # Several replies in one frame.
                     message = next((part for part in message.messages if _is_reply_to(part, entry)), message)
                 if type(message) is Reply or type(message) is Busy:
                     # Any other reply is stale: it is for an earlier call that the loop has taken over.
@@ -132,15 +133,15 @@ class FastPath:
     """Opens, lends and replaces the one ``FastConnection`` of a client. Thread-safe."""
 
     def __init__(self, tracker: CallTracker, on_loop: Callable[..., None]) -> None:
-        self._tracker = tracker
-        self._on_loop = on_loop
-        #: The connection, while no call uses it.
+        self._tracker = tracker  # The client's state: its session, its calls and the leader.
+        self._on_loop = on_loop  # Schedules a function on the client's loop.
+        #: The one connection, while no call uses it. A thread borrows it with an atomic ``pop``, and so needs no lock.
         self._free: deque[FastConnection] = deque()
         #: A weak reference to the connection. If an interrupted call drops the connection, it is freed and so closed.
         self.connection: Callable[[], FastConnection | None] = lambda: None
-        #: No connection is opened before this time.
+        #: No connection is opened before this time: a pause after a failure.
         self._open_at_s = 0.0
-        #: How many calls have found no free connection since the last attempt to open one.
+        #: How many calls have found no free connection since the last attempt to open one. A few are needed to open it.
         self._calls_without = 0
         self._is_closed = False
 
@@ -152,7 +153,7 @@ class FastPath:
         tracker = self._tracker
         if call.deadline_s is not None and call.deadline_s - time.monotonic() < REPLY_TIMEOUT_S:
             return  # Only the loop has a timer for the deadline.
-        if not self._free:
+        if not self._free:  # The connection is in use, or not open. It is opened only after several calls.
             self._calls_without += 1
             if self._calls_without >= _OPEN_AFTER_CALLS and self._may_open():
                 self._on_loop(self._open)
@@ -179,12 +180,12 @@ class FastPath:
         """
         requests = self._tracker.requests
         if requests.is_other_release and requests.refusal_of(call.command) is not None:
-            return True
+            return True  # The leader's package version does not accept this command. The loop reports that.
         entry = self._tracker.assign_seq(call)
         if entry is None or len(entry.command) > connection.max_command_bytes:
-            return True
+            return True  # There is no usable session, or the command is so large that it must be sent in pieces.
         if not call.readonly:
-            call.sent_by_fast_path = True
+            call.sent_by_fast_path = True  # From now on the write may have been executed, even without a reply.
         elif call.flags & MAY_SAVE:  # This read may write a file, so it must not run again if the loop takes over.
             return True
         may_park = call.flags & PARKS != 0
@@ -196,7 +197,7 @@ class FastPath:
             return may_park or wait_s is not None
         if not isinstance(reply, Reply):  # The leader is ``Busy``, and has not accepted the entry.
             call.sent_by_fast_path = False
-            return False
+            return False  # Pause the fast path, and leave the backoff to the loop.
         if reply.outcome is not REFUSED:  # Leave refusals to the loop, which resends the call and gets the same reply.
             self._tracker.answered(call, reply)
         return True
@@ -228,6 +229,7 @@ class FastPath:
     def _connect(self, leader: Member, address: Address) -> None:
         """Open the fast path's connection to the leader. This blocks, so it runs on a background thread."""
         boot = self._tracker.messenger.boot
+        # Use a random incarnation: under the client's own identity, the leader would close the loop's connection.
         identity = PeerIdentity(boot.ensemble, Member(boot.role, boot.index, secrets.randbits(63)))
         try:
             connection = FastConnection(identity, boot.secret, leader, address, boot.config)
@@ -236,8 +238,8 @@ class FastPath:
             self._open_at_s = time.monotonic() + _OPEN_AGAIN_S
             return
         self._free.append(connection)
-        self.connection = weakref.ref(connection)
-        self._open_at_s = 0.0
+        self.connection = weakref.ref(connection)  # Weak, so that it is closed if an interrupted call drops it.
+        self._open_at_s = 0.0  # Allow the next attempt, which was blocked during this attempt.
         if self._is_closed:  # The client was closed while this thread connected.
             self.close()
 

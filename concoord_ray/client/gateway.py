@@ -81,7 +81,7 @@ class GatewayRole(LeaderConnection):
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
         super().__init__(boot, process, discovery)
         self._node_id = process.node_id
-        self._mailboxes: dict[str, _RefMailbox] = {}
+        self._mailboxes: dict[str, _RefMailbox] = {}  # By key: the id of the ``collect`` task.
         #: The number of ``collect`` tasks that wait.
         self._collecting = 0
         #: Whether no more results are expected, after a shutdown.
@@ -95,23 +95,23 @@ class GatewayRole(LeaderConnection):
         self._opening: dict[int, Member] = {}
         #: The first message to each new client. It is None once the gateway retires.
         self._greeting: Serving | ShuttingDown | None = Serving()
-        self._sweep_at_s = 0.0
+        self._sweep_at_s = 0.0  # When to look next for the mailboxes of clients that have gone.
         self._retire_at_s = time.monotonic() + _FIRST_CLIENT_WITHIN_S
         #: Set when nobody needs this gateway and it accepts no more clients. Its actor then ends.
         self.has_retired = asyncio.Event()
 
     async def collect(self, key: str) -> Any:
-        """Wait for the result that is posted under a key. Ray may retry this until the client sees the ref resolve."""
+        """Wait for the result posted under ``key``, and return or raise it. Keep the mailbox, as Ray may retry this."""
         mailbox = self._mailbox(key)
-        self._collecting += 1
+        self._collecting += 1  # The gateway does not retire while a task waits.
         try:
-            if not self._has_left:
+            if not self._has_left:  # After the ensemble's shutdown, no more results arrive.
                 await mailbox.is_ready.wait()
         finally:
             self._collecting -= 1
-        if mailbox.result is None:
+        if mailbox.result is None:  # The ensemble has shut down, or the client disappeared without posting.
             raise OutcomeUnknown(_ORPHANED)
-        return for_reader(mailbox.result, mailbox.token)
+        return for_reader(mailbox.result, mailbox.token)  # Only the ref's reader unpickles. ``token``: see ``post``.
 
     async def post(self, key: str, result: Result, token: object) -> None:
         """Deliver a result that contains handles to the ``collect`` task with this key.
@@ -127,19 +127,19 @@ class GatewayRole(LeaderConnection):
         mailbox.token = token
         mailbox.is_discarded = mailbox.is_discarded or asyncio.Event()
         mailbox.is_ready.set()
-        await mailbox.is_discarded.wait()
+        await mailbox.is_discarded.wait()  # The mailbox is discarded when the client reports the ref as resolved.
 
     async def leave(self, following: str = "") -> None:
         """Notify the clients that the ensemble is shutting down, so that they end their calls, and resolve all refs.
 
         Without this the callers would get Ray's error for a dead actor, which does not say whether a call was executed.
-        ``following`` is the id of the ensemble that takes the name, if any.
+        ``following`` is the id of the ensemble that replaces this ensemble under the same name, if any.
         """
-        self._greeting = ShuttingDown(following)
+        self._greeting = ShuttingDown(following)  # Clients that connect later get this message too.
         for client in self._clients:
             self.messenger.send(client, self._greeting)
-        await self.alone()
-        self._has_left = True
+        await self.alone()  # Give the clients a limited time to post their last results and disconnect.
+        self._has_left = True  # From now on a ``collect`` without a result raises OutcomeUnknown.
         for mailbox in self._mailboxes.values():  # Retain the results, for ``collect`` tasks that have not started yet.
             mailbox.is_ready.set()
 
@@ -171,7 +171,7 @@ class GatewayRole(LeaderConnection):
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
         """Handle a client's posted results, ref updates, watch request and session request. Delegate other sources."""
         if source not in self._clients:
-            super().receive(source, messages)
+            super().receive(source, messages)  # The source is a replica.
             return
         for message in messages:
             if type(message) is Post:
@@ -179,16 +179,16 @@ class GatewayRole(LeaderConnection):
                 mailbox.client = source
                 mailbox.result = message.result
                 mailbox.is_ready.set()
-            elif type(message) is RefUpdate:
+            elif type(message) is RefUpdate:  # The keys of the client's new refs, and of its refs that have resolved.
                 self._clients[source] = time.monotonic()
                 for key in message.pending:
-                    self._mailbox(key).client = source
+                    self._mailbox(key).client = source  # A mailbox without a connected client is eventually discarded.
                 for key in message.resolved:
                     self._discard(key)
             elif type(message) is WatchProcess:
                 self._watches.watch(message)
             elif type(message) is Request:  # A new client asks for its session.
-                self._opening[message.entry.seq] = source
+                self._opening[message.entry.seq] = source  # For forwarding the leader's reply.
                 self.requests.submit(message, time.monotonic())
                 self.flush()
 
@@ -201,12 +201,12 @@ class GatewayRole(LeaderConnection):
         if self._clients:
             self._retire_at_s = now_s + _RETIRE_AFTER_S
         elif self._collecting or self._dying or self._shares_node_with_members():
-            self._retire_at_s = max(self._retire_at_s, now_s + _RETIRE_AFTER_S)
+            self._retire_at_s = max(self._retire_at_s, now_s + _RETIRE_AFTER_S)  # A new gateway has a later deadline.
         elif now_s >= self._retire_at_s:
-            self._greeting = None
+            self._greeting = None  # Accept no more clients.
             self.has_retired.set()
         super().tick(now_s)
-        if not (self._dying or self._opening):
+        if not (self._dying or self._opening):  # No request to expire or open a session needs retries: tick slowly.
             self.messenger.tick_in(_IDLE_TICK_S)
 
     @override

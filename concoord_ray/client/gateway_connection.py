@@ -49,7 +49,7 @@ class GatewayConnection:
         self._to_announce: list[str] = []
         #: The keys of refs that have resolved, to their results or to errors of Ray. Any thread appends.
         self.resolved: deque[str] = deque()
-        self._update_at_s = 0.0
+        self._update_at_s = 0.0  # When the next ``RefUpdate`` is due. It lists new and resolved keys.
         #: The session that the gateway is to end if this process dies; 0 before the first.
         self._session = 0
         #: When this process disconnects unless it uses the gateway again; None if it has disconnected.
@@ -68,12 +68,12 @@ class GatewayConnection:
         After a secret rotation the old gateway is no longer listed, but still has this process's refs. Stay connected.
         """
         if self.member is not None and self.boot.secret != self._messenger.boot.secret:
-            return
+            return  # ``self.boot`` has the settings from when this process connected to ``self.member``.
         gateways = [listed for listed in self._messenger.directory.members if listed.member.role is Role.GATEWAY]
-        if self._index is None:
+        if self._index is None:  # No gateway was specified, so choose any on this machine.
             self._index = next((listed.member.index for listed in gateways if is_here(listed.address.host)), None)
         local = [listed.member for listed in gateways if listed.member.index == self._index]
-        self._messenger.set_targets(Role.GATEWAY, [] if self._idle_at_s is None else local)
+        self._messenger.set_targets(Role.GATEWAY, [] if self._idle_at_s is None else local)  # None means idle.
 
     def served_by(self, gateway: Member) -> None:
         """Start to use a gateway that has accepted this process's connection.
@@ -101,8 +101,8 @@ class GatewayConnection:
     def add(self, key: str, call: PendingCall, send_by_ray: Callable[[], object] | None = None) -> None:
         """When the call ends, send its result to the gateway's ``collect`` task whose task id is ``key``.
 
-        If the result contains handles, ``send_by_ray`` is called instead. It must deliver the result by a Ray call of
-        ``GatewayRole.post``, since Ray counts only the references that are passed in Ray calls.
+        If the result contains handles of replicated objects, ``send_by_ray`` is called instead, and must deliver it by
+        a Ray call of ``GatewayRole.post``. Ray counts the references that keep those objects alive only in Ray calls.
         """
 
         def ended(call: PendingCall) -> None:
@@ -114,7 +114,7 @@ class GatewayConnection:
                 self._send_posts()
 
         self.calls[key] = call
-        self._to_announce.append(key)
+        self._to_announce.append(key)  # The gateway discards a key that no connected client has announced.
         if call.outcome is None:
             call.on_end = ended
         else:
@@ -130,8 +130,11 @@ class GatewayConnection:
         self._send_update(now_s)
 
     def _send_update(self, now_s: float) -> None:
-        """Discard the calls whose refs have resolved, and send a ``RefUpdate`` if anything changed or one is due."""
-        resolved = [self.resolved.popleft() for _ in range(len(self.resolved))]
+        """Discard the calls whose refs have resolved, and send the new and the resolved keys in a ``RefUpdate``.
+
+        The gateway retains results only for announced, unresolved keys. An empty update is sent as a heartbeat.
+        """
+        resolved = [self.resolved.popleft() for _ in range(len(self.resolved))]  # Other threads may be appending.
         self._sent_by_ray.difference_update(resolved)
         for key in resolved:
             if self.calls.pop(key, None) is None:  # ``add`` has not run for this key yet: retry at the next tick.
@@ -152,9 +155,9 @@ class GatewayConnection:
                 self._messenger.peers.when_drained(self.member, self._send_posts)
                 return
             key = self._to_post.popleft()
-            call = self.calls.get(key)
+            call = self.calls.get(key)  # None if its ref has resolved. Results with handles are ``_sent_by_ray``.
             if call is not None and call.outcome is not None and key not in self._sent_by_ray:
                 try:
                     self._messenger.send(self.member, Post(key, portable(call.outcome)))
-                except FrameTooLarge as error:  # The error of an ObjectRef argument can have any size.
+                except FrameTooLarge as error:  # A call can fail with an ObjectRef argument's error, of any size.
                     self._messenger.send(self.member, Post(key, portable(Failed(0, 0, error))))

@@ -1,7 +1,9 @@
 """Backpressure on a process's non-blocking calls: ``max_calls_per_process`` and ``max_bytes_per_process``.
 
 A client has two *windows* of calls in flight: one for calls that may *park* (wait in the ensemble, as for a lock), and
-one for all other calls. A full window is *stuck* if it has made no progress for ``quorum_timeout_s``.
+one for all other calls. So calls that wait for a lock cannot shut out the call that would free it. A full window is
+*stuck* if it has made no progress for ``quorum_timeout_s``. A *small* call is exempt from the limit on bytes, since
+large calls may be waiting for it. Coroutines wait in one *admission queue* for both windows, to keep a caller's order.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ class AdmissionQueue:
         if not queue:
             is_first.set_result(None)
         queue.append(is_first)
-        self.callers[caller] = self.callers.get(caller, 0) + 1
+        self.callers[caller] = self.callers.get(caller, 0) + 1  # While counted, the caller's later calls queue too.
         try:
             yield is_first
         finally:
@@ -76,7 +78,7 @@ class Window:
         is_for_parking: bool,
     ) -> None:
         self._config = config
-        self._is_handing_over = is_handing_over
+        self._is_handing_over = is_handing_over  # A move of the ensemble to another cluster counts as progress.
         self._is_for_parking = is_for_parking
         #: The calls in flight, with the bytes of their arguments; and the sum of those bytes.
         self._sizes: dict[PendingCall, int] = {}
@@ -125,9 +127,10 @@ class Window:
             self._progress_at_s = time.monotonic()
 
     def wait(self, call: PendingCall, may_block: Callable[[], bool] = lambda: True) -> None:
-        """Block until the limit allows another call. A release never waits.
+        """Block until the limit allows another call. A lock's release never waits, since calls in flight may need it.
 
-        Raises Overloaded if the window is stuck, at the call's deadline, or at once unless the thread ``may_block``.
+        Raises Overloaded if the window is stuck, or at the call's deadline. Raises it at once if ``may_block`` returns
+        False, as on the client's own loop, where no call could end during the wait.
         """
         if not self.is_full or call.flags & RELEASES:
             return
@@ -136,21 +139,21 @@ class Window:
         sleeper = Sleeper()
         blocks_loop = asyncio._get_running_loop() is not None
         while not self._has_capacity(is_small=is_small):
-            # Do not block an event loop repeatedly: the calls in flight may be waiting for one of its coroutines.
+            # Once found stuck, do not block an event loop again: the calls in flight may need one of its coroutines.
             if not may_block() or (blocks_loop and self._stuck_at_s > self._progress_at_s):
                 raise self._refusal()
             if self._is_stuck(since_s) or time.monotonic() > (call.deadline_s or math.inf):
                 raise self._refusal()
             sleeper.sleep(_POLL_S)
             if blocks_loop:
-                self._drop_ended()
+                self._drop_ended()  # The blocked loop's coroutines cannot remove their finished calls themselves.
 
     async def wait_async(self, caller: str, *, is_small: bool = False, timeout_s: float | None = None) -> None:
         """Wait until the window has capacity, and the caller's earlier calls have been admitted to either window.
 
         The coroutines of one event loop proceed in FIFO order, and only the first polls. Calls that cannot park always
-        end, so their window needs nothing more. The window for parking calls lets a call that ``is_small`` overtake
-        other callers' calls, and raises Overloaded if it is stuck, or after ``timeout_s``.
+        end, so their window waits without a time limit. Parked calls may never end, so their window lets a call that
+        ``is_small`` overtake other callers' calls, and raises Overloaded if it is stuck, or after ``timeout_s``.
         """
         if not self._is_for_parking:
             is_small = False
@@ -163,7 +166,7 @@ class Window:
         with self.admission_queue.join(caller) as is_first:
             try:
                 if is_at_limit:
-                    self._waiters.add(is_first)
+                    self._waiters.add(is_first)  # Later calls now queue behind this call, unless they may overtake it.
                 await asyncio.wait([is_first], timeout=timeout_s)
                 while not (is_first.done() and self._has_capacity(is_small=is_small)):
                     if self._is_for_parking and (self._is_stuck(since_s) or time.monotonic() > deadline_s):

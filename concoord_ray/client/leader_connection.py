@@ -71,7 +71,7 @@ class LeaderConnection(MessageHandler):
             return Absence(f"ensemble {name!r} has another version", str(refusal))
         status = f"concoord.status({name!r})"
         addresses = [str(listed.address) for listed in directory.members if listed.member.role is Role.REPLICA]
-        if self.advice:
+        if self.advice:  # Set in a forked process, which cannot ask Ray where the ensemble is.
             return Absence(f"none of the replicas of ensemble {name!r} can be reached from here", self.advice)
         if addresses:
             return Absence(
@@ -80,7 +80,7 @@ class LeaderConnection(MessageHandler):
                 f"{status} shows which of them are alive. Check that the network lets this process connect to them, "
                 f"and that its TLS settings are theirs; retry.",
             )
-        registries = self.messenger.describe_registries()
+        registries = self.messenger.describe_registries()  # Registries are the actors that publish members' addresses.
         return Absence(
             f"this process has heard of no replica of ensemble {name!r} at all, since no registry tells it of any: "
             f"{registries}. Replicas and acceptors may be healthy",
@@ -105,12 +105,12 @@ class LeaderConnection(MessageHandler):
     def flush(self) -> None:
         """Send the request sender's outbox and pass its outcomes to ``ended``, until neither has anything left."""
         requests = self.requests
-        while requests.outbox or requests.outcomes:
+        while requests.outbox or requests.outcomes:  # ``ended`` handles a reply or failure, and may submit requests.
             outbox = requests.outbox
             requests.outbox = []
             for addressed in in_bursts(outbox, self.messenger.boot.config) if len(outbox) > 1 else outbox:
-                index, message = addressed
-                if type(message) not in URGENT:  # A ``KeepAlive`` must not wait behind large calls.
+                index, message = addressed  # ``in_bursts`` has merged small calls into shared frames.
+                if type(message) not in URGENT:  # An urgent ``KeepAlive`` skips the queue, which may hold large calls.
                     self._held.append(addressed)
                 elif (replica := self._replicas.get(index)) is not None:
                     self.messenger.send(replica, message)
@@ -141,21 +141,21 @@ class LeaderConnection(MessageHandler):
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
         """Dispatch the messages of a connected replica, and then send whatever they have caused to be queued."""
         if source.role is not Role.REPLICA or self._replicas.get(source.index) != source:
-            return
+            return  # Not a replica, or an incarnation that has been replaced.
         now_s = time.monotonic()
         for message in messages:
-            if type(message) is Kept:
+            if type(message) is Kept:  # The session's lease was renewed. It also shows who leads, so it is passed on.
                 self.lease_renewed(message)
             if isinstance(message, (Reply, Leading, NotLeader, Busy, Kept, HeldUp)):
                 self.requests.receive(source.index, message, now_s)
-            elif type(message) is ShowOutput:
+            elif type(message) is ShowOutput:  # Text that this process's calls have printed.
                 self.show_output(message.output)
-            elif type(message) is HandingOver:
+            elif type(message) is HandingOver:  # A move to another cluster is progressing, so calls keep waiting.
                 self.handing_over(message.as_of_ns / 1e9, now_s)
-            elif type(message) is Moved:
+            elif type(message) is Moved:  # The ensemble has moved. Look up its new members in these registries.
                 self.requests.leadership.handing_over(now_s)
                 self.messenger.follow(message.registries)
-                break
+                break  # Any further messages are from the old cluster.
         self.flush()
 
     @override

@@ -1,6 +1,8 @@
 """Leader discovery and failure detection for a client or gateway, and diagnostics if no replica leads. No I/O.
 
-Replicas announce whether they lead, and a *probe* is a ``KeepAlive`` that asks a quiet replica for a reply.
+Replicas announce whether they lead, and a *probe* is a ``KeepAlive`` that asks a quiet replica for a reply. A leader
+that leaves probes unanswered for too long is dropped as *silent*. In a *hand-over* the ensemble moves to another
+cluster or restarts, and has no leader meanwhile. Replicas are identified by index, and dicts serve as ordered sets.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ class Leadership:
 
     def __init__(self, config: Config, now_s: float, unreachable: Callable[[], Absence], name: str) -> None:
         """``unreachable`` returns the explanation to use when no replica is connected."""
-        self._name = name
+        self._name = name  # The ensemble's name, for error messages.
         self.leader: int | None = None
         self._config = config
         self._unreachable = unreachable
@@ -68,7 +70,7 @@ class Leadership:
         #: When a hand-over was last known to make progress; None if there has been a leader since.
         self._progress_at_s: float | None = None
         self._probed_at_s = now_s
-        self._ticked_at_s = now_s
+        self._ticked_at_s = now_s  # A gap between ticks shows that this process paused, and not the leader.
         # A client must not suspect a silent leader sooner than the followers would.
         self._silent_after_s = max(config.quorum_timeout_s, config.election_timeout_s)
 
@@ -126,7 +128,7 @@ class Leadership:
             self._heard_at_s = now_s
         elif index in self._silent:
             del self._silent[index]
-            self._leading = {index: None, **self._leading}
+            self._leading = {index: None, **self._leading}  # Insert it first, since the last entry counts as leader.
             self._choose_leader(now_s)
 
     def on_renewal(self, index: int, now_s: float) -> None:
@@ -157,8 +159,9 @@ class Leadership:
         if now_s - quiet_since_s < interval_s:
             return []
         self._probed_at_s = now_s
-        if self.leader is None:
+        if self.leader is None:  # The new leader's announcement may have been lost.
             return [*self._silent, *self._unheard, *self._following]
+        # A follower that keeps being probed stands for election, which replaces a leader that clients cannot reach.
         is_unreachable = now_s - self._heard_at_s >= 2 * self._config.election_timeout_s
         return [self.leader, *self._following] if is_unreachable else [self.leader]
 
@@ -195,7 +198,7 @@ class Leadership:
                 "it.",
             )
         if not following:
-            return self._unreachable()
+            return self._unreachable()  # No replica is connected at all.
         if leaders:
             return Absence(
                 f"replica {', '.join(map(str, sorted(leaders)))} leads, as the others say, but this process is not "
@@ -224,7 +227,7 @@ class Leadership:
         if leader == self.leader:
             return
         self.leader = leader
-        self._heard_at_s = now_s
-        self._progress_at_s = None
+        self._heard_at_s = now_s  # The new leader's silence counts from now.
+        self._progress_at_s = None  # Any hand-over is finished.
         if leader is None:
             self._leaderless_since_s = now_s

@@ -1,6 +1,8 @@
 """Report lost locks and permits to callers, after a session expiry or after the ensemble was stopped or replaced.
 
-After a recovery from saved state, or a restart while it held a lock, a process gets exactly one SessionExpired.
+After a recovery from saved state, or a restart while it held a *grant* (a lock or permit), a process gets exactly one
+SessionExpired. That loss is ``UNREPORTED`` until a method call gets the error, and ``REPORTING`` while such a call
+waits for the error's details. A recovery gives the ensemble a new id, and a restart does not.
 """
 
 from __future__ import annotations
@@ -113,7 +115,7 @@ class LossNotice:
             self.stage = _LossStage.UNREPORTED
             with contextlib.suppress(ConcoordError):  # If the query fails, assume that a grant was lost.
                 if not unpack(query.outcome):
-                    self._reset()
+                    self._reset()  # It held none, so there is no loss to report.
 
         query = PendingCall(HasGrants(self.previous_session), readonly=True)
         query.session = session
@@ -142,7 +144,7 @@ class LossNotice:
                 self._reset()
                 call.fail(expiry_error(call, text))
 
-        call.state = DONE
+        call.state = DONE  # The call itself is never sent.
         self.stage = _LossStage.REPORTING
         query = PendingCall(KeptUntil(previous), readonly=True)
         query.on_end = answered
@@ -180,7 +182,7 @@ def closed_client_error(name: str, *, is_gone: bool, may_have_run: bool) -> Conc
         event = f"The ensemble {name!r} was shut down, recovered or given a new secret"
     else:
         event = f"This process's connection to ensemble {name!r} was closed"
-    if may_have_run:
+    if may_have_run:  # The call was sent to a leader, so a blind retry could execute it twice.
         return OutcomeUnknown(
             f"{event} while this call waited: it may have been executed. {advice}, and check it before a retry."
         )

@@ -154,14 +154,14 @@ class PendingCall:
     ) -> None:
         """Create the record. ``flags`` are those of ``MethodFlag``; a call with ``RELEASES`` is never cancelled.
 
-        A call with ``HAS_SITE`` gets its site here. ``is_blocked`` is False if the calling thread or task continues
-        without the reply. ``line`` is needed only if the user's line is no longer on the stack. ``about`` describes the
-        called object.
+        ``timeout_s`` is the caller's deadline, and ``wait_s`` the method's own timeout, as in ``acquire(timeout=1)``.
+        ``is_blocked`` is False if the caller continues without the reply. ``about`` describes the called object. A call
+        that may wait or is audited (``HAS_SITE``) gets its site here: from ``line``, or else from the stack.
         """
         #: Whether later calls must be ordered after this one. A release continues after its caller has stopped waiting.
         self.is_pipelined = not is_blocked or flags & RELEASES != 0
         if about is not None and type(command) is not Call:
-            self._caller = current_owner()
+            self._caller = current_owner()  # The calling thread or task. A ``Call`` has that in its ``owner``.
         if flags & HAS_SITE and type(command) is Call:
             ray_tasks = caller_names.ray_tasks
             task, actor = ("", "") if ray_tasks is None else ray_tasks.names_of(command.owner)
@@ -218,11 +218,11 @@ class PendingCall:
                 self.timer.cancel()
             if self.wait_timer is not None:
                 self.wait_timer.cancel()
-            on_end = self.on_end
+            on_end = self.on_end  # Wakes the caller.
             self.on_end = None
             if on_end is not None:
                 on_end(self)
-            for notify in self.end_listeners:
+            for notify in self.end_listeners:  # A ``__ray_terminate__`` waits here for its caller's earlier calls.
                 notify(self)
 
     def fail(self, error: ConcoordError) -> None:
@@ -254,7 +254,7 @@ class PendingCall:
         try:
             result = unpack(self.outcome)
         except Exception:
-            self.needs_no_cancel = self.is_received = True
+            self.needs_no_cancel = self.is_received = True  # The caller gets an error, so no ``Cancel`` is to be sent.
             raise
         self.is_received = True
         return result

@@ -47,7 +47,10 @@ class Printer:
             self._write(output)
 
     def flush(self) -> None:
-        """Write the queued output, or wait until another thread has written it. Report any dropped output."""
+        """Write the queued output, or wait until another thread has written it. Report output that a full queue lost.
+
+        The client's event loop only queues output, since a blocked stream would stop it from renewing the lease.
+        """
         with self._writing:
             while self._queue:
                 output = self._queue.popleft()

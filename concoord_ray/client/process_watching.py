@@ -79,7 +79,7 @@ class Watches:
             self._watched[watch.pid] = known._replace(watch=watch)
             return
         if known is None and len(self._watched) >= self._limit:
-            return
+            return  # At the limit the process is not watched, and its session ends with its TTL.
         try:
             descriptor = _open_pidfd(watch.pid)
         except OSError as error:

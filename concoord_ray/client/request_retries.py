@@ -137,8 +137,8 @@ class RequestSender:
         self, config: Config, now_s: float, unreachable: Callable[[], Absence], *, name: str = "default"
     ) -> None:
         """``unreachable`` returns the explanation to use when no replica is connected."""
-        self.outbox: list[ToReplica] = []
-        self.outcomes: list[CallOutcome] = []
+        self.outbox: list[ToReplica] = []  # The messages that this object's owner must send.
+        self.outcomes: list[CallOutcome] = []  # The replies and failures that the owner must handle.
         #: The replica that requests are sent to, None without a leader.
         self.leader: int | None = None
         #: Called before the unanswered requests go to a new leader. It may ``forget`` some of them.
@@ -149,22 +149,22 @@ class RequestSender:
         self.is_other_release = False
         #: Set by the session while keepalives go unanswered. The leader is then probed as if a call waited.
         self.is_renewal_late = False
-        #: Whether this process has flushed the archive, and has changed no object since.
+        #: Whether all changes by this process are known to be in the archive (object storage). Checked at its exit.
         self.is_flushed = False
-        #: The time of the last reply to a command, and that command's seq.
+        #: The time of the last reply to a command, and that command's seq. They show that the leader makes progress.
         self.replied_at_s = -math.inf
         self._replied_seq = 0
-        #: The slow method that each replica has last reported, by its index.
+        #: By replica index, the slow method that blocks other calls there, for the text of timeout errors.
         self._slow_methods: dict[int | None, str] = {}
         self._config = config
         self.max_payload_bytes = config.max_payload_bytes
         self.leadership = Leadership(config, now_s, unreachable, name)
-        self._pending: dict[Key, _Pending] = {}
-        #: The ``order`` of the latest request.
+        self._pending: dict[Key, _Pending] = {}  # The unanswered requests, by session and seq.
+        #: The latest request's position in submission order.
         self._last_order = 0
         #: By session, the seqs that the next request must follow. They imply all earlier requests in the chain.
         self._chain_tails: dict[int, tuple[int, ...]] = {}
-        #: Whether a call was ``DEFERRED``, perhaps for the results that this process has not acknowledged yet.
+        #: Whether to acknowledge replies at once: a call was ``DEFERRED``, perhaps because too many are cached.
         self.wants_acks = False
         #: Requests that a busy leader refused, and later ones, as a heap of (order, key).
         self._waiting: list[tuple[int, Key]] = []
@@ -209,11 +209,12 @@ class RequestSender:
         persists: bool = False,
         follows: bool = False,
     ) -> None:
-        """Send a request, and retry it until it is answered. ``was_sent`` means that the fast path may have sent it.
+        """Send a request, and retry it until it is answered. Fail it at once if it is too large.
 
-        ``command`` is the entry's decoded command, for the version check. A request that ``persists`` is still retried
-        after it was reported as ``Failed`` for a missing or busy leader. A read names the chain's tail as its
-        predecessor only if it ``follows``.
+        ``was_sent`` means that the calling thread may have sent it already, over the fast path. ``command`` is the
+        entry's decoded command, for the version check. A request that ``persists``, such as a lock's release, is still
+        retried after it was reported as ``Failed`` for a missing or busy leader. A read names the chain's tail as its
+        predecessor only if it ``follows``: it is then sent without waiting for the earlier writes to be answered.
         """
         size_bytes = len(message.entry.command)
         if size_bytes > self.max_payload_bytes:
@@ -235,10 +236,10 @@ class RequestSender:
             command=command,
             persists=persists,
             has_predecessors_set=type(message) is Read and not follows,
-            is_pipelined=message.entry.may_defer,
+            is_pipelined=message.entry.may_defer,  # Exactly the pipelined entries allow deferral.
         )
         if self._waiting:
-            self.save_acks(message.entry)  # The requests ahead of it may be waiting for its acknowledgements.
+            self.save_acks(message.entry)  # Send them separately: earlier requests may need the cache space they free.
             self._queue_for_retry(key, pending)
         else:
             self._send(pending)
@@ -298,12 +299,12 @@ class RequestSender:
     def answered(self, reply: Reply, now_s: float) -> None:
         """Complete the request that a reply is for, or retry it if it got a transient refusal.
 
-        The reply may come from a replica or from the gateway. It frees capacity, so one waiting request is sent too.
+        The gateway may relay the reply too. It frees capacity at the leader, so one waiting request is sent as well.
         """
         key = reply.session, reply.seq
         pending = self._pending.get(key)
         if pending is None:
-            return
+            return  # A duplicate, or the request was abandoned.
         if reply.outcome is REFUSED and self._retry_if_unrecorded(pending, reply, now_s):
             return
         del self._pending[key]
@@ -316,7 +317,7 @@ class RequestSender:
         if not pending.is_no_op:
             self.outcomes.append(reply)
         self._busy_since_s = None
-        if reply.seq > 0 and reply.session:  # The seqs of reads, and those outside of a session, are not comparable.
+        if reply.seq > 0 and reply.session:  # Record the leader's progress. Only a session's writes have ordered seqs.
             self.replied_at_s = now_s
             self._replied_seq = reply.seq
         if self._waiting:
@@ -325,7 +326,8 @@ class RequestSender:
     def _retry_if_unrecorded(self, pending: _Pending, refusal: Reply, now_s: float) -> bool:
         """Retry a request whose refusal the replicas did not record under its seq. Return whether it is retried.
 
-        Its successors in the chain cannot execute until something with that seq has been executed.
+        These refusals are ``DEFERRED``, FrameTooLarge, and ``OUT_OF_ORDER`` (a predecessor has not been executed yet).
+        They leave the seq unused, so its successors in the chain cannot execute until it is sent again.
         """
         key = refusal.session, refusal.seq
         error = decode_refusal(refusal.payload).error
@@ -356,16 +358,16 @@ class RequestSender:
             self.leading = message
             self.is_other_release = message.release != RELEASE
             self.leadership.on_leader(index, now_s)
-        elif isinstance(message, HeldUp):
+        elif isinstance(message, HeldUp):  # A slow method blocks other calls. Timeout errors will name it.
             self._slow_methods[index] = message.method
         elif isinstance(message, NotLeader):
             self.leadership.on_follower(index, message.leader, now_s, has_quorum=message.has_quorum)
         elif isinstance(message, Busy):
             self._handle_busy((message.session, message.seq), now_s)
-        if isinstance(message, Kept):
+        if isinstance(message, Kept):  # A lease renewal, which only a leader sends.
             self.leadership.on_renewal(index, now_s)
         else:
-            self.leadership.on_message(index, now_s)
+            self.leadership.on_message(index, now_s)  # Any message shows that the replica is alive.
         self._follow_leader()
 
     def connected(self, index: int, now_s: float) -> None:
@@ -379,14 +381,14 @@ class RequestSender:
         self._follow_leader()
 
     def tick(self, now_s: float) -> None:
-        """Advance time: probe replicas, retry refused requests, and fail those that waited too long."""
+        """Probe quiet replicas if a reply or renewal is awaited, retry refused requests, and fail overdue requests."""
         for probed in self.leadership.tick(now_s, is_awaited=bool(self._pending) or self.is_renewal_late):
-            self.outbox.append((probed, KeepAlive(0, int(now_s * 1e9))))
+            self.outbox.append((probed, KeepAlive(0, int(now_s * 1e9))))  # A probe is a keepalive without a session.
         self._follow_leader()
         if self.leader is not None:
             self._send_retry_round(now_s)
         elif self.leadership.is_handing_over(now_s):
-            return
+            return  # No leader is expected during a hand-over, so nothing times out while that makes progress.
         elif self._pending and self.leadership.leaderless_s(now_s) > self._config.quorum_timeout_s:
             cutoff_s = now_s - self._config.quorum_timeout_s
             for key, pending in list(self._pending.items()):
@@ -479,7 +481,7 @@ class RequestSender:
     def _fail_overdue(self, now_s: float) -> None:
         """Fail the requests that have waited for ``quorum_timeout_s``, because the leader keeps answering ``Busy``.
 
-        A slow replica may be stalling the log, or user code may be stalling the leader.
+        A slow replica or slow user code may be the cause. No-ops never fail, since the chain needs them.
         """
         cutoff_s = now_s - self._config.quorum_timeout_s
         for _, key in sorted(self._waiting):
@@ -538,7 +540,8 @@ class RequestSender:
             pending.message = type(pending.message)(replace(entry, after=tails))
         if pending.is_pipelined:
             pending.is_in_chain = True
-            # A copy sent by the fast path has no predecessors and may execute first, so keep the old tail as well.
+            # If the calling thread has sent a copy already (the fast path), that copy has no predecessors and may
+            # execute first. This seq then does not imply the old tail, so keep both.
             self._chain_tails[entry.session] = (*tails, entry.seq) if pending.sent else (entry.seq,)
 
     def _follow_leader(self) -> None:

@@ -55,16 +55,17 @@ class ClientSession:
     """
 
     def __init__(self, requests: RequestSender, config: Config, *, nonce: int, description: str, now_s: float) -> None:
-        self.id: int | None = None
+        self.id: int | None = None  # Assigned by the log, when it opens the session.
         #: The request for the session, until it is open.
         self.opening: Request | None = None
         self._requests = requests
-        self._nonce = nonce
-        self._description = description
+        self._nonce = nonce  # A random number that matches the request to open the session with its reply.
+        self._description = description  # How ``concoord ps`` shows this process.
         self._seqs = itertools.count(1)
-        self._reads = itertools.count(-1, -1)
+        self._reads = itertools.count(-1, -1)  # Reads bypass the log, so they have separate, negative seqs.
         #: The seqs whose acknowledgement is still to be sent, as ranges (first, last).
         self._unacknowledged: deque[tuple[int, int]] = deque()
+        #: When acknowledgements are sent alone, if no request has carried them. With disks that is costlier, so later.
         self._acknowledge_at_s: float | None = None
         self._acknowledge_after_s = _STORED_ACKNOWLEDGE_INTERVAL_S if config.storage else ACKNOWLEDGE_INTERVAL_S
         self._keep_alive_at_s = now_s
@@ -99,7 +100,7 @@ class ClientSession:
         """Assign the session's next seq to a command, and return an entry that also carries pending acknowledgements.
 
         The entry's reply must be acknowledged. Reads have separate, negative numbers: they never enter the log, and
-        would otherwise leave gaps in the acknowledged ranges.
+        would leave gaps in the acknowledged ranges. ``is_pipelined`` means that the caller does not wait for the reply.
         """
         if self.id is None:
             raise RuntimeError("the session is not open yet")
@@ -107,12 +108,12 @@ class ClientSession:
         if readonly:
             return Entry(self.id, next(self._reads), (), encoded)
         if type(command) in _CHANGES:
-            self._requests.is_flushed = False
+            self._requests.is_flushed = False  # This change is not in the archive yet, which matters at exit.
         return Entry(self.id, next(self._seqs), self._drain_acks(), encoded, (), is_pipelined)
 
     def _drain_acks(self) -> Acks:
         """Remove the unsent acknowledgements, and return them merged into ranges. Lock-free, for use by any thread."""
-        self._acknowledge_at_s = None  # First, or this could erase a time that another thread has just set.
+        self._acknowledge_at_s = None  # Clear the send timer first, or this could erase one set for a later ack.
         if not self._unacknowledged:
             return ()
         taken = []
@@ -156,13 +157,14 @@ class ClientSession:
     def tick(self, now_s: float, limits: Callable[[], dict[str, float]] = dict) -> None:
         """Send a keepalive if one is due, and an explicit ``Acknowledge`` if no call has carried the acks in time.
 
-        ``limits`` returns the usage of this process's in-flight limits, which keepalives report for the status.
+        ``limits`` returns the usage of this process's in-flight limits, which keepalives report for the status. While
+        renewals are late, but the lease can still be saved, the request sender probes for a working leader.
         """
         is_late = self.id is not None and now_s - self._renewed_at_s > 2 * self._keep_alive_interval_s
         self._requests.is_renewal_late = is_late and not self.may_be_lost(now_s)
         if self.id is None or self._requests.leader is None:
             return
-        for acks in self._requests.take_lost_acks(self.id):
+        for acks in self._requests.take_lost_acks(self.id):  # Their requests were abandoned or delayed.
             self._unacknowledged.extend(acks)
             if self._acknowledge_at_s is None:
                 self._acknowledge_at_s = now_s + self._acknowledge_after_s
@@ -171,6 +173,7 @@ class ClientSession:
             keep_alive = KeepAlive(self.id, int(now_s * 1e9), RELEASE, limits())
             self._requests.outbox.append((self._requests.leader, keep_alive))
         if self._acknowledge_at_s is not None and (now_s >= self._acknowledge_at_s or self._requests.wants_acks):
+            # ``wants_acks``: the leader has deferred a call, perhaps because too many replies are cached.
             self._requests.submit_acks(self.entry(Acknowledge()), now_s)
 
 
@@ -181,8 +184,8 @@ class ClientSessions:
         """``description`` is how ``concoord ps`` shows this process."""
         #: The session that is open or being opened, None if there is neither. Any thread may read this.
         self.current: ClientSession | None = None
-        #: The id of the latest session, even if that has ended; ``OWN`` before the first. Under this id the ensemble
-        #: records the unnamed objects for which this process has handles.
+        #: The id of the latest session, even if that has ended; ``OWN`` (0) before the first. Under this id the
+        #: ensemble counts this process's handles of unnamed objects, which keep those objects alive.
         self.last_id = OWN
         #: Why the last request for a session failed, if it did.
         self.refusal: ConcoordError | None = None
@@ -194,7 +197,7 @@ class ClientSessions:
         self._requests = requests
         self._config = config
         self._description = description
-        #: For ``OpenSession.log_level``.
+        #: The log level of this process's Ray job, or 0. It is sent with each request to open a session.
         self.log_level = 0
 
     @property
@@ -236,8 +239,8 @@ class ClientSessions:
         was_idle: bool = decode_refusal(refusal.payload).was_idle
         if self.current is not None and refusal.session == self.current.id:
             self.current = None
-            self.must_report_expiry = not was_idle
-        if reaches_caller and refusal.session == self.last_id:
+            self.must_report_expiry = not was_idle  # If grants were lost, the next call must fail with SessionExpired.
+        if reaches_caller and refusal.session == self.last_id:  # An older session's error does not report this loss.
             self.must_report_expiry = False
         return was_idle
 

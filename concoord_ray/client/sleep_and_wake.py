@@ -49,18 +49,18 @@ class Sleeper:
     def sleep(self, timeout_s: float = -1) -> bool:
         """Block until ``wake`` is called, or return False after ``timeout_s``; -1 means no limit. Can be repeated."""
         ray_tasks = caller_names.ray_tasks
-        if ray_tasks is None or ray_tasks.is_actor:
-            return self._asleep.acquire(timeout=timeout_s)
+        if ray_tasks is None or ray_tasks.is_actor:  # A driver or an actor releases no CPU.
+            return self._asleep.acquire(timeout=timeout_s)  # This lock is held until ``wake`` releases it.
         # A Ray task waits in two phases: on the lock, holding its CPU; then on a signal, while Ray reclaims the CPU.
         first_s = self._hold_cpu_s if timeout_s < 0 else min(self._hold_cpu_s, timeout_s)
         if self._asleep.acquire(timeout=first_s):
             return True
-        self._hold_cpu_s -= first_s
+        self._hold_cpu_s -= first_s  # Repeated sleeps share one budget, so that polling also releases the CPU.
         if first_s == timeout_s:
             return False
         remaining_s = -1 if timeout_s < 0 else timeout_s - first_s
         signal = ray_tasks.new_wake_signal()
-        if signal is None:
+        if signal is None:  # Only the thread that runs the task's function can release its CPU.
             return self._asleep.acquire(timeout=remaining_s)
         try:
             self._signal = signal

@@ -41,7 +41,7 @@ class CallSpan:
         """
         try:
             span = self._open.pop()
-        except IndexError:
+        except IndexError:  # Another thread has ended the span. The atomic ``pop`` lets only one thread end it.
             return
         run(partial(_finish, span, call_outcome, time.time_ns()))
 
@@ -59,12 +59,12 @@ def _outcome_of(call_outcome: CallOutcome | None) -> tuple[str, str]:
     """Return the span's outcome label, and the name of the error's class or "". This unpickles nothing."""
     if call_outcome is None:
         return "cancelled", ""
-    if not isinstance(call_outcome, Reply):
+    if not isinstance(call_outcome, Reply):  # The call has failed in this process, without a reply.
         if isinstance(call_outcome.error, CallCancelled):
             return "cancelled", ""
         return "failed", type(call_outcome.error).__name__
-    if call_outcome.outcome == Outcome.RAISED:
+    if call_outcome.outcome == Outcome.RAISED:  # The method has raised. Its summary starts with the class's name.
         return "raised", re.split(r"[:\s]", error_summary(call_outcome.payload))[0]
-    if call_outcome.outcome == Outcome.REFUSED:
+    if call_outcome.outcome == Outcome.REFUSED:  # The ensemble has rejected the call.
         return "failed", decode_refusal(call_outcome.payload).error
     return "returned", ""

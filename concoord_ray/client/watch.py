@@ -35,13 +35,13 @@ class _WatchByCalls(Watch[K, V]):
         self, watched: HandleOrProxy, ensemble: str, reader: dict[str, Any], after: int, timeout: float | None
     ) -> None:
         """``reader`` contains the keywords that identify this watch to the object, and its key filter."""
-        self.version = after
-        self._ensemble = ensemble
+        self.version = after  # The version of the last change that was returned. The watch continues after it.
+        self._ensemble = ensemble  # The ensemble's id. A recovery changes it, and invalidates the versions.
         self._watched = watched
         self._reader = reader
-        self._timeout_s = timeout
-        self._received: deque[Change[K, V]] = deque()
-        #: The number of changes in the last reply, and when it arrived.
+        self._timeout_s = timeout  # The longest wait for one change.
+        self._received: deque[Change[K, V]] = deque()  # Fetched, but not yet returned.
+        #: The number of changes in the last reply, and when it arrived. The rate of consumption sizes the next request.
         self._n_received = 0
         self._received_s = 0.0
         #: The maximum number of changes to ask for. It is lowered if they do not fit into a reply.
@@ -71,6 +71,7 @@ class _WatchByCalls(Watch[K, V]):
         began_s = time.monotonic()
         wait_s = seconds_of(self._timeout_s)
         consumed_per_s = self._n_received / max(began_s - self._received_s, 1e-6)
+        # Ask for a second's worth: a fast consumer makes few calls, and a slow consumer still counts as active.
         limit = min(max(_MIN_CHANGES, int(consumed_per_s)), self._max_changes)
         client, make = self._watched.concoord_caller()
         if client.boot.ensemble != self._ensemble:  # After a recovery, the version numbers of lost changes are reused.
@@ -84,7 +85,7 @@ class _WatchByCalls(Watch[K, V]):
             if limit == 1:
                 raise
             self._max_changes = max(1, limit // 4)
-        except OutcomeUnknown as error:  # The outcome does not matter, since the call changes nothing.
+        except OutcomeUnknown as error:  # The call changes nothing, so after the user's timeout this is just a timeout.
             if wait_s is None or time.monotonic() - began_s < wait_s:
                 raise
             text = f"{self._watched!r} has not answered for {wait_s} s. The watch is still usable."

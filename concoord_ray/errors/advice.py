@@ -65,7 +65,7 @@ def advice_on_patches(*owners: Any) -> str:
     replaced = {}
     for owner in owners:
         for name, member in vars(owner).items():
-            # ``functools.wraps`` copies a function's ``__module__``, and a proxy of wrapt has its wrapper here.
+            # A wrapt proxy has its patch in ``_self_wrapper``. Trust its globals, as ``wraps`` copies ``__module__``.
             code = getattr(member, "_self_wrapper", member)
             if isinstance(code, (FunctionType, type)):
                 library = str(getattr(code, "__globals__", {}).get("__name__", code.__module__)).partition(".")[0]

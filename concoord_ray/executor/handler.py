@@ -1,7 +1,8 @@
 """The executor's request handler: turns its replica's requests into state machine calls, and exceptions into faults.
 
 A **job** is one ``Execute`` request: decided slots to apply, then reads to serve. The **marker** is shared memory that
-records which user code is running, so that a fault can be blamed on an object and lead to its quarantine.
+records which user code is running, so that a fault can be blamed on an object and lead to its quarantine. A **group**
+is a set of objects that are pickled together. A group whose state cannot be saved is **frozen** (out of service).
 """
 
 from __future__ import annotations
@@ -66,11 +67,11 @@ class RequestHandler:
         try:
             if type(request) is Execute:
                 respond(self._execute(request))
-            elif type(request) is Piece:
+            elif type(request) is Piece:  # A chunk of the snapshot that the next ``Restore`` loads.
                 self._pieces.append(request.data)
             elif type(request) is Restore:
                 respond(self._restore(request))
-            elif type(request) is Save:
+            elif type(request) is Save:  # Take a snapshot.
                 self._save(request, respond)
         except BaseException as error:  # User code may raise anything, even where there is no caller to send it to.
             respond(RequestFailed(_fault_of(error)))
@@ -89,15 +90,15 @@ class RequestHandler:
     def _execute(self, job: Execute) -> Executed:
         """Apply a job's slots, and then serve its reads.
 
-        The job may end early, and the replica then resends the remainder. Slots with repeated timers or
-        object-to-object calls are timed, so that such background work can be limited in favour of clients' calls.
+        The job may end early, so that replies are not delayed, and the replica then resends the remainder. Slots with
+        repeated timers or object-to-object calls are timed, so that this background work can be limited.
         """
         machine = self.machine
         applied = None
         state = machine.state
         replies: list[Reply | None] = []
         end_slot = state.next_slot + len(job.values)
-        names = self._describe_sampled(job.sampled) if job.sampled else None
+        names = self._describe_sampled(job.sampled) if job.sampled else None  # Names for the log of slow methods.
         if job.freezes_gc:
             # A finalizer has crashed or hung in a collection. The objects of this job must never be collected.
             self._is_gc_frozen = True
@@ -108,9 +109,9 @@ class RequestHandler:
             until_s = time.monotonic() + _JOB_S if len(job.values) > 1 else math.inf
             for value in job.values:
                 batch = decode_batch(value)
-                if batch.turn:
+                if batch.turn:  # The repeated timers that fire in this slot: a time slice.
                     self._run_time_slice(batch, len(batch.turn), job)
-                elif len(batch.entries) > 1 and _is_outbox_batch(batch):
+                elif len(batch.entries) > 1 and _is_outbox_batch(batch):  # Object-to-object calls, or their replies.
                     started_s = time.monotonic()
                     machine.apply_batch(state.next_slot, batch, job.fault_records)
                     machine.batch_sizer.record_time(batch.entries, time.monotonic() - started_s)
@@ -118,10 +119,10 @@ class RequestHandler:
                     machine.apply_batch(state.next_slot, batch, job.fault_records)
                 if state.next_slot < end_slot and time.monotonic() > until_s:
                     break
-            applied = machine.take_applied()
-            if not job.wants_replies:
+            applied = machine.take_applied()  # The replies and events of the slots.
+            if not job.wants_replies:  # A follower has no clients to send them to.
                 applied.replies.clear()
-        MARKER.slot = OUTSIDE_LOG
+        MARKER.slot = OUTSIDE_LOG  # A fault in a read belongs to no slot.
         # Serve reads only if all slots of the job are applied, and the state has no unreported divergence (Rule R27).
         if job.reads and state.next_slot == end_slot and not (applied and applied.events and applied.differences):
             for MARKER.entry, reading in enumerate(job.reads):
@@ -130,7 +131,7 @@ class RequestHandler:
         if job.freezes_gc:
             gc.freeze()
             gc.enable()
-        mark(0, "")
+        mark(0, "")  # No user code runs any more.
         return Executed(applied=applied, replies=replies, names=names)
 
     def _run_time_slice(self, batch: Batch, n_timers: int, job: Execute) -> None:
@@ -171,11 +172,13 @@ class RequestHandler:
         """Take a snapshot without the groups known to fail pickling. Respond with its pieces, and then ``Saved``."""
         machine = self.machine
         state = machine.state
+        # ``faults`` are from failed attempts at this snapshot. Groups that failed in ``earlier`` snapshots are retried,
+        # unless they are still frozen.
         still_frozen = [fault for fault in request.earlier if state.is_frozen(fault.objects[0])]
         omitted = [*request.faults, *still_frozen]
         with warnings.catch_warnings():
             warning_texts = self._collect_warnings()
-            data, faults = machine.save(state.stop_sign, omitted)
+            data, faults = machine.save(state.stop_sign, omitted)  # ``faults``: further groups, to be quarantined.
         for begin in range(0, len(data), PIECE_BYTES):
             respond(Piece(data.cut(begin, PIECE_BYTES)))
         respond(Saved(slot=machine.next_slot, omitted=omitted, faults=faults, warnings=list(warning_texts.values())))
@@ -189,8 +192,9 @@ class RequestHandler:
         texts: dict[str, str] = {}
 
         def collect(message: Warning | str, _: type[Warning], file: str, line: int, *_more: object) -> None:
-            info = self.machine.objects.info(MARKER.position().object_id)
+            info = self.machine.objects.info(MARKER.position().object_id)  # The object that is being pickled.
             text = f"A snapshot of {named(info) if info else 'the state'} may be incomplete: {message} ({file}:{line})"
+            # Escape lone surrogates, which could not be encoded in the response.
             texts.setdefault(f"{file}:{line}", text[:_WARNING_CHARACTERS].encode(errors="backslashreplace").decode())
 
         warnings.simplefilter("always")

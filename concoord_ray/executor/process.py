@@ -69,7 +69,7 @@ class _ReplicaConnection:
         self._parser = FrameParser()
         #: Requests that have arrived and were not handled yet, still encoded.
         self._received: list[Payload] = []
-        #: The descriptors that came with the last ``Fork``.
+        #: The socket and the marker file for the next forked child. They came with the last ``Fork`` request.
         self._descriptors: tuple[int, ...] = ()
         #: The forked processes that have not been reaped yet.
         self._children: list[int] = []
@@ -79,16 +79,16 @@ class _ReplicaConnection:
     def receive(self) -> ExecutorRequest:
         """Block for the next request, and store any descriptors sent with it for ``fork``. Raises EOFError on close."""
         while not self._received:
-            data, ancillary, _, _ = self._socket.recvmsg(READ_BYTES, 64)
+            data, ancillary, _, _ = self._socket.recvmsg(READ_BYTES, 64)  # 64 bytes for ancillary data.
             if not data:
                 raise EOFError
             if ancillary:
                 _level, _kind, descriptors = ancillary[0]
-                self._descriptors = struct.unpack("2i", descriptors)
+                self._descriptors = struct.unpack("2i", descriptors)  # The child's socket and marker file.
             self._received = self._parser.feed(data) or self._parser.read_remainder(self._socket.recv_into)
         payload = self._received.pop(0)
         request: ExecutorRequest = _decode(payload if isinstance(payload, bytes) else payload.head)
-        if not isinstance(payload, bytes):
+        if not isinstance(payload, bytes):  # A large log value follows the request unencoded, to avoid a copy.
             assert type(request) is Execute, "only the last value of a job is attached"
             request.values.append(payload.value)
         return request
@@ -103,8 +103,11 @@ class _ReplicaConnection:
         MARKER.memory = bytearray(SIZE_BYTES)
 
     def fork(self, usage: Usage, *, is_trimmed: bool) -> _ReplicaConnection:
-        """Fork, and report the child's pid. Return this connection in the parent, and a new connection in the child."""
-        self._children = [pid for pid in self._children if not _has_ended(pid)]
+        """Fork, and report the child's pid. Return this connection in the parent, and a new connection in the child.
+
+        The response also has the state's ``usage``, and whether free memory was returned to the OS (``is_trimmed``).
+        """
+        self._children = [pid for pid in self._children if not _has_ended(pid)]  # This reaps exited children.
         try:
             pid = os.fork()
         except OSError:
@@ -112,9 +115,9 @@ class _ReplicaConnection:
         else:
             if pid == 0:
                 os.close(self._marker_descriptor)
-                return _ReplicaConnection(*self._descriptors)
+                return _ReplicaConnection(*self._descriptors)  # The socket and marker that came with the request.
             self._children.append(pid)
-        for descriptor in self._descriptors:
+        for descriptor in self._descriptors:  # Only the child uses these.
             os.close(descriptor)
         self.respond(Forked(pid=pid, has_threads=_has_threads(), usage=usage, is_trimmed=is_trimmed))
         return self
@@ -160,15 +163,15 @@ def main(socket_descriptor: int, marker_descriptor: int) -> None:
         signal.signal(number, signal.SIG_IGN)
     sys.breakpointhook = lambda *_, **__: None  # A debugger has no terminal here, and would block all calls.
     Inside.is_executor = True
-    capture_output()
-    retain_until_trimmed()
-    with SANDBOX, contextlib.suppress(EOFError, OSError):
+    capture_output()  # What a method prints goes to its caller.
+    retain_until_trimmed()  # Make malloc reuse freed memory, until ``handler.trim`` returns it before a fork.
+    with SANDBOX, contextlib.suppress(EOFError, OSError):  # The sandbox makes clocks and random numbers deterministic.
         handler = RequestHandler(*pickle.load(sys.stdin.buffer))
         connection = _ReplicaConnection(socket_descriptor, marker_descriptor)
         os.register_at_fork(after_in_child=lambda: connection.leave())  # noqa: PLW0108  # Forks rebind ``connection``.
         warn_of_side_effects(handler.machine)
-        gc.freeze()
-        gc.callbacks.append(_on_gc)
+        gc.freeze()  # Later collections need not scan the objects from start-up.
+        gc.callbacks.append(_on_gc)  # The marker then shows whether a crash happened in a finalizer.
         while True:
             request = connection.receive()
             if type(request) is Fork:

@@ -55,7 +55,7 @@ def _subclass(plain: type) -> type:
 
     The plain class must stay undecorated, because a decorated class cannot be instantiated directly, as in ``Lock()``.
     """
-    tagged = reduce_tagged(plain)
+    tagged = reduce_tagged(plain)  # The tag and version under which snapshots store the class.
     if tagged is None:
         raise TypeError(f'{plain.__name__} is stored in snapshots: put @stored("{plain.__name__}") above its class.')
     _, (tag, version) = tagged

@@ -2,7 +2,7 @@
 
 Each call receives unpickled copies of its arguments. A NaN does not equal a copy of itself, and nor does an instance of
 a class without ``__eq__``. Such a key would be stored repeatedly, and a loop around ``replace_if_same`` would never
-end.
+end. A container in an attribute of a user's object is exempt: methods pass it their values without copying.
 """
 
 from __future__ import annotations

@@ -6,8 +6,8 @@ holder's *scope* (its process or Ray task) has ended. ``grant_selection`` decide
 A grant that ``force_release`` has revoked counts as expired too.
 
 A *detached* grant outlives its caller, so its scope never ends and its release may never come. Its tombstone therefore
-keeps no key of a family alive. It only tells the ``Grant`` that it is late: without it, the release frees nothing
-either.
+does not keep an otherwise unused lock of a family (a keyed collection) alive. The tombstone only tells the ``Grant``
+object that its release is late. Without the tombstone, that release frees nothing either.
 """
 
 from __future__ import annotations
@@ -156,7 +156,7 @@ class Expiries(Primitive):
         del grants[number]
         if not grants:
             del self._expired[grant.owner.scope]
-            effects.remove_holder(grant.owner.scope, self)
+            effects.remove_holder(grant.owner.scope, self)  # Nothing is left to clean up when the scope ends.
         return grant.amount
 
     def remember(self, grant: UnreleasedGrant) -> None:
@@ -193,7 +193,7 @@ def prepare_extension(expiries: Expiries | None, grants: list[UnreleasedGrant], 
     seconds = extension_s(seconds)
     if not grants:
         raise too_late("extension", NO_GRANT)
-    if grants[0].has_expired:
+    if grants[0].has_expired:  # ``grants`` has the newest first, and that grant decides whether the call is late.
         raise too_late("extension", grants[0].why)
     numbers = sorted(grant.number for grant in grants)
     if expiries is None or expiries.first_due(numbers) is None:

@@ -5,10 +5,11 @@ has expired. With a ``name``, a call selects the grant that was acquired with th
 caller's ``with`` blocks and its *job* decide (``client.current_grant``). A job is one request of a pool's thread, or
 any other caller's lifetime. A *scope* is a process or Ray task, and a *detached* grant outlives its scope.
 
-- A call of a ``Grant``, or the end of a block, is for that grant; or, if the holder has released it and reacquired
-  inside the block, for the new grant.
+- A call by a ``Grant`` object, or by the end of a block, is *named*: it is for that grant; or, if the holder has
+  released it and reacquired inside the block, for the new grant. An *exact* call may affect no other grant.
 - Any other release is for what the caller has acquired in its current job. Failing that, it could be the late release
-  of an expired grant of its scope, and so selects those. If there are none, it is a signal, as in ``threading``.
+  of an expired grant of its scope, and so selects those. If there are none, it is a *signal*: a release on another
+  holder's behalf, as ``threading`` allows.
 - ``extend`` and ``lost`` need exactly one candidate, in the caller's blocks or among the caller's grants.
 """
 
@@ -59,18 +60,18 @@ def select_grants(
 ) -> list[UnreleasedGrant]:
     """Return the grants that the current ``release``, ``extend`` or ``lost`` refers to, the newest first.
 
-    Raises RuntimeError if the call is ambiguous, and GrantLost for a release whose named or exact grant has ended. If
-    that grant is detached, the result is empty instead, because each attempt of a retried task releases it.
+    ``expiries`` has the expired grants, and ``live`` lists the others. Raises RuntimeError if the call is ambiguous.
+    Raises GrantLost for an exact call, or a release by ``name``, whose grant is gone. But if a ``Grant`` releases a
+    detached grant that is gone, the result is empty, because each attempt of a retried task releases it.
     """
     caller = current().owner
     candidates = _Candidates(expiries, live, caller)
     if name is not None:
         return _select_by_name(candidates, name, is_release=is_release)
-    block = block_of(caller)
-    in_blocks = candidates.of_open_blocks()
+    block = block_of(caller)  # The ``with`` block or ``Grant`` that the call comes from, if any.
+    in_blocks = candidates.of_open_blocks()  # The grants of that block and of the blocks around it.
     if is_release and block.names_detached_grant:
         return in_blocks
-    # An *exact* call may affect only its block's grant. A *named* call comes from the block or ``Grant`` itself.
     if block.is_exact and not in_blocks:
         raise too_late("call", "the grant was released, or its holder's session or Ray task has ended")
     if block.is_named and in_blocks:
@@ -158,7 +159,7 @@ def _select_for_release(candidates: _Candidates) -> list[UnreleasedGrant]:
 
 def _select_only_one(candidates: _Candidates, caller: Owner, in_blocks: list[UnreleasedGrant]) -> UnreleasedGrant:
     """Return the grant for an ``extend`` or ``lost`` that names none. Raises unless exactly one is plausible."""
-    block = block_of(caller)
+    block = block_of(caller)  # Its ``holder`` is the caller that entered the enclosing block, or "" if there is none.
     job_grants = candidates.of_job()
     # The caller that entered a block prefers that block's grant. A task started inside it prefers its job's grants.
     is_holder = block.holder == caller.name
@@ -171,11 +172,11 @@ def _select_only_one(candidates: _Candidates, caller: Owner, in_blocks: list[Unr
         rivals = grants[1:]  # Older grants cause no ambiguity if they have expired.
 
     if not grants and not block.holder and len(candidates.of_scope()) == 1:
-        # A pool's thread may still hold a grant from its last job. Outside of blocks, ``block.number`` is that job.
+        # The sole grant may be from the last job of a pool's thread. Outside of blocks, ``block.number`` is that job.
         grants = [grant for grant in candidates.of_holder(caller) if block_of(grant.owner).job == block.number]
 
     if grants and all(grant.has_expired for grant in rivals):
         return grants[0]
-    if not grants and (block.holder or not candidates.of_scope()):
+    if not grants and (block.holder or not candidates.of_scope()):  # The caller certainly holds nothing here.
         raise GrantLost(f"The object is not held by this caller, or the call is too late for its grant. {_NAME_IT}")
     raise RuntimeError(f"It is not known which grant this call means, so nothing was done. {_NAME_IT}")

@@ -142,12 +142,12 @@ class Holdings:
         """Record and index a new grant, start its ``ttl``, and register it to be freed when its scope ends."""
         effects = current().effects
         if owner == DETACHED and self._pin is None:
-            self._pin = effects.pin(self._primitive)
+            self._pin = effects.pin(self._primitive)  # No session lists a detached grant, so a pin marks it as in use.
         self._grants += 1
         hold = OutstandingGrant(self._grants, owner, effects.time_ns, amount)
-        for key in _keys(owner):
+        for key in _keys(owner):  # The grant is indexed by its caller, by its scope, and under () with all grants.
             self._by_key.setdefault(key, OrderedDict())[hold.number] = hold
-        hold.peers = self._by_key[self._widest_key(owner)]
+        hold.peers = self._by_key[self._widest_key(owner)]  # Lets ``undo`` detect a moment without any grants.
         self.total += amount
         if ttl_s is not None:
             self.expiries = self.expiries or Expiries(cast("Expiring", self._primitive))
@@ -183,10 +183,11 @@ class Holdings:
         rather than deducted from another holder's grant, or else that holder is recorded as displaced.
         """
         to_settle = 0
-        while amount > 0 and self._widest_key(owner) in self._by_key:
+        while amount > 0 and self._widest_key(owner) in self._by_key:  # Some grant is left that could match.
             hold = self._best_match(owner, first)
             part = min(amount, hold.left)
             if self.reclaimed > to_settle and hold.owner != owner and hold.number not in first:
+                # Settle if that grant is named, or the releaser was displaced. Otherwise displace its holder.
                 if settled := self._amount_to_settle(hold, owner, min(amount, self.reclaimed - to_settle)):
                     to_settle += settled
                     amount -= settled
@@ -194,7 +195,7 @@ class Holdings:
                 self._displaced = self._displaced or DisplacedHolders(self._primitive.object_id)
                 self._displaced.add(hold.owner, part)
             amount -= part
-            hold.returns[owner] = hold.returns.get(owner, 0) + part
+            hold.returns[owner] = hold.returns.get(owner, 0) + part  # ``undo`` rematches these releases.
             self._reduce(hold, part)
         return to_settle + amount
 
@@ -206,7 +207,7 @@ class Holdings:
 
     def _best_match(self, owner: Owner, first: Sequence[int]) -> OutstandingGrant:
         """Return the grant to deduct a release from, preferring ``first``, then the caller's. One must exist."""
-        every = self._by_key[()]
+        every = self._by_key[()]  # The key () selects all grants.
         preferred = {number: every[number] for number in first if number in every}
         if preferred:
             choices: list[dict[int, OutstandingGrant]] = [preferred]
@@ -240,10 +241,10 @@ class Holdings:
         the amount that finds no match.
         """
         if self.expiries is not None:
-            self.expiries.forget(hold.number)
+            self.expiries.forget(hold.number)  # Drop its tombstone if it has expired: no release will come.
         returns = hold.returns
         hold.returns = {}
-        # If all grants were returned at some moment since, a release would have had no other grant to match.
+        # A new ``peers`` dict shows that at some moment no grant was outstanding, so there was no other grant to match.
         was_settled = self._by_key.get(self._widest_key(hold.owner)) is not hold.peers
         undone = hold.left
         unmatched = 0
@@ -293,7 +294,7 @@ class Holdings:
         self.total -= amount
         if hold.left > 0:
             return
-        current().effects.record_release(hold.since_ns)
+        current().effects.record_release(hold.since_ns)  # For the metrics of hold times.
         if self.expiries is not None:
             self.expiries.stop(hold.number)
         for key in _keys(hold.owner):
@@ -303,7 +304,7 @@ class Holdings:
                 del self._by_key[key]
         if (hold.owner.scope,) not in self._by_key:
             current().effects.remove_holder(hold.owner.scope, self._primitive)
-        if self._pin is not None and _OF_DETACHED not in self._by_key:
+        if self._pin is not None and _OF_DETACHED not in self._by_key:  # The pin marks that some grant is detached.
             current().effects.cancel_alarm(self._pin)
             self._pin = None
 

@@ -2,7 +2,8 @@
 
 All of them serve their calls in FIFO order. A *grant* is one acquisition. Its holder is a *caller*: one thread or
 asyncio task (``protocol.callers``). The lock is released when the holder's *scope*, its process or Ray task, ends,
-unless the grant is *detached*. A call that has to wait is parked as a ``Waiter``, whose ``note`` is its request.
+unless the grant is *detached*. No session lists a detached grant, so a *pin* (an alarm that never fires) marks its lock
+as in use. A call that has to wait is parked as a ``Waiter``, whose ``note`` is its request.
 
 A holder that was paused may lose its lock without noticing, and then continue to write. So each grant has a fencing
 token. Pass the token to the resource that the lock protects, and have the resource refuse older tokens.
@@ -130,20 +131,20 @@ class Lock(BuiltinPrimitive, Enterable[int]):
 
     def __init__(self) -> None:
         self._holder: Owner | None = None
-        self._depth = 0
-        self._token = 0
+        self._depth = 0  # How many times the holder has acquired the lock. Only an RLock exceeds 1.
+        self._token = 0  # The latest fencing token.
         #: The token that the holder got from ``acquire``, if a ``Condition.wait`` has since released the lock and
         #: regained it with a new ``_token``. Otherwise None.
         self._known_token: int | None = None
-        self._since_ns = 0
-        self._linger_s = 0.0
+        self._since_ns = 0  # The ensemble time of the current grant.
+        self._linger_s = 0.0  # ``linger`` and ``ttl`` are options of the current grant.
         self._ttl_s: float | None = None
-        self._expiries: Expiries | None = None
+        self._expiries: Expiries | None = None  # The ``ttl`` alarm, and tombstones of expired grants. Created lazily.
         #: The alarm for the end of the ``linger`` time, which begins when the holder ends. None outside of that time.
         self._lingering: Alarm | None = None
         #: Calls of ``acquire``, and condition waits that must reacquire the lock, each with its ``_LockRequest``.
         self._queue = WaitQueue()
-        #: Calls of ``lost``.
+        #: Calls of ``lost``, which wait until the current grant ends.
         self._watchers = WaitQueue()
 
     def __repr__(self) -> str:
@@ -357,7 +358,7 @@ class Lock(BuiltinPrimitive, Enterable[int]):
         Return one fencing token for all the locks, or True if ``fenced`` is False. If the locks were not granted,
         return 0 or False.
         """
-        current().name_caller(name)
+        current().name_caller(name)  # The holder's label, which ``inspect()`` shows.
         locks = DMultiLock([self, *others])
         acquire = locks.acquire_fenced if fenced else locks.acquire
         return acquire(blocking=blocking, timeout=timeout, ttl=ttl)
@@ -428,14 +429,14 @@ class Lock(BuiltinPrimitive, Enterable[int]):
     def _grant(self, call: CallContext | Waiter, request: _LockRequest, primitive: Primitive) -> int:
         """Grant this lock to a call, and return the call's result. If ``request.locks`` is set, grant all of those.
 
-        If the call is cancelled later, ``primitive._undo_grant`` undoes the grant.
+        ``primitive`` is the lock, multi-lock or condition that was called. It undoes the grant on a cancellation.
         """
         effects = current().effects
         effects.check_writable()
         token = effects.next_token()
         for lock in request.locks or (self,):
             lock._begin_grant(call.owner, request, token)
-        # Only a ``Condition.wait`` has a known token, and its result is True if it was notified.
+        # Only a ``Condition.wait`` has a known token. If it is cancelled, its notification must pass to another waiter.
         notified = request.known_token is not None and request.result
         effects.record_grant(call.session, call.seq, primitive, _LockGrant(token, request.depth, notified))
         return token if request.fenced else request.result
@@ -449,7 +450,7 @@ class Lock(BuiltinPrimitive, Enterable[int]):
         self._holder = owner
         self._depth = request.depth
         self._token = token
-        self._known_token = request.known_token
+        self._known_token = request.known_token  # After a ``Condition.wait``: the token that the holder still uses.
         self._since_ns = effects.time_ns
         self._linger_s = request.linger_s
         self._ttl_s = request.ttl_s
@@ -543,7 +544,7 @@ class Lock(BuiltinPrimitive, Enterable[int]):
         if not self._linger_s:
             self._free(is_lost=True)
             return
-        waits = current().effects.is_parked
+        waits = current().effects.is_parked  # False for a mere copy of a waiter, as in a lock copied by ``pickle``.
         for waiter in self._queue:
             if self._may_take_over(waiter.owner, waiter.note) and waits(waiter):  # The restarted program is waiting.
                 self._end_grant(is_lost=True)
@@ -592,9 +593,9 @@ class Lock(BuiltinPrimitive, Enterable[int]):
         expired = None if self._expiries is None else self._expiries.find_expired(token)
         if expired is not None:
             return [expired]
-        if token in (self._token, self._known_token):
+        if token in (self._token, self._known_token):  # The holder knows an older token after a ``Condition.wait``.
             return self._live_grants()
-        if block_of(current().owner).is_named:
+        if block_of(current().owner).is_named:  # The call comes from a ``with`` block's exit, or from a ``Grant``.
             # The holder may have released the lock and acquired it again, inside its block.
             return select_grants(self._expiries, self._live_grants, None)
         return []
@@ -619,9 +620,9 @@ class Lock(BuiltinPrimitive, Enterable[int]):
             self._expiries.stop(self._holders_token())
         if self._holder is not None:
             effects.remove_holder(self._holder.scope, self)
-            effects.record_release(self._since_ns)
+            effects.record_release(self._since_ns)  # For the metrics of hold times.
         if self._lingering is not None:
-            self._lingering.deadline_ns = None
+            self._lingering.deadline_ns = None  # This cancels the alarm.
         if self._pin is not None:
             effects.cancel_alarm(self._pin)
             self._pin = None
@@ -809,9 +810,9 @@ class DMultiLock(Primitive, Enterable[int]):
         for lock in self._locks:
             try:
                 lock._leave(token, name)
-            except RuntimeError as error:
+            except RuntimeError as error:  # This includes GrantLost.
                 refused.append(error)
-        self._admit()
+        self._admit()  # Only now grant the locks to waiters, so that a call for the same locks can get them all.
         if refused:
             text = f"{len(refused)} of {len(self._locks)} locks were not held any more: {refused[0]}"
             raise GrantLost(text) if any(isinstance(error, GrantLost) for error in refused) else not_held(text)
@@ -852,13 +853,13 @@ class DMultiLock(Primitive, Enterable[int]):
     def _acquire(self, timeout_s: float | None, request: _LockRequest) -> int:
         """Grant all locks atomically if all are free. Otherwise park the call in every lock's queue, if it may wait."""
         call = current()
-        check_may_acquire(call, self, timeout_s)
+        check_may_acquire(call, self, timeout_s)  # If a user's method makes this call, it must be a tail call.
         if any(isinstance(lock, RLock) and lock._is_owned_by(call.owner) for lock in self._locks):
             raise RuntimeError(
                 "the caller holds one of these RLocks already, and would wait for itself: release it first"
             )
         if _is_free(self._locks):
-            return self._locks[0]._grant(call, request, self)
+            return self._locks[0]._grant(call, request, self)  # This grants all of ``request.locks``.
         if timeout_s == 0:
             return 0 if request.fenced else False
         queues = SeveralQueues(lock._queue for lock in self._locks)

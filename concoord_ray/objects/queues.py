@@ -115,17 +115,17 @@ class Queue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
         self._maxsize = as_integer(maxsize, "maxsize")
         #: The items in the order in which they will be taken. A LIFO queue takes them from the end.
         self._items: deque[_QueueItem] = deque()
-        self._puts = 0
+        self._puts = 0  # The number of items ever put, which numbers the next item.
         #: The number of items put for which ``task_done`` was not called yet.
         self._unfinished = 0
         self._is_shut_down = False
-        #: Whether the queue was shut down with ``immediate=True``. Items that come back are then dropped.
+        #: Whether the queue was shut down with ``immediate=True``. The items of a cancelled get are then dropped.
         self._is_drained = False
         #: Waiting gets. Each ``Waiter.note`` is the ``n`` of ``get_many``, or None for ``get``.
         self._getters = WaitQueue()
         #: Waiting puts, each with its items.
         self._putters = WaitQueue()
-        self._joiners = WaitQueue()
+        self._joiners = WaitQueue()  # Calls of ``join``.
 
     def __repr__(self) -> str:
         return f"<{self._shown_name()} size={len(self._items)}>"
@@ -365,12 +365,12 @@ class Queue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
                 self._add(item)
                 item.is_queued = True
                 items.append(item)
-        except BaseException:  # Users' items may not be comparable.
+        except BaseException:  # A priority queue compares items, which may raise.
             for item in reversed(items):
                 self._remove(item)
             raise
         self._unfinished += len(items)
-        if isinstance(call, Waiter) or call.may_wait:
+        if isinstance(call, Waiter) or call.may_wait:  # A put that cannot block is never undone.
             current().effects.record_grant(call.session, call.seq, self, _PutItems(tuple(items)))
 
     def _take(self, call: CallContext | Waiter, max_items: int | None) -> Any:
@@ -412,7 +412,7 @@ class Queue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
         """
         while True:
             if self._items and (getter := self._getters.pop()) is not None:
-                self._getters.wake(getter, self._take(getter, getter.note))
+                self._getters.wake(getter, self._take(getter, getter.note))  # ``note`` is the call's payload.
             elif (putter := self._putters.head()) is not None and self._has_capacity(len(putter.note)):
                 self._putters.remove(putter)
                 self._admit(putter)

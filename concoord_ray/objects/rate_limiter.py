@@ -62,7 +62,7 @@ class RateLimiter(BuiltinPrimitive, StoresTimes, Enterable[bool]):
         self._left_ns = 0
         #: Waiting calls, each with the number of permits that it wants.
         self._queue = WaitQueue()
-        self._alarm: Alarm | None = None
+        self._alarm: Alarm | None = None  # When to serve the first waiter, or to check whether the limiter is idle.
 
     def __repr__(self) -> str:
         return f"<{self._shown_name()} rate={self._rate:g} burst={self._burst}>"
@@ -235,12 +235,12 @@ class RateLimiter(BuiltinPrimitive, StoresTimes, Enterable[bool]):
 
         If the bucket is still filling, set an alarm for when it is full. That makes the state machine check again.
         """
-        if self._queue or (self._rate, self._burst) != (new._rate, new._burst):
+        if self._queue or (self._rate, self._burst) != (new._rate, new._burst):  # ``new`` is what would replace it.
             return False
         effects = current().effects
         full_in_s = self._wait_s(self._burst)
         if full_in_s > 0 and (self._alarm is None or self._alarm.deadline_ns is None):
-            # An alarm costs a slot. Rounding up to a whole second lets the alarms of all limiters share that slot.
+            # An alarm costs a log slot. Rounding up to a whole second lets the alarms of all limiters share that slot.
             now_s = effects.time_ns / 1e9
             self._alarm = effects.alarm(self, math.floor(now_s + min(full_in_s, MAX_DELAY_S)) + 1 - now_s)
         return full_in_s <= 0

@@ -330,7 +330,7 @@ class RWLock(BuiltinPrimitive):
     def _acquire(self, mode: _RWMode, timeout_s: float | None, ttl_s: float | None) -> bool:
         """Grant the lock if no call waits and the holders are compatible. Otherwise park the call, if it may wait."""
         call = current()
-        check_may_acquire(call, self, timeout_s)
+        check_may_acquire(call, self, timeout_s)  # If a user's method makes this call, it must be a tail call.
         self._check_not_reentrant(call.owner, mode)
         if len(self._queue) == 0 and self._admits(mode):
             return self._grant(call, mode, ttl_s)
@@ -348,12 +348,14 @@ class RWLock(BuiltinPrimitive):
         owner = current().owner
         holder = self._holder_of(owner)
         hold = self._holds.get(holder)
-        block = block_of(owner)
+        block = block_of(owner)  # It ``is_exact`` if this release may affect only the grant of its ``with`` block.
+        # For an exact release, ``select_grants`` itself raises GrantLost if the block's grant is gone.
         # The caller may hold a newer grant than the one being released, as when an expired block exits.
         if hold is not None and (block.is_exact or self._expiries is not None):
-            grants = select_grants(self._expiries, self._live_grants, None, is_release=True)
+            grants = select_grants(self._expiries, self._live_grants, None, is_release=True)  # Newest first.
             if self._expiries is not None and self._expiries.consume_expired(grants[:1], 1):
                 raise too_late("release", grants[0].why)
+        # An expired grant leaves a tombstone, which its late release consumes.
         if hold is None and self._expiries is not None and self._expiries.forget(self._newest_expired(owner)):
             raise too_late("release", TTL_OVER)
         if hold is None or hold.mode is not mode:
@@ -383,7 +385,7 @@ class RWLock(BuiltinPrimitive):
         """Return whether the current holders are compatible with another holder in this mode."""
         if mode is _RWMode.WRITE:
             return not self._holds
-        hold = next(iter(self._holds.values()), None)  # All have the same mode.
+        hold = next(iter(self._holds.values()), None)  # All holds have the same mode.
         return hold is None or hold.mode is _RWMode.READ
 
     def _admit(self) -> None:
@@ -398,7 +400,7 @@ class RWLock(BuiltinPrimitive):
         effects = current().effects
         effects.check_writable()
         self._grants += 1
-        block = block_of(call.owner)
+        block = block_of(call.owner)  # It ``is_named`` if a ``with`` block or a ``Grant`` object makes the call.
         holder = _RWHolder(call.owner, block.job if block.is_named else None)
         self._holds[holder] = _RWHold(mode, effects.time_ns, self._grants)
         if ttl_s is not None:

@@ -1,7 +1,8 @@
 """Semaphores with the methods of those in ``threading``.
 
 A *grant* is the permits of one ``acquire``. They are *reclaimed* if their ``ttl`` expires or the holder's *scope*
-(process or Ray task) ends. ``held_permits`` has the rules by which a release is matched to a grant.
+(process or Ray task) ends. ``held_permits`` has the rules by which a release is matched to a grant. A semaphore that
+starts at 0 *counts signals* until it is resized: a plain ``acquire`` consumes its permits, which are never reclaimed.
 
 Invariants: The first call in the queue waits for more permits than are free. The number of free permits changes only by
 a grant, a release, a cancelled grant, a reclaim, or ``resize``. A reclaimed permit is not freed again by the late
@@ -80,15 +81,15 @@ class Semaphore(BuiltinPrimitive, Enterable[bool]):
     _counts_signals = False
 
     def __init__(self, value: int = 1, holders_only: bool = False) -> None:
-        self._value = _checked_permits(value)
-        self._holders_only = holders_only
+        self._value = _checked_permits(value)  # The number of free permits.
+        self._holders_only = holders_only  # Whether a scope may release only the permits that it holds.
         #: The total number of permits of a bounded semaphore.
         self._bound: int | None = None
         #: Calls of ``acquire``, each with its ``_PermitRequest``.
         self._queue = WaitQueue()
         #: Calls of ``lost``, each with the ``GrantKey`` of the grant that it watches.
         self._watchers = WaitQueue()
-        self._holdings = Holdings(self, by_anyone=not holders_only)
+        self._holdings = Holdings(self, by_anyone=not holders_only)  # The outstanding grants.
         if not self._value and not holders_only:
             self._counts_signals = True
 
@@ -370,13 +371,14 @@ class Semaphore(BuiltinPrimitive, Enterable[bool]):
     def _undo_grant(self, grant: Any) -> None:
         """Free the permits of a cancelled call, even if a release was matched to its grant meanwhile."""
         current().effects.check_writable()
-        # The number of signals consumed. A later ``resize`` has set the total regardless of them.
+        # An int is the number of signals consumed. After a ``resize``, which set a new total, they are not restored.
         if type(grant) is int:
             self._free_permits(grant if self._counts_signals else 0)
             return
-        permits, unmatched = self._holdings.undo(grant)
+        permits, unmatched = self._holdings.undo(grant)  # ``unmatched``: its releases that match no other grant.
         settled = self._holdings.settle(unmatched)
-        # Without this grant, a bounded or ``holders_only`` semaphore would have rejected the now unmatched releases.
+        # Without this grant, a bounded or ``holders_only`` semaphore would have rejected the now unmatched releases, so
+        # deduct all the permits that they added. Otherwise deduct only those that have now settled a reclaimed permit.
         adds_none = self._bound is not None or self._holders_only
         self._free_permits(permits - (unmatched if adds_none else settled))
 
@@ -404,9 +406,10 @@ class Semaphore(BuiltinPrimitive, Enterable[bool]):
 
         Any part that merely settles reclaimed permits frees nothing, and causes a one-time warning.
         """
-        is_foreign = any(grant.owner.scope != call.owner.scope for grant in grants)
+        is_foreign = any(grant.owner.scope != call.owner.scope for grant in grants)  # As when selected by name.
         if self._holders_only and (is_foreign or not self._holdings.has(call.owner.scope, n)):
             raise RuntimeError(f"cannot release {n} permits: this process or Ray task does not hold that many")
+        # Releases that only settle reclaimed permits add none, so they do not count against the bound.
         if self._bound is not None and self._value + n - self._holdings.reclaimed > self._bound:
             raise ValueError("Semaphore released too many times")
         call.effects.check_writable()

@@ -707,7 +707,7 @@ class Map(Watchable[K, V], StoresTimes):
                 "An ephemeral item cannot be written with an idempotency key: it ends with its writer, and a later "
                 "caller with the same key would not write it again. Call without a key."
             )
-        self._ephemeral = self._ephemeral or _EphemeralKeys(self)
+        self._ephemeral = self._ephemeral or _EphemeralKeys(self)  # Tracks each ephemeral item's writer.
         return call.owner.scope
 
     def _write(self, key: K, value: V, ttl: float | None, writer: Scope | None) -> None:
@@ -746,7 +746,7 @@ class Map(Watchable[K, V], StoresTimes):
         """
         min_s = _SWEEP_INTERVAL_S + _SWEEP_S_PER_ENTRY * len(self._expiry)
         seconds = min(max(seconds, min_s), MAX_DELAY_S)
-        if self._sweep_at < _now():  # The timer is overdue, as in a burst of timers.
+        if self._sweep_at < _now():  # Overdue, as in a burst of timers: sweep at once rather than postpone it further.
             seconds = 0.0
         elif self._sweep_at <= _now() + seconds:
             return

@@ -10,7 +10,9 @@ changes, or has polled within ``_ACTIVE_NS``. Above ``_MAX_BYTES``, writes are d
 
 Each watched key or prefix has a separate ``History``, a **selection**, from which other keys cannot evict changes. Its
 changes carry the object's versions, but it indexes them by consecutive *positions*, and its ``version`` field is the
-latest position. In the object's (root) history, positions and versions coincide. Wake-ups are rate-limited.
+latest position. It has all matching changes after the version ``_complete_after``. In the object's (root) history,
+positions and versions coincide. A *write* is one call, and may make several changes. Waiting calls are woken in
+rate-limited batches (``_Wakeups``), so that their next polls do not delay other calls.
 """
 
 from __future__ import annotations
@@ -112,14 +114,14 @@ class _Wakeups(Primitive):
         effects = current().effects
         while self.due:
             queue, (history, position, change) = next(iter(self.due.items()))
-            result = Shared([change])
+            result = Shared([change])  # The reply is encoded only once for all these calls.
             while (waiter := queue.head()) is not None:
-                if self._room <= 0:
+                if self._room <= 0:  # ``_room`` is the number of wake-ups left in this batch.
                     effects.alarm(self, _WAKEUP_INTERVAL_S)
                     return
                 self._room -= 1
                 queue.remove(waiter)
-                history.retain_for(waiter.note, position)
+                history.retain_for(waiter.note, position)  # Mark the reader (``note``) as active.
                 queue.wake(waiter, result)
             del self.due[queue]
 
@@ -140,18 +142,18 @@ class History(Primitive):
     def __init__(self) -> None:
         """Start an empty history, which serves either as an object's root history or as a selection."""
         effects = current().effects
-        if effects.has_idle_ttl(self.object_id):  # The key's earlier, expired objects have used the lower versions.
-            self._origin = effects.time_ns // 1000
+        if effects.has_idle_ttl(self.object_id):  # An idle object is deleted, and may be recreated under the same key.
+            self._origin = effects.time_ns // 1000  # So start above all versions of its predecessors.
         self.version = self._origin
         self.max_writes = _DEFAULT_WRITES
-        self._changes: dict[int, Change[Any, Any]] = {}
-        self._writes: deque[_WriteRecord] = deque()
+        self._changes: dict[int, Change[Any, Any]] = {}  # By position.
+        self._writes: deque[_WriteRecord] = deque()  # The size and the number of changes of each retained write.
         self._size_bytes = 0
         #: Waiting calls, each with the name of its reader.
         self._queue = WaitQueue()
         #: The active readers by name, least recently seen first.
         self._readers: OrderedDict[str, _ReaderCursor] = OrderedDict()
-        #: A low watermark, recomputed at most once per slot: no active reader needs the changes up to this version.
+        #: A low watermark, and when it was computed: no active reader needs the changes up to this version.
         self._read_version = self._read_version_ns = 0
 
     def add(self, key: Any, value: Any, *, deleted: bool = False) -> None:
@@ -168,7 +170,7 @@ class History(Primitive):
     def _append(self, change: Change[Any, Any], root: History, max_bytes: int) -> None:
         """Append a change to this history or selection, wake its waiters, and trim it. ``root`` has the wake-ups."""
         context = current()
-        call = context.session, context.seq, context.effects.time_ns
+        call = context.session, context.seq, context.effects.time_ns  # This identifies the write.
         if not self._writes or self._writes[-1].call != call:
             self._writes.append(_WriteRecord(call, context.argument_bytes))
             self._size_bytes += context.argument_bytes
@@ -176,7 +178,7 @@ class History(Primitive):
         self.version += 1
         self._changes[self.version] = change
         if self._queue:
-            queue = self._queue
+            queue = self._queue  # These calls are owed this change. Later calls wait in a new queue.
             self._queue = WaitQueue()
             root._wakeups = root._wakeups or _Wakeups(self.object_id)
             self._wakeups = root._wakeups
@@ -241,7 +243,7 @@ class History(Primitive):
             new.object_id = self.object_id
             new._complete_after = self.version
             prefix_length, _ = selector
-            if prefix_length is not None and prefix_length not in self._lengths:
+            if prefix_length is not None and prefix_length not in self._lengths:  # A write looks up these lengths.
                 self._lengths += (prefix_length,)
         return selections[selector]
 
@@ -260,7 +262,7 @@ class History(Primitive):
         With a ``selector``, serve from that key's or prefix's selection. If the selection does not reach back to
         ``version``, as when it was just created, scan the root history instead. Raises HistoryLost if neither does.
         """
-        version = version or self._origin
+        version = version or self._origin  # 0 means the start of the history.
         selection = self.select(selector)
         if selection is self:
             self._check_available(version)

@@ -267,7 +267,7 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
         max_retry_delay: float = _MAX_RETRY_DELAY_S,
     ) -> None:
         self._set_limits(max_attempts, visibility_timeout, maxsize, retry_delay, max_retry_delay)
-        self._acknowledged = 0
+        self._acknowledged = 0  # The number of items ever acknowledged, for the statistics.
         self._ready = _ReadyItems()
         self._delayed: dict[int, _WorkItem] = {}
         self._dead: dict[int, DeadLetter[T]] = {}
@@ -280,14 +280,13 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
         #: The items that each alarm is for, by id. The items of one call share an alarm.
         self._by_alarm: dict[Alarm, dict[int, _WorkItem]] = {}
         self._is_shut_down = False
-        #: Whether the queue was shut down with ``immediate=True``. Items that come back are then dropped.
+        #: Whether the queue was shut down with ``immediate=True``. Items that would be requeued are then dropped.
         self._is_drained = False
-        #: Waiting receives. Each ``Waiter.note`` is the ``n`` of ``receive_many``, or None for ``receive``; or it is a
-        #: ``_Detached``.
+        #: Waiting receives, each with the ``n`` of ``receive_many`` or None for ``receive``, maybe in a ``_Detached``.
         self._receivers = WaitQueue()
         #: Waiting puts, each with the fields of its ``_PutArguments``.
         self._putters = WaitQueue()
-        self._joiners = WaitQueue()
+        self._joiners = WaitQueue()  # Calls of ``join``.
 
     def __repr__(self) -> str:
         return (
@@ -543,17 +542,17 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
     def end_processing(self, receipt: str, error: str | None = None, is_interrupted: bool = False) -> None:
         """Finish the delivery of a ``processing`` block, which calls this at its end with the text of its exception.
 
-        Raises GrantLost if the queue has revoked the delivery.
+        ``is_interrupted`` means a cancellation, Ctrl-C or exit. Raises GrantLost if the queue has revoked the delivery.
         """
         if receipt not in self._in_flight:
-            # If there is no reason, a call such as ``ack`` has already finished the delivery, as inside the block.
+            # Only a revoked delivery has a reason. Otherwise the block has finished it itself, as by ``ack``.
             reason = "" if self._taken_back is None else self._taken_back.reason_for(receipt)
             if reason:
                 raise GrantLost(f"The queue took this delivery back, so its item counts as not done: {reason}.")
         elif error is None:
             self.ack(receipt)
         elif is_interrupted and (item := self._find(receipt)) is not None:
-            self._interrupt(item, str(error))
+            self._interrupt(item, str(error))  # Requeue it without counting an attempt, unless that happens too often.
             self._serve()
         else:
             self.nack(receipt, reason=error)
@@ -881,7 +880,7 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
     ) -> Any:
         """Add items if they fit and no earlier put waits. Otherwise park the call, or raise Full if it cannot wait."""
         put = _PutArguments(values, duration_s(delay, "delay"), as_integer(priority, "priority"), is_many)
-        if not self._may_put(current().owner):
+        if not self._may_put(current().owner):  # After a shutdown, only a process that holds a delivery may put.
             raise no_more_puts()
         if self._putters.head() is None and self._has_capacity(len(values)):
             result = self._put(current(), put)
@@ -945,14 +944,14 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
 
     def _receive(self, max_items: int | None, timeout_s: float | None, *, detach: bool) -> Any:
         """Deliver up to ``max_items`` items as a list, or one item if that is None. Park the call if none is ready."""
-        if detach and self._visibility_timeout_s is None:
+        if detach and self._visibility_timeout_s is None:  # Nothing else could revoke a lost detached delivery.
             raise _cannot_detach()
         wanted = _Detached(max_items) if detach else max_items
         if self._ready:
             received = self._deliver(current(), wanted)
-            self._serve()
+            self._serve()  # Waiting puts may fit now.
             return received
-        if self._is_at_end():
+        if self._is_at_end():  # The queue is shut down, and no item can become ready any more.
             raise no_more_items()
         if timeout_s == 0:
             raise Empty
@@ -961,13 +960,12 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
     def _deliver(self, call: CallContext | Waiter, wanted: _Detached | int | None) -> Any:
         """Move ready items into flight for a receive, and register them for revocation and cancellation.
 
-        ``wanted`` is the maximum number for a list of deliveries, or None for a single one, possibly in a
-        ``_Detached``.
+        ``wanted`` is the maximum length of a list of deliveries, or None for a single one. ``_Detached`` may wrap it.
         """
         effects = current().effects
         scope = call.owner.scope
         max_items = wanted.most if isinstance(wanted, _Detached) else wanted
-        held = Held(call.owner, effects.time_ns, effects.next_token())
+        held = Held(call.owner, effects.time_ns, effects.next_token())  # The unique token goes into the receipts.
         items = [self._ready.pop() for _ in range(min(max_items or 1, len(self._ready)))]
         deliveries = []
         for item in items:
@@ -1006,10 +1004,10 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
         assert item.held is not None
         effects = current().effects
         scope = item.held.owner.scope
-        effects.record_release(item.held.since_ns)
+        effects.record_release(item.held.since_ns)  # For the metrics of hold times.
         del self._in_flight[self._receipts.pop(item.id)]
         of_scope = self._by_scope.get(scope, {})
-        is_attached = of_scope.pop(item.id, None) is not None
+        is_attached = of_scope.pop(item.id, None) is not None  # A detached delivery is not in ``_by_scope``.
         if is_attached and not of_scope:
             del self._by_scope[scope]
             effects.remove_holder(scope, self)
@@ -1051,8 +1049,9 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
         """End deliveries whose attempts have failed. Each item becomes a dead letter, or is retried after a delay.
 
         The delay is ``delay_s``, or else exponential backoff. Items that fail together share their jitter, so that a
-        large batch needs few alarms. The jitter is derived from a receipt, and so is the same on every replica. With
-        ``others_may_be_dead``, a repeatedly failed item is delayed until any dead receivers have been detected.
+        large batch needs few alarms. The jitter is derived from a receipt, and so is the same on every replica.
+        ``others_may_be_dead`` means that waiting receivers may have died with this one, as when a node fails. Each
+        would use up an attempt, so an item that has failed before is delayed until their deaths are detected.
         """
         jitter = zlib.crc32(items[0].receipt.encode()) / 2**32 if items else 0.0
         by_delay: dict[float, list[_WorkItem]] = {}
@@ -1060,7 +1059,7 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
             self._end_delivery(item)
             if self._max_attempts is not None and item.attempts >= self._max_attempts:
                 self._add_dead(item, reason)
-            elif not self._is_drained:
+            elif not self._is_drained:  # After an immediate shutdown, the item is dropped.
                 wait_s = self._retry_wait_s(item.attempts, jitter) if delay_s is None else delay_s
                 min_s = _CORRELATED_FAILURE_S if others_may_be_dead and item.attempts > 1 else 0.0
                 by_delay.setdefault(max(wait_s, min_s), []).append(item)
@@ -1112,9 +1111,9 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
                 self._putters.wake(putter, self._put(putter, _arguments_of(putter)))
             else:
                 break
-        while not self._has_work() and (joiner := self._joiners.pop()) is not None:
+        while not self._has_work() and (joiner := self._joiners.pop()) is not None:  # Calls of ``join``.
             self._joiners.wake(joiner, None)
-        while self._is_at_end() and (receiver := self._receivers.pop()) is not None:
+        while self._is_at_end() and (receiver := self._receivers.pop()) is not None:  # Shut down, with no work left.
             self._receivers.wake(receiver, Raised(no_more_items()))
 
 

@@ -56,12 +56,12 @@ class _RayFinder:
         """Return Ray's module spec, with a loader that installs the exit hook. Return None for any other module."""
         if name != "ray" or self._is_asking or name in sys.modules:  # A reload needs no second hook.
             return None
-        self._is_asking = True
+        self._is_asking = True  # Guard against recursion: the next call asks every finder, including this one.
         try:
-            spec: Any = find_spec(name)
+            spec: Any = find_spec(name)  # The function of ``importlib``.
         finally:
             self._is_asking = False
-        if spec is None or spec.origin is None:
+        if spec is None or spec.origin is None:  # Ray is not installed, or "ray" is a mere directory.
             return None
         spec.loader = _HookingLoader(spec.loader)
         return spec  # type: ignore[no-any-return]

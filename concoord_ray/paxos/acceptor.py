@@ -81,7 +81,7 @@ class _EpochState:
             pvalue = self.accepted.get(slot)
             if pvalue is None:
                 continue
-            if page and size_bytes + len(pvalue.value) > page_bytes:
+            if page and size_bytes + len(pvalue.value) > page_bytes:  # An empty page would make no progress.
                 return _P1bPage(tuple(page), next_slot=slot)
             page.append(pvalue)
             size_bytes += len(pvalue.value)
@@ -112,7 +112,7 @@ class Acceptor:
         state = self._epochs.get(view.epoch)
         if state is not None:
             return state.view == view
-        if self.me not in view.acceptors or view.epoch < self._first_epoch:
+        if self.me not in view.acceptors or view.epoch < self._first_epoch:  # Or the epoch is dropped.
             return False
         self.outputs.persist.append(Joined(view))
         self._adopt(view)
@@ -158,7 +158,7 @@ class Acceptor:
         if ballot > state.promised:
             state.promised = ballot
             self.outputs.persist.append(Promised(epoch, ballot))
-        if ballot < state.promised:  # The scout is preempted, and has no use for the values.
+        if ballot < state.promised:  # The sender is preempted, and has no use for the values.
             page = _P1bPage((), next_slot=None)
         else:
             page = state.read_page(message.from_slot, self._page_bytes)
@@ -180,20 +180,20 @@ class Acceptor:
         slot = message.slot
         state = self._epochs.get(epoch)
         if state is None:  # The epoch is dropped or not joined yet. The leader repeats its p1a, which lets us join.
-            self._refuse_if_dropped(source, epoch)
+            self._refuse_if_dropped(source, epoch)  # This sends a lagging leader the newest view.
             return
         # A p2a for a truncated slot is not stored, since every replica has applied that slot. A repeated p2a is stored
         # once, and answered each time.
         if ballot >= state.promised and slot >= self.truncated_below:
             held = state.accepted.get(slot)
-            if held is None or held.ballot != ballot:
+            if held is None or held.ballot != ballot:  # One ballot has only one value for a slot.
                 pvalue = PValue(ballot, slot, message.value)
-                self._accept(state, pvalue)
+                self._accept(state, pvalue)  # This also raises the promise to ``ballot``.
                 self.outputs.persist.append(Accepted(epoch, pvalue))
         self._reply(source, P2b(epoch, ballot, state.promised, slot))
 
     def _receive_ping(self, source: Member, message: Ping) -> None:
-        """Truncate the log as the ping allows, and reply with the current promise."""
+        """Drop the slots that all replicas have applied. Reply with the promise, which confirms or deposes a leader."""
         state = self._epochs.get(message.epoch)
         if state is None and self._refuse_if_dropped(source, message.epoch):
             return

@@ -22,12 +22,12 @@ class DecisionExchange:
     """One replica's side of the messages ``Decisions`` and ``CatchUp``."""
 
     def __init__(self, outputs: Outputs, learner: Learner, config: Config) -> None:
-        #: Decisions of this leadership that the other replicas have not been sent yet.
+        #: The decisions that this replica has reached as the leader, and has not sent to the other replicas yet.
         self.unsent: list[Decided] = []
         self._outputs = outputs
-        self._learner = learner
+        self._learner = learner  # This replica's log of decided slots.
         self._page_bytes = config.catch_up_page_bytes
-        #: The first slot of the last request, when that was sent, and the time after which it may be repeated.
+        #: The first slot of the last catch-up request, when that was sent, and the backoff before it may be repeated.
         self._asked_slot: int | None = None
         self._asked_at_s = 0.0
         self._timeout_s = config.retransmit_interval_s
@@ -37,7 +37,7 @@ class DecisionExchange:
     def ask(self, peers: tuple[Member, ...], epoch: int, now_s: float) -> None:
         """Ask ``peers`` for the decisions after the end of this log, unless the same request was sent recently."""
         slot = self._learner.next_slot
-        if slot != self._asked_slot:
+        if slot != self._asked_slot:  # This is a new request, as after the log has advanced, so reset the backoff.
             self._timeout_s = self._min_timeout_s
         elif now_s - self._asked_at_s < self._timeout_s:
             return

@@ -60,14 +60,15 @@ class ElectionTimeout:
     def record_sign_of_life(self, ballot: Ballot, now_s: float) -> None:
         """Record that this ballot's leader is alive, and adjust the timeout: back off, reset or decay it.
 
-        The evidence is a heartbeat or, on the leader itself, a majority's reply.
+        The evidence is a heartbeat or, on the leader itself, a majority's reply. Until the leader is stable, a raised
+        timeout decays slowly, since after a long time without an election another leader may do better.
         """
-        follows_election = self._ballot is not None and self._ballot != ballot
-        if follows_election and not self._is_stable:
+        follows_election = self._ballot is not None and self._ballot != ballot  # None: this election was expected.
+        if follows_election and not self._is_stable:  # Here ``_is_stable`` still describes the previous leader.
             self.timeout_s = min(2 * self.timeout_s, _MAX_BACKOFF * self._base_s)
             self._changed_at_s = now_s
         if ballot != self._ballot or now_s - self._last_s > self._gap_s:
-            self._first_s = now_s
+            self._first_s = now_s  # Stability is measured from here: the leader is new, or has been silent.
         self._ballot = ballot
         self._last_s = now_s
         if self._is_stable:
@@ -108,25 +109,25 @@ class LeaderElection:
     def __init__(self, me: Member, config: Config, *, rng: random.Random, now_s: float) -> None:
         self.candidacy = Candidacy.FOLLOWER
         #: The highest ballot whose leader this replica has heard of.
-        self.leader_ballot = BOTTOM
+        self.leader_ballot = BOTTOM  # ``BOTTOM`` is below every real ballot.
         #: The leader that this replica follows, or None if the leader is unknown or suspected.
         self.leader: Member | None = None
-        #: The highest round seen anywhere; the next ballot goes above it.
+        #: The highest ballot round seen in any message; this replica's next ballot has a higher round.
         self.highest_round = -1
-        #: When this replica becomes a candidate, unless it hears a leader before.
+        #: When this replica becomes a candidate, unless it hears from a leader before then.
         self.deadline_s = now_s
         #: When the leader's last heartbeat came.
         self.heard_at_s = -math.inf
-        #: For a candidate: the earliest time to raise the ballot.
+        #: For a candidate: the earliest time to raise the ballot and start phase 1.
         self.scout_at_s = now_s
         #: Whether this replica must not lead, because its state is known to be wrong.
         self.is_barred = False
         self.backoff = ElectionTimeout(config)
         #: Whether ``deadline_s`` is a staggered start from ``schedule_candidacy``, and not an election timeout.
         self._is_staggered = False
-        #: Whether this replica has never been a candidate that a majority has answered.
+        #: Whether this replica has just started: a majority has not yet answered any of its pre-votes.
         self._is_new = True
-        self._first_probe = _Probe(-math.inf, BOTTOM, 0)
+        self._first_probe = _Probe(-math.inf, BOTTOM, 0)  # The first recent report by a client that hears no leader.
         self._me = me
         self._heartbeat_interval_s = config.heartbeat_interval_s
         self._rng = rng
@@ -198,11 +199,11 @@ class LeaderElection:
         serve all other clients worse than the current leader does.
         """
         if self.candidacy is not Candidacy.FOLLOWER or self.leader is None or not self.hears_leader(now_s):
-            return False
+            return False  # Without a working leader, the ordinary election timeout applies.
         first = self._first_probe
         timeout_s = self.backoff.timeout_s
         if first.ballot != self.leader_ballot or now_s - first.at_s > _PROBE_WINDOW_TIMEOUTS * timeout_s:
-            first = self._first_probe = _Probe(now_s, self.leader_ballot, next_slot)
+            first = self._first_probe = _Probe(now_s, self.leader_ballot, next_slot)  # Start a new series of probes.
         return now_s - first.at_s >= timeout_s / 2 and applied_slot >= first.next_slot
 
     def record_ballot(self, ballot: Ballot) -> None:
@@ -212,17 +213,18 @@ class LeaderElection:
     def decide_to_scout(self, promised: Collection[Ballot], quorum: int, now_s: float) -> bool:
         """Return whether this candidate has won its pre-vote and starts phase 1, given the acceptors' promised ballots.
 
-        A replica that has just started abandons its first candidacy if the acceptors have promised an earlier leader.
-        That leader may still be working, and may not have reached this replica yet.
+        The pre-vote is won once any ``quorum`` acceptors have answered. A replica that has just started abandons its
+        first candidacy if those acceptors have promised an earlier leader. That leader may still be working, and may
+        not have reached this replica yet.
         """
         if self.candidacy is not Candidacy.CANDIDATE or self.is_barred:
-            return False
+            return False  # A replica is barred from leading while its state is known to be wrong.
         if len(promised) < quorum or now_s < self.scout_at_s:
-            return False
-        self.reset_deadline(now_s)
+            return False  # Until ``scout_at_s``, other replicas may report that they still hear the leader.
+        self.reset_deadline(now_s)  # Whatever follows, the next candidacy comes only after another election timeout.
         is_first_candidacy = self._is_new
         self._is_new = False
-        has_unheard_leader = self.leader_ballot == BOTTOM and max(promised) != BOTTOM
+        has_unheard_leader = self.leader_ballot == BOTTOM and max(promised) != BOTTOM  # ``BOTTOM`` means no ballot.
         if is_first_candidacy and has_unheard_leader:
             self.candidacy = Candidacy.FOLLOWER
             return False

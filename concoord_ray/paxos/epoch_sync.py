@@ -30,14 +30,14 @@ class EpochSync:
     """Tracks which replicas have entered the current epoch, and which of the others are worth waiting for."""
 
     def __init__(self, progress: ProgressTracker, truncation: Truncation, config: Config, now_s: float) -> None:
-        self._progress = progress
-        self._truncation = truncation
+        self._progress = progress  # The local progress through the log, and the other replicas' reports.
+        self._truncation = truncation  # Knows which slots are on disk.
         self._config = config
         #: The connected replicas, each with the time at which it connected.
         self._connected_at_s: dict[Member, float] = {}
         #: The replicas that had long been silent when this replica entered the epoch.
         self._silent: set[Member] = set()
-        #: Whether this replica has led the previous epoch, and is in phase 1 of this one.
+        #: Whether this replica led the previous epoch and is now in phase 1. Only then is ``_silent`` up to date.
         self._was_leading = False
         #: When this replica entered the epoch, and when it last ended phase 1.
         self._entered_at_s = now_s
@@ -65,14 +65,13 @@ class EpochSync:
     def hold_proposals(self, leader: Leader, now_s: float) -> None:
         """Hold back new proposals if phase 1, which has just ended, found no value in this epoch (Rule P9).
 
-        Proposals are never held back in epoch 0, whose view every replica knows.
+        If phase 1 found a value, an earlier leader of this epoch has already waited for the other replicas. Proposals
+        are never held back in epoch 0, whose view every replica knows.
         """
         leader.is_held = leader.view.epoch > 0 and leader.adopted_below == leader.view.first_slot
         self._elected_at_s = now_s
-        if (
-            not self._was_leading
-        ):  # Only a leader that has just been sending heartbeats knows which replicas are silent.
-            self._silent.clear()
+        if not self._was_leading:
+            self._silent.clear()  # Only a replica that has just been sending heartbeats knows which peers are silent.
         self._was_leading = False
 
     def release_proposals_if_due(self, leader: Leader, now_s: float) -> None:
@@ -87,23 +86,23 @@ class EpochSync:
         """Return whether the change to ``view`` is complete, so that the next view change may begin.
 
         It is complete when no replica needs the previous epoch any more. This replica must also have applied all slots
-        of the previous epoch, since one of them may hold a resize.
+        of the previous epoch, since one of them may hold a resize, which the next view has to reflect.
         """
         timeout_s = self._config.election_timeout_s
         if self._progress.applied_slot < view.first_slot:
             return False
         if now_s - self._elected_at_s < timeout_s and self._awaits_report(view):
-            return False
+            return False  # This leader is new, and a connected replica has yet to report its epoch.
         is_in_grace_period = now_s - self._entered_at_s < _GRACE_ELECTIONS * timeout_s
         if is_in_grace_period and any(report.epoch < view.epoch for report in self._progress.reports.values()):
-            return False
-        return self._truncation.durable_below(view) >= view.first_slot
+            return False  # A replica is still in an earlier epoch. After the grace period, it is not waited for.
+        return self._truncation.durable_below(view) >= view.first_slot  # The earlier epochs' slots are on disk.
 
     def _awaited_replicas(self, view: View) -> set[Member]:
-        """Return the connected replicas to wait for.
+        """Return the connected replicas for whose entry into the epoch of ``view`` the leader waits.
 
-        This excludes a successor, which has yet to replace a replica of the view: calls must not wait while it fetches
-        a snapshot.
+        This excludes a *successor*: a new replica that will replace the view's replica of the same *ordinal*, as index
+        102 replaces index 2 (both have ordinal 2). Calls must not wait while a successor fetches its first snapshot.
         """
         awaited = set()
         for replica in self._connected_at_s:

@@ -1,5 +1,6 @@
 """The leader: a scout runs phase 1, and one commander per slot phase 2 (*Paxos Made Moderately Complex*, figures 6, 7).
 
+A *view* is the membership of one *epoch*. A *stop-sign* is a log value that ends the epoch and names the next view.
 Invariants:
 
 - phase 2 starts only after a majority of **distinct** acceptors has promised this ballot, and has reported everything
@@ -89,7 +90,7 @@ class Leader:
         so its user must check ``has_window``.
         """
         self.view = view
-        self.ballot = BOTTOM
+        self.ballot = BOTTOM  # ``BOTTOM`` is below every real ballot.
         #: True from the end of phase 1 until ``retire``.
         self.is_leading = False
         #: The first slot that this leadership has not proposed into.
@@ -102,13 +103,13 @@ class Leader:
         self.is_held = False
         #: The acceptors to ask first. All are asked until it is known which answer soonest.
         self.thrifty_quorum = ThriftyQuorum(view.acceptors)
-        #: The same for bulk values, which are too costly to send to all acceptors only to find the fastest.
+        #: The acceptors to ask first for bulk (large) values. Sending those to all, to find the fastest, is too costly.
         self.bulk_quorum = self.thrifty_quorum
         #: If phase 1 asks for slots that an acceptor has truncated: that acceptor's first retained slot. Otherwise 0.
         self.dropped_below = 0
-        #: Whether the acceptors were close at the last decision, so that waiting for a vote costs little.
+        #: Whether a majority has recently voted within ``_CLOSE_S``. Delaying a batch to fill it then costs little.
         self.are_acceptors_close = False
-        self._close_until_s = -math.inf
+        self._close_until_s = -math.inf  # When ``are_acceptors_close`` expires, unless another quick vote renews it.
         self._outputs = outputs
         self.quorum = view.quorum
         self._noop = noop
@@ -169,15 +170,17 @@ class Leader:
     def receive_p1b(self, source: Member, message: P1b, known: Callable[[int], bytes | None], now_s: float) -> bool:
         """Merge one page of a p1b, and request the next page if there is one. Return whether phase 1 is now complete.
 
-        ``known(slot)`` returns a slot's decided value, or None.
+        A long p1b is split into *pages*, each for a range of slots. ``known(slot)`` is a slot's decided value, or None.
+        After phase 1, a late p1b only shows that its acceptor has joined the view, and needs no further p1a.
         """
         scout = self._scout
         if scout is None or not message.ballot == message.promised == self.ballot:
-            return False
+            return False  # The p1b answers another ballot's p1a, or is a refusal.
         if scout.awaited.get(source) != message.from_slot:  # A page that is repeated, or out of order.
             return False
         if message.truncated_below > scout.from_slot and not self.is_leading:
-            # This acceptor has truncated values that may be chosen. If it counted, they might be overwritten.
+            # This acceptor has truncated values that may be chosen, and counting its promise could overwrite them.
+            # ``dropped_below`` tells the replica that it must first learn those slots elsewhere.
             self.dropped_below = max(self.dropped_below, message.truncated_below)
             return False
         if not self.is_leading:
@@ -195,7 +198,7 @@ class Leader:
     def receive_p2b(self, source: Member, message: P2b, now_s: float) -> Decided | None:
         """Handle a p2b. Return the decision if this vote completed a majority, and None otherwise."""
         if not self.is_leading or not message.ballot == message.promised == self.ballot:
-            return None
+            return None  # The p2b answers another ballot's p2a, or is a refusal.
         commander = self._commanders.get(message.slot)
         if commander is None or source not in self.view.acceptors:
             return None
@@ -203,9 +206,9 @@ class Leader:
         if len(commander.accepted_by) < self.quorum:
             return None
         del self._commanders[message.slot]
-        if now_s - commander.sent_at_s < _CLOSE_S:
+        if now_s - commander.sent_at_s < _CLOSE_S:  # One quick vote suffices, since a busy leader reads many late.
             self._close_until_s = now_s + _CLOSE_FOR_S
-        self.are_acceptors_close = now_s < self._close_until_s
+        self.are_acceptors_close = now_s < self._close_until_s  # If so, the replica may delay a batch to fill it.
         if not commander.reserve:  # All acceptors were asked, so the voters are the fastest majority.
             self.thrifty_quorum = self.bulk_quorum = ThriftyQuorum.of(self.view, commander.accepted_by)
         return Decided(message.slot, commander.value)
@@ -238,7 +241,7 @@ class Leader:
 
     def tick(self, now_s: float) -> None:
         """Resend p1a and p2a messages that have gone unanswered for the retransmission interval."""
-        self.ask_reserve(now_s - LATE_S)
+        self.ask_reserve(now_s - LATE_S)  # Much sooner than that, send each late slot's p2a to the reserve.
         overdue_before_s = now_s - self._retransmit_interval_s
         if self._scout is not None and self._scout.sent_at_s <= overdue_before_s:
             self._scout.sent_at_s = now_s
@@ -247,7 +250,7 @@ class Leader:
         for slot, commander in self._commanders.items():
             if commander.sent_at_s <= overdue_before_s:
                 commander.sent_at_s = now_s
-                commander.reserve = ()
+                commander.reserve = ()  # ``missing`` includes the reserve.
                 missing = tuple(acceptor for acceptor in self.view.acceptors if acceptor not in commander.accepted_by)
                 self._outputs.send.append(Send(missing, P2a(self.view.epoch, self.ballot, slot, commander.value)))
 
@@ -265,18 +268,18 @@ class Leader:
         self.dropped_below = 0
         self.next_slot = max(scout.reported, default=scout.from_slot - 1) + 1
         for slot in range(scout.from_slot, self.next_slot):
-            value = known(slot)
+            value = known(slot)  # The decided value, if the learner has it. Such a slot is not proposed again.
             if value is None:
                 best = scout.reported.get(slot)
                 value = best.value if best is not None else self._noop
-                self._adopted.append(Decided(slot, value))
+                self._adopted.append(Decided(slot, value))  # Not decided yet: this only queues it for phase 2.
             if is_stop_sign(value):  # Whatever was accepted above it is void (Rule P6).
                 self.stop_slot = slot
                 self.next_slot = slot + 1
                 break
-        self.adopted_below = self.next_slot
+        self.adopted_below = self.next_slot  # Reads must wait until these slots are applied (Rule R11).
         scout.reported.clear()
-        self.advance(now_s)
+        self.advance(now_s)  # Propose the first ``max_slots_in_flight`` of the queued values.
 
     def _command(self, slot: int, value: bytes, now_s: float) -> None:
         """Begin phase 2 for a slot: ask the quickest acceptors to accept the value."""

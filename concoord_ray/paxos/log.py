@@ -72,16 +72,16 @@ class Learner:
         The result stops after the first stop-sign. In that case, enter the next view and then call ``take_ready`` for
         the remaining slots.
         """
-        if slot == self.next_slot and not self._beyond:  # The usual case.
+        if slot == self.next_slot and not self._beyond:  # The usual case: in order, and no decision is beyond a gap.
             return [self._append(value)]
         if slot < self.next_slot:
-            if self.value_of(slot) not in (None, value):
+            if self.value_of(slot) not in (None, value):  # None means that the slot is truncated.
                 raise Diverged(f"slot {slot} was decided twice with different values; this replica stops.")
             return []
         known = self._beyond.get(slot)
         if known is None or (is_final and not known.is_final):
-            self._beyond[slot] = _Early(value, is_final)
-        elif known.value != value and is_final == known.is_final:
+            self._beyond[slot] = _Early(value, is_final)  # A final value replaces a tentative one, which may be void.
+        elif known.value != value and is_final == known.is_final:  # Only a tentative and a final value may differ.
             raise Diverged(f"slot {slot} was decided twice with different values; this replica stops.")
         return self.take_ready()
 

@@ -1,7 +1,7 @@
 """Plan the next view (membership): of the wanted size, with dead acceptors replaced, and without long-absent replicas.
 
 The leader makes this choice alone. Safety does not depend on the choice, because a new view takes effect only once a
-majority of the current acceptors has accepted the stop-sign that names it.
+majority of the current acceptors has accepted the *stop-sign*: the log value that ends a view and names the next.
 
 - An acceptor that is silent is replaced by another incarnation at its index, if the new incarnation answers (Rule P8).
   An acceptor that still answers is never replaced, whatever Ray believes.
@@ -44,10 +44,10 @@ class Size(NamedTuple):
 def is_reached(size: Size, resized_slot: int, statuses: Sequence[tuple[View | None, int]]) -> bool:
     """Return whether the resize to ``size``, requested by the command in ``resized_slot``, is complete.
 
-    Once it is complete, the surplus members can be stopped. ``statuses`` contains the view and the durable slot of each
-    remaining replica that has answered. All remaining replicas must have answered, and must be in the same view, which
-    has this size and began after ``resized_slot``. An earlier view does not count, even of the same size: a leader of
-    that view may have proposed a stop-sign for another size before it died, and a later leader may still adopt it.
+    Once it is complete, the surplus members can be stopped. ``statuses`` has, for each remaining replica that has
+    answered, its view and the slot below which its state is on disk. All must have answered, and be in the same view,
+    which has this size and began after ``resized_slot``. An earlier view does not count, even of the same size: its
+    leader may have proposed a stop-sign for another size before it died, and a later leader may still adopt that.
 
     ``COPIES`` replicas (or all, if there are fewer) must also have all slots before the new view on disk, because a
     replica that restarts from an older snapshot would need the acceptors of an older view.
@@ -77,16 +77,16 @@ class ViewPlanner:
     def __init__(self, index: int, progress: ProgressTracker, truncation: Truncation, config: Config) -> None:
         #: The size that users want, and the slot of the command that set it.
         self.size = Size(config.acceptors, config.replicas)
-        self._resized_slot = -1
+        self._resized_slot = -1  # -1 until the first resize.
         #: When each acceptor last answered, including acceptors outside the view.
         self.heard_at_s: dict[Member, float] = {}
-        #: By index, the acceptors that the registries list.
+        #: By index, the acceptors that the registries (the discovery service) list, in the view or not.
         self._listed: dict[int, Member] = {}
         #: Acceptors whose connection has closed since their last answer. They do not count as alive.
         self._closed: set[Member] = set()
-        self._index = index
-        self._progress = progress
-        self._truncation = truncation
+        self._index = index  # The index of this replica.
+        self._progress = progress  # The replicas' progress through the log.
+        self._truncation = truncation  # The point below which the log is dropped.
         self._config = config
 
     def resize(self, size: Size, resized_slot: int) -> None:
@@ -139,9 +139,10 @@ class ViewPlanner:
     def plan_next_view(self, view: View, stop_slot: int, log_bytes: int, now_s: float) -> View | None:
         """Return the view for a stop-sign in ``stop_slot``, None if ``view`` should stay.
 
-        A resize always leads to a new view, even with the same members. ``is_reached`` explains why.
+        ``log_bytes`` is the size of the retained log. A resize always leads to a new view, even with the same members:
+        only that rules out an earlier leader's undecided stop-sign for another size (see ``is_reached``).
         """
-        self._forget_unlisted(view)
+        self._forget_unlisted(view)  # This only frees the records of acceptors that no longer exist.
         acceptors = self.choose_acceptors(view, now_s)
         replicas = self.choose_replicas(view, log_bytes)
         was_resized = self._resized_slot >= view.first_slot
@@ -152,7 +153,7 @@ class ViewPlanner:
     def choose_acceptors(self, view: View, now_s: float) -> tuple[Member, ...]:
         """Return the next view's acceptors: per ordinal, a live replacement if one is due, or else the incumbent."""
         incumbents = {ordinal_of(acceptor.index): acceptor for acceptor in view.acceptors}
-        # For each ordinal, the live acceptor with the highest index: the latest successor.
+        # For each ordinal, the live acceptor with the highest index that discovery lists: the latest successor.
         newest = {
             ordinal_of(index): acceptor
             for index, acceptor in sorted(self._listed.items())
@@ -163,7 +164,7 @@ class ViewPlanner:
             incumbent = incumbents.get(ordinal)
             newcomer = newest.get(ordinal)
             if newcomer is not None and (incumbent is None or self._may_replace(newcomer, incumbent, now_s)):
-                chosen.append(newcomer)
+                chosen.append(newcomer)  # It fills a vacancy, is a successor, or replaces a silent incarnation.
             elif incumbent is not None:
                 chosen.append(incumbent)
         # A view without a live majority could decide nothing, not even its own stop-sign (Rule P8).
@@ -179,10 +180,11 @@ class ViewPlanner:
     def choose_replicas(self, view: View, log_bytes: int) -> tuple[int, ...]:
         """Return the indices of the next view's replicas, or ``view.replicas`` if no wanted replica is reachable."""
         progress = self._progress
-        is_log_long = is_long(log_bytes, self._config)
+        is_log_long = is_long(log_bytes, self._config)  # Over half of ``max_log_bytes``.
         wanted = [self._replica_for(ordinal, view) for ordinal in range(self.size.replicas)]
+        # A replica stays unless it is absent and the log is long. A new replica enters if it can continue from the log.
         chosen = [index for index in wanted if self._may_be_in_view(index, view, is_log_long=is_log_long)]
-        # A stalled replica would block log truncation. Leave it out if a working follower remains.
+        # Leave out stalled replicas too, if a working follower remains. Only followers have a ``report_of``.
         working = [index for index in chosen if index == self._index or not progress.is_stalled(index)]
         if is_log_long and any(progress.report_of(index) is not None for index in working):
             chosen = working
@@ -199,10 +201,10 @@ class ViewPlanner:
         incumbent = view.replica_at(ordinal)
         reporting = [replica.index for replica in progress.reports if ordinal_of(replica.index) == ordinal]
         if incumbent is None:
-            return max(reporting, default=ordinal)
+            return max(reporting, default=ordinal)  # The latest successor that answers, or else the original index.
         truncated_below = self._truncation.below
         ready = [index for index in reporting if progress.has_caught_up(index, view, truncated_below, or_is_slow=True)]
-        return max([incumbent, *ready])
+        return max([incumbent, *ready])  # A later successor has a higher index.
 
     def _may_be_in_view(self, index: int, view: View, *, is_log_long: bool) -> bool:
         """Return whether a replica may stay in the view, or may enter it because it can continue from the log."""

@@ -1,6 +1,8 @@
 """Track each replica's progress through the log: locally, and for other replicas from their replies to heartbeats.
 
-The leader uses these reports to truncate the log, to choose the next view, and to find a replica to hand over to.
+The leader uses these reports to truncate the log, to choose the next view, and to find a replica to hand over to. A
+*view* is the membership of one *epoch*. The *executor* is the process that applies a replica's log. A *fault record* is
+a log entry that blames user code for a crash, hang or divergence, and may undo slots that were already applied.
 
 A replica's silence is counted in unanswered heartbeats, not in seconds, because a leader that is new or was paused has
 sent nothing to answer.
@@ -34,7 +36,7 @@ class ProgressTracker:
     """The local replica's progress, and the last reports of the other replicas."""
 
     def __init__(self, index: int, config: Config) -> None:
-        # The local progress. The role and ``replication`` set these.
+        # The local progress. The replica's role and the package ``replication`` update these attributes.
         #: This replica has applied every slot below this one. It decreases when a fault record or a snapshot rolls the
         #: executor back.
         self.applied_slot = 0
@@ -51,9 +53,9 @@ class ProgressTracker:
         self.is_lagging = False
         #: Whether this follower's state has diverged, and has yet to be replaced with the leader's.
         self.has_diverged = False
-        #: For ``Progress.pace`` and ``Progress.is_slow``.
+        #: To catch up, a lagging follower asks that the leader's executor work only this fraction of the time.
         self.asked_pace = 1.0
-        self.is_slow = False
+        self.is_slow = False  # Whether this follower still lags after using up its budget for throttling the leader.
 
         #: The last report of each other replica, and when it came.
         self.reports: dict[Member, Progress] = {}
@@ -61,9 +63,9 @@ class ProgressTracker:
         self._index = index
         #: The indices of the replicas whose addresses are known. Only these are sent heartbeats.
         self._addressed: set[int] = set()
-        #: By index: how many heartbeats of this leadership in a row were not answered.
+        #: By index: the consecutive unanswered heartbeats of this leadership. One that cannot be sent counts less.
         self._unanswered: dict[int, float] = {}
-        self._standstills: dict[int, _Standstill] = {}
+        self._standstills: dict[int, _Standstill] = {}  # By index: for how long a lagging replica has not advanced.
         #: This replica's ``applied_slot`` at each of the last few heartbeats.
         self._recent_applied: deque[int] = deque(maxlen=_CAUGHT_UP_HEARTBEATS)
         self._heartbeats_per_election = math.ceil(config.election_timeout_s / config.heartbeat_interval_s)
@@ -103,19 +105,19 @@ class ProgressTracker:
 
     def count_heartbeat(self, view: View) -> None:
         """Count the heartbeat that this leader is about to send, to detect replicas that are silent or stalled."""
-        self._recent_applied.append(self.applied_slot)
+        self._recent_applied.append(self.applied_slot)  # A follower that reaches the oldest of these has caught up.
         others = {*view.replicas, *(replica.index for replica in self.reports)} - {self._index}
         for index in others:
             # A replica whose address is unknown gets no heartbeats but may be alive, so it is allowed more silence.
             weight = 1.0 if index in self._addressed else 1 / _STALLED_ELECTIONS
             self._unanswered[index] = self._unanswered.get(index, 0.0) + weight
         for replica, report in list(self.reports.items()):
-            if self.is_away(replica.index):
+            if self.is_away(replica.index):  # It has been silent for an election timeout, so its report is stale.
                 self.forget_report(replica)
                 continue
             last = self._standstills.get(replica.index, _Standstill())
             stands_still = report.applied_slot == last.applied_slot and report.applied_slot < self.applied_slot
-            n_heartbeats = last.n_heartbeats + 1 if stands_still else 0
+            n_heartbeats = last.n_heartbeats + 1 if stands_still else 0  # A high count marks the replica as stalled.
             self._standstills[replica.index] = _Standstill(report.applied_slot, n_heartbeats)
 
     # The leader's queries.
@@ -153,10 +155,11 @@ class ProgressTracker:
         if report is None or report.epoch != view.epoch:
             return False
         if report.applied_slot < max(truncated_below, view.first_slot):
-            return False
-        if report.applied_slot >= self.recent_slot:
+            return False  # It needs truncated slots, or has yet to apply the previous epoch.
+        if report.applied_slot >= self.recent_slot:  # That is the leader's applied slot of a few heartbeats ago.
             return True
-        # A distant replica's reports are always stale, so trust its ``keeps_up`` flag while the reports keep coming.
+        # A distant replica's reports are always stale. So while they keep coming, trust ``keeps_up``, which is the same
+        # comparison, made by the replica when the heartbeat arrived.
         keeps_answering = self._unanswered.get(index, 0) < _CAUGHT_UP_HEARTBEATS
         return keeps_answering and (report.keeps_up or (or_is_slow and report.is_slow))
 

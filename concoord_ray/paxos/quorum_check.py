@@ -1,6 +1,7 @@
 """Ping the acceptors in rounds, to check that a majority is reachable and to learn which ballots they have promised.
 
-- A candidate raises its ballot only after such a round (pre-vote), so an isolated replica deposes no leader (Rule P10).
+- A candidate raises its ballot and *scouts* (runs phase 1) only after such a round. With this pre-vote, an isolated
+  replica deposes no leader (Rule P10).
 - A leader begins a round at every heartbeat, and steps down if no majority answers (CheckQuorum, Rule P11).
 - A leader confirms reads with a round (read index, Rule R11).
 - A follower pings only to measure its latency (``MajorityTimes``).
@@ -39,15 +40,15 @@ class QuorumCheck:
     """One replica's rounds of pings. At most one round is in flight."""
 
     def __init__(self, view: View, outputs: Outputs, truncation: Truncation, config: Config) -> None:
-        self.round: PingRound | None = None
-        #: The last round that a majority has answered with this replica's ballot while it led.
+        self.round: PingRound | None = None  # The round in flight.
+        #: The nonce (number) of the last round that a majority has answered with this replica's ballot while it led.
         self.confirmed_nonce = _NO_ROUND
         #: The acceptors that answer pings fastest. This is separate from ``Leader.thrifty_quorum``, because an acceptor
         #: with a slow disk may answer pings quickly and p2a messages slowly.
         self.thrifty_quorum = ThriftyQuorum(view.acceptors)
-        self.times = MajorityTimes()
+        self.times = MajorityTimes()  # How long recent rounds took to reach a majority.
         self._outputs = outputs
-        self._truncation = truncation
+        self._truncation = truncation  # Each ping also tells the acceptors how far they may truncate the log.
         self._config = config
         self._next_nonce = 0
         #: From this time on, the next round goes to all acceptors.
@@ -101,13 +102,13 @@ class QuorumCheck:
         """Repeat unanswered pings. If this replica leads or scouts, begin a new round every heartbeat interval."""
         local_ballot = leader.ballot if leader.is_leading or leader.is_scouting else None
         if self.round is None:
-            if local_ballot is not None and now_s >= self._ask_all_at_s:
+            if local_ballot is not None and now_s >= self._ask_all_at_s:  # ``begin`` moves it on by an interval.
                 self.begin(leader.view, now_s)
             return
         waited_s = now_s - self.round.sent_at_s
         if waited_s >= self._config.retransmit_interval_s:
-            self._repeat(self.round, local_ballot, now_s)
-        elif waited_s >= LATE_S:
+            self._repeat(self.round, local_ballot, now_s)  # An acceptor that reported another ballot is asked again.
+        elif waited_s >= LATE_S:  # This is much shorter than the retransmission interval.
             self.ask_reserve()
 
     def _repeat(self, current: PingRound, local_ballot: Ballot | None, now_s: float) -> None:

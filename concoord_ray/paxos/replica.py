@@ -3,7 +3,10 @@
 ``election`` decides when to lead, ``leader`` runs phase 1 (*scouting*) and phase 2, and ``log`` orders the decisions.
 This module routes events between those parts, and sends and answers heartbeats. Its user feeds in events (``receive``,
 ``connected``, ``disconnected``, ``tick``), proposes values with ``leader.propose``, and carries out ``outputs``. A
-*view* is the membership of one *epoch*, which a *stop-sign* in the log ends.
+*view* is the membership of one *epoch*, which a *stop-sign* in the log ends. The *executor* is the process that applies
+the log. ``BOTTOM`` means "no ballot". A *thrifty quorum* asks the fastest majority of acceptors first, and the others
+(the *reserve*) only if a reply is late. A replica's *link* is its round trip to a majority, and its *ordinal* is its
+position among the replicas. A *run* lasts from the ensemble's start to its shutdown.
 
 Reads use a read index (Rules R11 and R12): ``confirm`` starts a round of pings, and ``read_barrier`` is the slot to
 wait for. If a majority answers with this leader's ballot, no later leader can have decided anything before the round
@@ -71,17 +74,17 @@ class Replica:
         self.me = me
         self.view = view
         self._acceptors = frozenset(view.acceptors)
-        #: The other replicas that the registries list.
+        #: The other replicas that the registries (the discovery service) list.
         self.peers: tuple[Member, ...] = ()
         self.outputs = Outputs()
         self._config = config
-        self._noop = noop
+        self._noop = noop  # The value with which a new leader fills gaps in the log.
 
         # The log.
         self.learner = Learner()
         self.progress = ProgressTracker(me.index, config)
         self.truncation = Truncation(me.index, self.progress, config)
-        self._exchange = DecisionExchange(self.outputs, self.learner, config)
+        self._exchange = DecisionExchange(self.outputs, self.learner, config)  # Sends and fetches decisions.
         #: The slot that this replica needed next when it found that other members had truncated it; None if that never
         #: happened. A replica that starts after the first epoch needs a snapshot from the outset.
         self._behind_at: int | None = 0 if view.first_slot > 0 else None
@@ -89,15 +92,14 @@ class Replica:
         # Leadership.
         self.leader = self._make_leader(view)
         self.election = LeaderElection(me, config, rng=rng, now_s=now_s)
-        self.election.schedule_candidacy(now_s, len(view.replicas))
+        self.election.schedule_candidacy(now_s, len(view.replicas))  # At the start, the replicas try in turn.
         self.quorum_check = QuorumCheck(view, self.outputs, self.truncation, config)
         #: A majority of the view's acceptors has answered at or after this time.
         self.majority_heard_at_s = now_s
         self._next_heartbeat_s = now_s
-        #: Ensemble time for heartbeats. Set it before each ``tick``.
+        #: The ensemble's replicated clock, for heartbeats to carry. The user of this class sets it before each tick.
         self.time_ns = 0
-        #: Whether this leader pauses new slots and reads, so that ``replication.leadership_transfer`` can measure its
-        #: link.
+        #: Whether this leader pauses new slots and reads, to measure its link without its own traffic in the way.
         self.is_pausing = False
         #: A description of this replica's link, if that was slow while it led. As a follower it then continues to
         #: measure the link until it is fast again.
@@ -105,7 +107,7 @@ class Replica:
 
         # Changes of the view.
         self.membership = ViewPlanner(me.index, self.progress, self.truncation, config)
-        self._epoch_sync = EpochSync(self.progress, self.truncation, config, now_s)
+        self._epoch_sync = EpochSync(self.progress, self.truncation, config, now_s)  # Waits for peers in a new epoch.
         #: Whether the run is to end. As leader this replica then serves no client, and proposes the last view.
         self.is_ending = view.is_last
 
@@ -194,16 +196,19 @@ class Replica:
         return self.quorum_check.begin(self.view, now_s, is_thrifty=True).nonce
 
     def install(self, view: View, next_slot: int, now_s: float) -> bool:
-        """Continue from a snapshot of all slots below ``next_slot``. Return False if the log is that long already."""
+        """Continue from a snapshot of all slots below ``next_slot``, with the ``view`` that applies from there on.
+
+        Return False, and change nothing, if the log already reaches that slot.
+        """
         if next_slot <= self.learner.next_slot:
             return False
         self.learner.jump(next_slot)
-        self.outputs.decisions.clear()  # The snapshot has their effects.
+        self.outputs.decisions.clear()  # These decisions were waiting for execution, and the snapshot includes them.
         if view.epoch > self.view.epoch:
             self._enter_view(view, now_s)
-        else:
+        else:  # Any leadership or phase 1 began from the old log, so end it. A follower keeps its leader.
             self._step_down(None if self.is_leader else self.election.leader, BOTTOM, now_s)
-        self._deliver(self.learner.take_ready(), now_s)
+        self._deliver(self.learner.take_ready(), now_s)  # Decisions that arrived early may now follow without a gap.
         if self.election.leader is None:  # Schedule a staggered candidacy, as a newly started replica does.
             self.election.schedule_candidacy(now_s, len(self.view.replicas))
         return True
@@ -235,7 +240,7 @@ class Replica:
         if not successors:
             return False
         self._exchange.send_unsent(self.peers, self.view.epoch)  # Stepping down would drop the unsent decisions.
-        self.outputs.send.append(Send(successors, TakeOver(self.view.epoch, self.leader.ballot)))
+        self.outputs.send.append(Send(successors, TakeOver(self.view.epoch, self.leader.ballot)))  # Raft's TimeoutNow.
         self.abdicate(now_s)
         return True
 
@@ -246,11 +251,11 @@ class Replica:
         if not (type(message) is P2b or type(message) is Pong or type(message) is P1b):
             self._receive_from_replica(source, message, now_s)
             return
-        self.membership.record_answer(source, now_s)
+        self.membership.record_answer(source, now_s)  # An acceptor outside the view may be needed as a replacement.
         # Only answers from this view's acceptors, and for this epoch, count towards a majority.
         if source not in self._acceptors or message.epoch != self.view.epoch:
             return
-        if now_s - self.majority_heard_at_s >= _HEARD_PRECISION_S:
+        if now_s - self.majority_heard_at_s >= _HEARD_PRECISION_S:  # Recomputing this for every vote is too costly.
             heard_at_s = self.membership.majority_heard_at_s(self.view)
             self.majority_heard_at_s = max(self.majority_heard_at_s, heard_at_s)
         if type(message) is P2b:
@@ -267,15 +272,15 @@ class Replica:
         elif type(message) is Heartbeat:
             self._receive_heartbeat(source, message, now_s)
         elif type(message) is Progress:
-            self._receive_progress(source, message, now_s)
+            self._receive_progress(source, message, now_s)  # A follower's reply to a heartbeat.
         elif type(message) is TakeOver:
-            self._receive_take_over(message, now_s)
+            self._receive_take_over(message, now_s)  # The leader hands over to this replica.
         elif type(message) is CatchUp:
-            self._receive_catch_up(source, message, now_s)
+            self._receive_catch_up(source, message, now_s)  # A request for decisions.
         elif type(message) is Following:
-            self._receive_following(message, now_s)
+            self._receive_following(message, now_s)  # The sender still hears the leader, so a candidate withdraws.
         elif type(message) is Behind and message.from_slot == self.learner.next_slot:
-            self._behind_at = message.from_slot
+            self._behind_at = message.from_slot  # The sender has truncated the slot that we need: fetch a snapshot.
         elif type(message) is NewerView and message.view.epoch > self.view.epoch:
             # A replica enters a view only through its log or a snapshot, so fetch the decisions up to the stop-sign.
             self._exchange.ask(self.peers, self.view.epoch, now_s)
@@ -308,16 +313,16 @@ class Replica:
             )
             self.leader.ask_reserve()
             self.quorum_check.ask_reserve()
-        self._exchange.forget_request()
+        self._exchange.forget_request()  # A request for decisions may have been lost, so allow a retry at once.
         if member == self.election.leader:
-            self.election.backoff.expect_election()
+            self.election.backoff.expect_election()  # The timeout did not cause this election, so do not raise it.
             # The replica after the lost leader tries first. A lagging replica would be slow to serve, and a diverged
             # replica may contradict earlier replies, so both try last.
             last = self.me if self.progress.is_lagging or self.progress.has_diverged else member
             self.election.schedule_candidacy(now_s, len(self.view.replicas), first_ordinal=ordinal_of(last.index) + 1)
 
     def tick(self, now_s: float) -> None:
-        """Handle timeouts and periodic work. Call this several times per heartbeat interval, or see ``due_at_s``."""
+        """Handle timeouts and periodic work. Call it several times per heartbeat interval; if idle, at ``due_at_s``."""
         # While the executor restores a snapshot, this replica could not answer calls, and so does not try to lead.
         is_restoring = self.progress.applied_slot < self.learner.first_slot
         if self.is_leader:
@@ -325,8 +330,8 @@ class Replica:
         elif now_s >= self.election.deadline_s and not is_restoring:
             self._become_candidate(now_s)
         else:
-            self._scout_if_due(now_s)
-        self.leader.tick(now_s)
+            self._scout_if_due(now_s)  # A candidate that has won its pre-vote starts phase 1.
+        self.leader.tick(now_s)  # This retransmits p1a and p2a messages, and so is needed during phase 1 too.
         self.learner.truncate(min(self.truncation.below, self.progress.applied_slot))
         self.quorum_check.tick(self.leader, now_s)
 
@@ -337,16 +342,17 @@ class Replica:
         if message.epoch < self.view.epoch:
             self.outputs.send.append(Send((source,), NewerView(self.view)))
             return
-        self.truncation.follow(message.truncate_below)
+        self.truncation.follow(message.truncate_below)  # Any leader's watermark stays valid, even a deposed leader's.
         if message.epoch > self.view.epoch:  # Ballots count only in their own epoch, so ignore its ballot (Rule P7).
             self._step_down(source, BOTTOM, now_s)
+            # The new epoch's leader waits for lagging replicas, so report our epoch. Then fetch the stop-sign.
             self.outputs.send.append(Send((source,), self.progress.make_report(self.view.epoch)))
             self._exchange.ask((source,), self.view.epoch, now_s)
             return
         if self._is_superseded(message.ballot):
             return
         if self.is_leader or message.ballot != self.election.leader_ballot or self.election.leader is None:
-            self._step_down(source, message.ballot, now_s)
+            self._step_down(source, message.ballot, now_s)  # Start to follow the sender.
         self.election.record_heartbeat(message.ballot, now_s)
         self._answer_heartbeat(source, message, now_s)
         # The leader sends decisions before the heartbeat that counts them, so missing decisions were lost, not delayed.
@@ -361,7 +367,8 @@ class Replica:
     def _answer_heartbeat(self, leader: Member, heartbeat: Heartbeat, now_s: float) -> None:
         """Report this follower's progress, and measure its latency to the acceptors if leadership may need to move.
 
-        That is the case if the leader's link is slow, or if this replica's link was slow while it led.
+        That is so if the leader's link is slow (``is_far``), or if this replica's link was slow while it led. The
+        leader may hand over to a follower with a low ``majority_s``, so a lagging follower reports infinity.
         """
         progress = self.progress
         times = self.quorum_check.times
@@ -369,9 +376,9 @@ class Replica:
         report = replace(
             report,
             majority_s=math.inf if progress.is_lagging else times.quantile_s(_UPPER_QUARTILE, now_s),
-            pace=progress.asked_pace,
-            keeps_up=report.applied_slot >= heartbeat.recent_slot,
-            is_slow=progress.is_slow,
+            pace=progress.asked_pace,  # A lagging follower throttles the leader's executor to this share of the time.
+            keeps_up=report.applied_slot >= heartbeat.recent_slot,  # It is at most a few heartbeats behind.
+            is_slow=progress.is_slow,  # It still lags, although it has throttled the leader as much as it may.
         )
         self.outputs.send.append(Send((leader,), report))
         if (heartbeat.is_far or self.slow_link) and self.quorum_check.round is None and times.is_due(now_s):
@@ -434,12 +441,12 @@ class Replica:
         """
         leader = self.leader
         if message.promised > leader.ballot:
-            self._yield_to(message.promised, now_s)
+            self._yield_to(message.promised, now_s)  # A leader or scout is preempted, and steps down.
         pings = self.quorum_check.round
         if pings is None or pings.nonce != message.nonce:
             return
         if message.truncated_below > self.learner.next_slot and not leader.is_leading:
-            self._behind_at = self.learner.next_slot  # It has truncated slots that we need, so ignore its reply.
+            self._behind_at = self.learner.next_slot  # The acceptor has truncated slots that we need: fetch a snapshot.
             return
         pings.promised[source] = message.promised
         if len(pings.promised) == leader.quorum:
@@ -449,10 +456,10 @@ class Replica:
         if not leader.is_leading:
             self._scout_if_due(now_s)
         if countOf(pings.promised.values(), leader.ballot) < leader.quorum:
-            return
+            return  # No majority has promised this replica's own ballot.
         if leader.is_leading:
             self.quorum_check.end_confirmed(pings, leader.ballot)
-        elif leader.is_scouting and not leader.dropped_below:
+        elif leader.is_scouting and not leader.dropped_below:  # If slots were truncated, this phase 1 may never end.
             # A majority has promised, but may take long to report its values. Heartbeats prevent the other replicas
             # from starting an election in the meantime.
             self.quorum_check.end()
@@ -495,21 +502,21 @@ class Replica:
 
     def _tick_as_leader(self, now_s: float) -> None:
         """Step down if the quorum is lost. Otherwise send decisions, and run the work of each heartbeat interval."""
+        # A leader that a majority keeps answering counts as stable, which resets the election timeout's backoff.
         self.election.backoff.record_sign_of_life(self.leader.ballot, self.majority_heard_at_s)
         # A leader without a quorum decides nothing, but its heartbeats would suppress elections (Rule P11).
         if not self.has_quorum(now_s):
             self.abdicate(now_s)
             return
         self._exchange.send_unsent(self.peers, self.view.epoch)
-        self._epoch_sync.release_proposals_if_due(self.leader, now_s)
+        self._epoch_sync.release_proposals_if_due(self.leader, now_s)  # In a new epoch they wait for the followers.
         if now_s >= self._next_heartbeat_s:
             self._next_heartbeat_s = now_s + self._config.heartbeat_interval_s
-            self.leader.thrifty_quorum = ThriftyQuorum(
-                self.view.acceptors
-            )  # Ask all acceptors again, to find the quickest.
-            self.progress.count_heartbeat(self.view)
+            self.leader.thrifty_quorum = ThriftyQuorum(self.view.acceptors)  # Ask all again, to find the quickest.
+            self.progress.count_heartbeat(self.view)  # Detect silent and stalled followers.
             self.truncation.advance(self.view, self.learner.log_bytes)
             self._send_heartbeat(self.peers)
+            # Find out which acceptors outside the view are alive, so that the next view can use them as replacements.
             self.quorum_check.probe(self.membership.acceptors_outside(self.view), self.view)
             self._reconfigure(now_s)
 
@@ -520,23 +527,23 @@ class Replica:
             ballot=self.leader.ballot,
             decided=self.learner.next_slot,
             truncate_below=self.truncation.below,
-            time_ns=self.time_ns,
-            applied_slot=self.progress.applied_slot,
-            is_far=self.quorum_check.times.is_far,
-            recent_slot=self.progress.recent_slot,
+            time_ns=self.time_ns,  # The next leader continues the ensemble's clock from here.
+            applied_slot=self.progress.applied_slot,  # Followers measure their lag against this.
+            is_far=self.quorum_check.times.is_far,  # If this link is slow, followers measure theirs for a hand-over.
+            recent_slot=self.progress.recent_slot,  # The applied slot a few heartbeats ago: reaching it is keeping up.
         )
         self.outputs.send.append(Send(to, heartbeat))
 
     # Views.
 
     def _reconfigure(self, now_s: float) -> None:
-        """Propose a stop-sign to change the members or to shut down, if needed and the last view change is complete."""
+        """Propose a stop-sign to change the members or to shut down, if needed and the previous change is complete."""
         if not self.may_change_view(now_s):
             return
         view = self.view
         stop_slot = self.leader.next_slot
         following: View | None
-        if self.is_ending:
+        if self.is_ending:  # Leaders of a view with ``is_last`` serve no client, so the state is then final.
             following = replace(view, epoch=view.epoch + 1, first_slot=stop_slot + 1, is_last=True)
         else:
             following = self.membership.plan_next_view(view, stop_slot, self.learner.log_bytes, now_s)
@@ -553,7 +560,7 @@ class Replica:
             self._exchange.send_unsent(self.peers, self.view.epoch)
         self._step_down(None if was_leading else self.election.leader, BOTTOM, now_s)
         self.election.leader_ballot = BOTTOM  # Ballots count only in their own epoch (Rule P7).
-        self.election.backoff.expect_election()
+        self.election.backoff.expect_election()  # Every epoch needs an election, so do not raise the timeout for it.
 
         self.view = view
         self._acceptors = frozenset(view.acceptors)
@@ -567,7 +574,7 @@ class Replica:
         if was_leading and self.me.index in view.replicas:
             self._scout(now_s)
         elif old_leader is not None and old_leader.index not in view.replicas:  # It will not lead again.
-            first_ordinal = ordinal_of(old_leader.index) + 1
+            first_ordinal = ordinal_of(old_leader.index) + 1  # The replicas try in turn, from the next position on.
             self.election.schedule_candidacy(now_s, len(view.replicas), first_ordinal)
 
     # Learning.

@@ -55,11 +55,11 @@ class Truncation:
         return min(sorted(durable_slots, reverse=True)[:COPIES])
 
     def _safe_below(self, view: View, log_bytes: int) -> int:
-        """Return the first slot that some replica, or the archive, may still need."""
+        """Return the first slot that some replica, or the archive, may still need. ``log_bytes`` is the log's size."""
         progress = self._progress
         for index in view.replicas:
-            if index != self._index and progress.report_of(index) is None:  # It may need the entire log.
-                return self.below
+            if index != self._index and progress.report_of(index) is None:
+                return self.below  # This replica of the view has not reported, and may need the entire retained log.
         applied_slots = [progress.applied_slot]
         for replica, report in progress.reports.items():
             # Until the log is long, also retain slots for a replica that waits to join the view. Otherwise each

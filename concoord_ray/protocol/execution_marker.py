@@ -1,7 +1,8 @@
 """The marker: a record of which user code an executor is running.
 
 It is in memory shared with the replica, whose watchdog can read it while the executor hangs and after it has crashed.
-The watchdog blames the marked object, and detects a hang when the step counter stands still for ``method_timeout_s``.
+The watchdog blames the marked object, and detects a hang when the step counter stands still for ``method_timeout_s``. A
+*fault record* is the log entry that then quarantines the object on all replicas.
 """
 
 from __future__ import annotations
@@ -67,10 +68,10 @@ class Position(NamedTuple):
             method=self.method,
             cause=cause,
             slot=self.slot,
-            entry=self.entry,
-            kind=self.kind,
-            is_missing_code=is_missing_code,
-            task=self.task,
+            entry=self.entry,  # The index of the command within the slot.
+            kind=self.kind,  # The kind of code, such as a constructor or pickling.
+            is_missing_code=is_missing_code,  # This replica lacks code or data that another replica may have.
+            task=self.task,  # The number of the coroutine task that was running, or 0.
         )
 
 
@@ -97,21 +98,21 @@ class Marker:
             self.memory,
             0,
             step,
-            self.slot,
+            self.slot,  # The executor keeps ``slot``, ``entry`` and ``session`` set to the command that it runs.
             self.entry,
-            self.blamed_id or object_id,
+            self.blamed_id or object_id,  # Within ``blaming``, faults in any object count against a command's target.
             method.encode(),
-            kind,
+            kind,  # The kind of code, such as a constructor or pickling. It decides how a fault is handled.
             self.session,
         )
 
     def extend(self) -> None:
         """Restart ``method_timeout_s`` for the marked code, which has created ``MADE_PER_TIMEOUT`` calls or futures.
 
-        That time is this package's overhead, and a ``gather`` of 100,000 calls would time out on a busy node. The
-        number of extensions is bounded, so an infinite loop still times out.
+        The time to create them is this package's overhead, and a ``gather`` of 100,000 calls would time out on a busy
+        node. The number of extensions is bounded, so an infinite loop still times out.
         """
-        if self._step != self._extended_step:
+        if self._step != self._extended_step:  # Other code has been marked since the last extension.
             self._n_extensions = 0
         if self._n_extensions < _MAX_EXTENSIONS:
             self._n_extensions += 1
@@ -157,15 +158,15 @@ def position_in(memory: Any) -> Position:
     """Decode the memory of a ``Marker``, which says what user code was started last."""
     step, slot, entry, object_id, method, kind, session, task, is_collecting = _LAYOUT.unpack_from(memory)
     return Position(
-        step=step,
+        step=step,  # The step counter, which each new mark increments.
         slot=slot,
-        entry=entry,
-        object_id=object_id,
+        entry=entry,  # The index of the command within the slot.
+        object_id=object_id,  # 0 if no user code runs.
         method=method.rstrip(b"\0").decode(errors="ignore"),  # A long name may be cut in the middle of a character.
         kind=FaultKind(kind),
-        is_collecting=is_collecting,
-        session=session,
-        task=task,
+        is_collecting=is_collecting,  # Whether the garbage collector has interrupted the code.
+        session=session,  # The client session that sent the command, or 0.
+        task=task,  # The number of the coroutine task that runs, or 0.
     )
 
 

@@ -1,4 +1,4 @@
-"""Sets of sequence numbers, stored as ranges. Clients and sessions use them for selective acknowledgements."""
+"""Sets of sequence numbers as sorted, disjoint, inclusive ranges. They serve as selective acknowledgements."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ class Intervals:
             self._lasts[-1] = last
             return
         # The ranges from ``low`` up to ``high`` overlap or touch the new one, and merge with it.
-        low = bisect_right(self._lasts, first - 2)
-        high = bisect_right(self._firsts, last + 1)
+        low = bisect_right(self._lasts, first - 2)  # Skip ranges that end before ``first - 1``, which would touch.
+        high = bisect_right(self._firsts, last + 1)  # Range i is from ``_firsts[i]`` to ``_lasts[i]``.
         if low < high:
             first = min(first, self._firsts[low])
             last = max(last, self._lasts[high - 1])

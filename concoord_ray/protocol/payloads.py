@@ -1,4 +1,4 @@
-"""Records that carry one of a user's values, as a ``Delivery`` carries its item.
+"""Dataclasses (*records*) that carry one of a user's values, as a queue's ``Delivery`` carries its item.
 
 The value may be ``Closed``, that is, still pickled: a replica stores it as bytes, or a caller could not unpickle it.
 Only reading that field unpickles the value or raises. So one bad item does not spoil a list of deliveries.
@@ -35,13 +35,13 @@ def has_payload(name: str) -> Callable[[_Record], _Record]:
 
     def read(record: Any) -> Any:
         value = vars(record)[name]
-        return value.open() if issubclass(type(value), Closed) else value
+        return value.open() if issubclass(type(value), Closed) else value  # ``isinstance`` could run user code.
 
-    def write(record: Any, value: Any) -> None:
+    def write(record: Any, value: Any) -> None:  # The dataclass's ``__init__`` assigns the field through this setter.
         vars(record)[name] = value
 
     def declare(cls: _Record) -> _Record:
-        PAYLOAD_FIELDS[cls] = name
+        PAYLOAD_FIELDS[cls] = name  # Picklers look the field up here. ``_repr`` and ``_equals`` do not unpickle it.
         for member, value in {name: property(read, write), "__repr__": _repr, "__eq__": _equals}.items():
             setattr(cls, member, value)
         return cls

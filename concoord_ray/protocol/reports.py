@@ -274,24 +274,25 @@ class UpgradeReport:
     keeps_later: bool = False
 
     def __str__(self) -> str:
+        """Describe what an upgrade of an object's class would do. ``migrate`` is the user's hook to convert state."""
         if self.new_version == self.old_version:
             lines = [f"The object would stay at version {self.old_version}."]
         else:
             lines = [f"The object would go from version {self.old_version} to {self.new_version}."]
-        if self.keeps_later:
+        if self.keeps_later:  # The upgrade would revert a later upgrade, so by default it changes nothing.
             lines.append(
                 "It has had this version of the class before. To go back, pass force=True (--force), which runs "
                 "migrate again."
             )
-        if self.n_migrated:
+        if self.n_migrated:  # A family has one object for each key.
             lines.append("migrate would run" + ("." if self.n_migrated == 1 else f" for {self.n_migrated:,} keys."))
-        if self.skips_migrate:
+        if self.skips_migrate:  # The object was already upgraded to this class, without ``migrate``.
             lines.append(
                 "migrate would be skipped, though it has not run for this class. To run it, pass force=True (--force)."
             )
         if self.n_cancelled:
             lines.append(f"Calls and tasks that cannot go on would be cancelled: {self.n_cancelled:,}.")
-        if self.older:
+        if self.older:  # Calls and tasks that are suspended at an ``await`` in the old code.
             lines += "These would go on with older code:", *(f"  {tasks}" for tasks in self.older)
         return "\n".join(lines)
 

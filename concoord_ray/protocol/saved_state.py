@@ -1,7 +1,9 @@
 """Saved state is a snapshot and the decided log after it, whether it comes from a disk, a backup or an archive.
 
 ``cluster.initial_snapshot`` turns saved state into a snapshot with nothing to replay. The ``values`` are the encoded
-batches of the log's slots. A release executes only its own log format (``older_saved_state``).
+batches of the log's slots. A release executes only its own log format (``older_saved_state``). A batch may carry
+records about *earlier* slots: *fault records*, which undo a call that crashed or hung; *digests* of the leader's
+replies, for replicas to compare; and ``differences``, reports of objects that have diverged between replicas.
 """
 
 from __future__ import annotations
@@ -73,6 +75,7 @@ class SavedState(msgspec.Struct, frozen=True):
                 raise StorageCorrupt(f"{origin}: the slots {next_slot} to {segment.first_slot - 1} are missing.")
             if segment.next_slot > next_slot:
                 values += segment.values[next_slot - segment.first_slot :]
+                # The Python version of any compiled code in the log. The last segment's counts.
                 python = segment.python
         return replace(self, values=tuple(values), python=python)
 
@@ -85,9 +88,9 @@ class SavedState(msgspec.Struct, frozen=True):
         if self.snapshot and format_of(self.snapshot) < OLDEST_FORMAT:
             raise too_old_error(origin)
         log_format = min((decode_outline(value).rules_version for value in self.values), default=RULES_VERSION)
-        if log_format == RULES_VERSION:
+        if log_format == RULES_VERSION:  # Each batch names the log format of its writer, and this is our own.
             return self
-        log = OlderLog()
+        log = OlderLog()  # Finds ``needed_below``. Later slots, such as those of a shutdown, have answered no call.
         for slot, value in enumerate(self.values, self.first_slot):
             log.add(slot, value)
         if not self.snapshot or log.needed_below > self.first_slot:
@@ -121,9 +124,11 @@ class SavedState(msgspec.Struct, frozen=True):
             digests += (digest for digest in dropped.digests if digest.slot < end_slot)
             differences += (fault for fault in dropped.differences if fault.slot < end_slot)
             for fault in dropped.fault_records:
-                if fault.slot < first_slot:
+                if fault.slot < first_slot:  # The blamed call precedes the log.
                     fault_records.append(fault)
-                elif fault.slot < end_slot:  # The calls of the dropped slots are gone, whether answered or not.
+                elif fault.slot < end_slot:
+                    # ``answered_below`` ends the slots whose calls may have been answered before the fault was found.
+                    # It must not reach into the dropped slots, whose calls are gone.
                     fault_records.append(replace(fault, answered_below=min(fault.answered_below, end_slot)))
         if fault_records or digests or differences:
             values += (encode_slot_of_records(tuple(fault_records), tuple(digests), tuple(differences)),)

@@ -89,7 +89,7 @@ def format_of(snapshot: bytes) -> int:
 
 def split_header(chunks: ChunkedBytes) -> tuple[SnapshotHeader, int]:
     """Validate and decode a snapshot's header. Return it with the offset of the body. Raises SnapshotUnusable."""
-    prefix = chunks.cut(0, _PREFIX.size)
+    prefix = chunks.cut(0, _PREFIX.size)  # ``cut(offset, length)`` returns a range of the snapshot's bytes.
     if len(prefix) < _PREFIX.size or not prefix.startswith(_MAGIC):
         raise SnapshotUnusable("These bytes are not a snapshot.")
     _, version, header_bytes = _PREFIX.unpack(prefix)

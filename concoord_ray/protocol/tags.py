@@ -59,7 +59,7 @@ def stored(tag: str, *, version: int = 1) -> Callable[[_Code], _Code]:
     def declare(code: _Code) -> _Code:
         name = code.__module__, code.__name__
         holder = _by_tag.get(tag)
-        # If the registered code has the same module and name, that module is merely being reloaded.
+        # Registering a tag again is allowed for the same module and name: that module is merely being reloaded.
         if holder is not None and _by_name.get(name) != (tag, holder.version):
             raise ValueError(f"{code.__name__} needs another tag than {tag!r}, which {holder.code!r} has.")
         _by_tag[tag] = _Tagged(code, version)
@@ -80,7 +80,7 @@ def tagged(tag: str, version: int) -> Any:
 
     Pickles refer to this function by module and name, so it must never move.
     """
-    for module in _IMPORTED_ON_DEMAND:
+    for module in _IMPORTED_ON_DEMAND:  # Importing a module registers its tags. Import only until the tag is known.
         if tag not in _by_tag:
             importlib.import_module(f"{PACKAGE}.{module}")
     if tag not in _by_tag or version > _by_tag[tag].version:

@@ -1,9 +1,12 @@
 """Run an acceptor as a process: step the core (``paxos.acceptor``), persist, then answer.
 
 With ``storage=`` its records are synced to its log by group commit (``group_commit``). Otherwise they are appended to
-an unsynced ``Journal``, which needs no system call on the event loop.
+an unsynced ``Journal``, which needs no system call on the event loop: the loop writes to a ring buffer in shared
+memory, and a thread copies that to a file. If an old process still locks the data directory, the new process starts in
+an empty directory beside it, so an acceptor may have several directories. ``Boot`` holds the start parameters, and a
+*view* is the ensemble's membership in one epoch.
 
-An acceptor connects only to the registries; replicas connect to it. Its **incarnation** is a random id that is stored
+An acceptor connects only to the registries (discovery); replicas connect to it. Its **incarnation** is a random id kept
 with its data, so an acceptor that has lost its data is a new member, and votes only once a view names it (Rule P3).
 """
 
@@ -53,11 +56,11 @@ class AcceptorRole(MessageHandler):
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
         """Open the acceptor's data first, since the member's identity includes the incarnation stored there."""
         self._data = _open_storage(boot) if boot.config.storage else _open_journal(boot, process)
-        #: With ``storage=``, the acceptor answers nothing until it has stored the ``EnsembleMetadata``, which a restart
-        #: needs.
+        #: With ``storage=``, the acceptor answers nothing until it has stored the current settings, for a cold restart.
         self._is_metadata_missing = isinstance(self._data, DurableStorage) and not _is_current(
             self._data.metadata, boot
         )
+        # Each tick checks that the data files still exist or, with a journal, writes its newest records to its file.
         interval_s = _CHECK_INTERVAL_S if boot.config.storage else min(_JOURNAL_INTERVAL_S, boot.config.disk_retry_s)
         self.messenger = Messenger(
             boot, process, discovery, self, tick_interval_s=interval_s, incarnation=self._data.incarnation
@@ -65,10 +68,10 @@ class AcceptorRole(MessageHandler):
         self._peer_sender = PeerSender(self.messenger.peers, boot.config.retransmit_interval_s)
         self._discovery = discovery
         self._core = Acceptor(self.messenger.me, page_bytes=boot.config.catch_up_page_bytes)
-        self._commits: GroupCommit | None = None
-        self._joining: asyncio.Task[None] | None = None
-        #: With ``storage=``: the task that writes removed files again, and why its last attempt failed. That task and
-        #: each commit hold ``_storage_lock``, so they never run at the same time.
+        self._commits: GroupCommit | None = None  # Created by ``start``, and only with ``storage=``.
+        self._joining: asyncio.Task[None] | None = None  # Waits for the first view, to join it and store the settings.
+        #: With ``storage=``: the task that rewrites externally deleted files, and why its last attempt failed. That
+        #: task and each commit hold ``_storage_lock``, so they never run at the same time.
         self._repairing: asyncio.Task[None] | None = None
         self._storage_fault = ""
         self._storage_lock = threading.Lock()
@@ -87,6 +90,7 @@ class AcceptorRole(MessageHandler):
         except BaseException:  # Otherwise the next attempt would find the directory locked, and start without data.
             await self._close_data()
             raise
+        # ``_join`` fetches the first view and stores the ensemble's settings. ``watch`` ends the process if it fails.
         if self._core.view is None or self._is_metadata_missing:
             self._joining = self.messenger.fail_stop.watch(loop.create_task(self._join()))
 
@@ -124,13 +128,13 @@ class AcceptorRole(MessageHandler):
 
     def _repair(self, storage: DurableStorage) -> None:
         """Rewrite data files that were deleted externally. On failure, keep voting and show the error in the status."""
-        with self._storage_lock:
-            if storage.is_intact:  # A commit was just replacing a segment.
+        with self._storage_lock:  # This runs on a thread, and must exclude commits.
+            if storage.is_intact:  # A false alarm: the unlocked check ran while a commit was replacing a log file.
                 return
             try:
-                copy = storage.write_copy()
+                copy = storage.write_copy()  # Write all records into a new directory, which then replaces the old one.
             except StorageError as error:
-                if not self._storage_fault:
+                if not self._storage_fault:  # Every tick retries, so log only the first failure.
                     logger.critical("%s has lost its files, and cannot write them now: %s", self.messenger.me, error)
                 self._storage_fault = str(error).rstrip(".")
             else:
@@ -152,14 +156,15 @@ class AcceptorRole(MessageHandler):
         """
         view = await self._discovery.view()
         if self._commits is not None and self._is_metadata_missing:
-            # No later answer is sent before the metadata is durable.
+            # A cold restart needs this metadata. Commits are ordered, so no later answer is sent before it is durable.
             self._commits.submit([metadata_of(self.messenger.boot, view)], lambda: None)
             self._is_metadata_missing = False
-        if self._core.view is not None or self._core.join(view):
+        if self._core.view is not None or self._core.join(view):  # It has a view already if only settings changed.
             self._process_outputs()
         else:
             logger.info("%s starts without data: it votes once a view change has added it", self.messenger.me)
         self.messenger.report_to_registries()
+        # While in no view, restart if an old process unlocks a data directory: it may hold this acceptor's votes.
         await restart_when_unlocked(self.messenger.me, self._data.directory, lambda: self._core.view is not None)
 
     @override
@@ -182,9 +187,9 @@ class AcceptorRole(MessageHandler):
         outputs = self._core.outputs.take()
         if type(self._data) is Journal:
             if outputs.persist:
-                self._data.append(outputs.persist, self._core.records)
-            self._send(outputs.send)
-        elif self._commits is not None and (outputs.persist or outputs.send):
+                self._data.append(outputs.persist, self._core.records)  # ``records`` yields all state, for compaction.
+            self._send(outputs.send)  # The records are in shared memory now, and survive a crash of this process.
+        elif self._commits is not None and (outputs.persist or outputs.send):  # Any reply waits for earlier commits.
             self._commits.submit(outputs.persist, partial(self._send, outputs.send))
         if outputs.persist and logger.isEnabledFor(logging.DEBUG):
             logger.debug("%s: %s", self.messenger.me, "; ".join(map(_describe, outputs.persist)))
@@ -223,17 +228,17 @@ def _describe(record: Record) -> str:
 
 
 def metadata_of(boot: Boot, view: View) -> EnsembleMetadata:
-    """Return what is needed to start the ensemble again from disk. ``view`` must be the view of epoch 0."""
+    """Return what is needed to restart the ensemble from disk alone. ``view`` must be the first view (epoch 0)."""
     return EnsembleMetadata(
         name=boot.name,
-        ensemble=boot.ensemble,
+        ensemble=boot.ensemble,  # The ensemble's id.
         secret=boot.secret,
-        config=msgspec.msgpack.encode(boot.config),
-        generation=boot.generation,
+        config=msgspec.msgpack.encode(boot.config),  # Nested, so the rest stays readable if a setting is later refused.
+        generation=boot.generation,  # Among saved ensembles with one name, a restart picks the highest generation.
         view=view,
-        replaced=boot.replaced,
-        python=sys.version_info.minor,
-        is_first=boot.is_first,
+        replaced=boot.replaced,  # The ids of ensembles that a recovery has superseded. A restart ignores their data.
+        python=sys.version_info.minor,  # The log may contain code compiled for this version.
+        is_first=boot.is_first,  # Whether the ensemble started without saved state, and so supersedes no other.
     )
 
 
@@ -245,13 +250,14 @@ def _is_current(metadata: EnsembleMetadata | None, boot: Boot) -> bool:
 def _open_journal(boot: Boot, process: ProcessInfo) -> Journal:
     """Open the unsynced journal of an acceptor without ``storage=``, in the directory with the most recent data."""
     limits = Limits(
-        growth_bytes=_TRUNCATIONS_PER_SEGMENT * boot.config.snapshot_log_bytes,
-        check_interval_s=boot.config.disk_retry_s,
-        ring_bytes=ring_bytes_in(process.shared_memory),
+        growth_bytes=_TRUNCATIONS_PER_SEGMENT * boot.config.snapshot_log_bytes,  # Compact the file beyond this size.
+        check_interval_s=boot.config.disk_retry_s,  # How often to check that the files still exist.
+        ring_bytes=ring_bytes_in(process.shared_memory),  # The ring's size depends on the node's shared memory.
     )
 
     def open_data(directory: Path) -> Journal:
-        # Each directory draws its own incarnation, or an empty one could pass for the one with the votes (Rule P3).
+        # Only an empty directory uses the new incarnation. Each directory draws its own, or an empty directory could
+        # pass for the directory that holds the votes (Rule P3).
         return Journal(directory, process.shared_memory, limits, incarnation=secrets.randbits(63))
 
     return open_most_recent(boot.data_directory(process.temp_dir), open_data)
@@ -260,7 +266,7 @@ def _open_journal(boot: Boot, process: ProcessInfo) -> Journal:
 def _open_storage(boot: Boot) -> DurableStorage:
     """Open the acceptor's directory. If it is corrupt, rename it, and start as a new acceptor with no votes."""
 
-    def open_data(directory: Path) -> DurableStorage:
+    def open_data(directory: Path) -> DurableStorage:  # The random incarnation is used only if the directory is empty.
         return DurableStorage(
             directory, ensemble=boot.ensemble, role=boot.role, index=boot.index, incarnation=secrets.randbits(63)
         )
@@ -273,4 +279,4 @@ def _open_storage(boot: Boot) -> DurableStorage:
             logger.critical("%s The data are kept in %s; this acceptor comes back as a new one.", error, stashed)
             return open_data(directory)
 
-    return open_most_recent(boot.data_directory(), open_or_reset)
+    return open_most_recent(boot.data_directory(), open_or_reset)  # Picks the unlocked directory with the newest data.

@@ -89,8 +89,8 @@ class RegistryRole(MessageHandler):
             return
         self._members[key] = report
         self._heard_at_s[key] = now_s
-        if known is None or _urgent_fields(known) != _urgent_fields(report):
-            self._push_soon()
+        if known is None or _urgent_fields(known) != _urgent_fields(report):  # Such as the address or the leadership.
+            self._push_soon()  # Other changes, such as a replica's progress, wait for the periodic push.
 
     def _directory(self) -> Directory:
         since_s = time.monotonic() - _LATE_AFTER_S

@@ -7,9 +7,11 @@ executor (the child process that runs user code), and ``_executed`` gives the re
 ends with ``_process_outputs``, which performs the I/O that the pure core has requested.
 
 A **run** is the ensemble from one start to its stop. The **directory** lists the members' addresses. A **fault record**
-is a log entry that skips a call which crashed or hung. Other modules handle the start from a snapshot (``bootstrap``),
-taking snapshots (``snapshot_requests``), the disk (``snapshot_store``), the archive in object storage (``archiver``),
-and ticks, which an idle or **quiescent** replica skips (``replica_timers``).
+is a log entry that skips a call which crashed or hung. A **view** is a membership; the core exists only once the first
+view is decided. A replica is **displaced** while the directory lists another process at its index. Other modules handle
+the start of a recovered run from a **bootstrap snapshot** (``bootstrap``), taking snapshots (``snapshot_requests``),
+the disk (``snapshot_store``), the archive in object storage (``archiver``), and ticks, which an idle or **quiescent**
+replica skips (``replica_timers``).
 """
 
 from __future__ import annotations
@@ -67,29 +69,30 @@ class ReplicaRole(MessageHandler):
     """One replica of one ensemble."""
 
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
+        """Create the parts that exist before the first view: connections, send queues, the disk and timers."""
         self.messenger = Messenger(boot, process, discovery, self, tick_interval_s=TICK_INTERVAL_S)
         self.bootstrap = ReplicaBootstrap(self.messenger)
         self._config = boot.config
         self._process = process
         self._discovery = discovery
-        self._monitor = ReplicaMonitor(boot, is_restarted=process.is_restarted)
+        self._monitor = ReplicaMonitor(boot, is_restarted=process.is_restarted)  # Records metrics and events.
         self._peer_sender = PeerSender(self.messenger.peers, boot.config.retransmit_interval_s)
         self._replies = Replies(
             self.messenger.peers, boot.config.max_queued_commands, self._pause_reads, self._resume_reads
         )
-        self._coalescer = coalescer_of(asyncio.get_running_loop())
+        self._coalescer = coalescer_of(asyncio.get_running_loop())  # Batches the loop's socket writes.
         self._anti_entropy = AntiEntropy(boot.config)
         self._snapshot_store = SnapshotStore(boot, process, self.messenger.fail_stop)
         self._snapshot_requests = SnapshotRequests(self._snapshot_store, self._process_outputs)
         self._quiescence = Quiescence(self.messenger)
-        self._alarm = AlarmTimer(self.messenger.fail_stop, self._flush)
+        self._alarm = AlarmTimer(self.messenger.fail_stop, self._flush)  # For an object's alarm between two ticks.
         #: There is a supervisor from ``start`` to ``stop``, and a core and perhaps an archiver from the first view on.
         self._supervisor: Supervisor | None = None
         self._core: ReplicaCore | None = None
         self._archiver: Archiver | None = None
-        self._starting: asyncio.Task[None] | None = None
+        self._starting: asyncio.Task[None] | None = None  # The task that runs ``_join``.
         self._is_flush_scheduled = False
-        #: The Ray jobs that have no dispatcher. They are reported to the reconciler, which starts dispatchers.
+        #: The Ray jobs with no dispatcher (the actor that makes objects' Ray calls). The reconciler will start one.
         self._unserved_jobs: tuple[str, ...] = ()
         #: The decisions that a new leader does not execute yet, see ``_hold``.
         self._held: list[Decided] = []
@@ -126,7 +129,7 @@ class ReplicaRole(MessageHandler):
         me = self.messenger.me
         config = self._config
         view = await self._discovery.view()
-        self.bootstrap.is_too_late = True
+        self.bootstrap.is_too_late = True  # From now on, ``seed`` is refused.
         saved = await asyncio.to_thread(self._snapshot_store.newest, self.bootstrap.snapshot)
         now_s = time.monotonic()
         replica = Replica(me, view, config, noop=NOOP, rng=random.Random(me.incarnation), now_s=now_s)
@@ -142,9 +145,10 @@ class ReplicaRole(MessageHandler):
             self._executed(self.bootstrap.loaded, [])
         self.bootstrap.finish()
         self._connect_to_members(replica.view)
-        for member in self.messenger.peers.members():
+        for member in self.messenger.peers.members():  # These connections were opened before the core existed.
             core.connected(member, now_s)
         self._process_outputs()
+        # If an old process has locked this replica's data, restart when it exits, unless a slot is applied by then.
         await restart_when_unlocked(me, self._snapshot_store.directory, lambda: core.applied_slot > 0)
 
     async def stop(self) -> None:
@@ -192,7 +196,9 @@ class ReplicaRole(MessageHandler):
         """At an orderly stop, write every slot below ``slot`` to disk: to the log files, and if possible a snapshot.
 
         The replica first waits, up to a timeout, until these slots are checked against the leader's digests and any
-        divergence is repaired, so that it does not save a divergent state.
+        divergence is repaired, so that it does not save a divergent state. The snapshot covers all slots that are
+        applied by then. It is abandoned if the state is wrong or unpicklable, the executor is blocked, or the disk
+        fails.
         """
         core = self._core
         store = self._snapshot_store
@@ -200,11 +206,11 @@ class ReplicaRole(MessageHandler):
             return
         until_s = time.monotonic() + _CATCH_UP_S
         while time.monotonic() < until_s:
-            # A divergence records the slot at which it was found, but may have begun earlier.
+            # Any divergence counts, even one found after ``slot``, since it may have begun earlier.
             has_difference = core.anti_entropy.differences or core.state.differs_from_leader
             if core.checked_slot >= slot and not (has_difference or core.state.fault_records.fault):
                 break
-            core.state.repairs.skip()
+            core.state.repairs.skip()  # Skip the backoff before a repair, since there are no calls to disturb.
             await asyncio.sleep(TICK_INTERVAL_S)
         await store.sync_log()
         slot = core.applied_slot
@@ -261,7 +267,7 @@ class ReplicaRole(MessageHandler):
         """Feed messages from a peer or client to the core, propose at once if possible, and perform the I/O."""
         core = self._core
         if core is None:  # Not started yet: peers and clients will retry.
-            self.bootstrap.ask_to_wait(source, messages)
+            self.bootstrap.ask_to_wait(source, messages)  # If a bootstrap is under way, ask clients not to time out.
             return
         now_s = time.monotonic()
         message: Any
@@ -273,7 +279,7 @@ class ReplicaRole(MessageHandler):
                     core.receive_client(source, message, now_s)
             else:
                 logger.warning("%s: %s is not a message for a replica", self.messenger.me, type(message).__name__)
-        if core.batcher.should_flush_at_once():
+        if core.batcher.should_flush_at_once():  # Waiting for more calls would not enlarge the batch.
             core.batcher.flush(time.monotonic(), time.time_ns())
         self._process_outputs()
 
@@ -294,7 +300,7 @@ class ReplicaRole(MessageHandler):
         If this process has just been paused, the next tick does the check, after the pending messages are received.
         """
         self._peer_sender.disconnected(member)
-        if self._core is not None and not self.messenger.peers.is_connected(member):
+        if self._core is not None and not self.messenger.peers.is_connected(member):  # It may have a second connection.
             now_s = time.monotonic()
             self._replies.disconnected(member)
             self._core.disconnected(member, now_s)
@@ -312,14 +318,14 @@ class ReplicaRole(MessageHandler):
     def tick(self, now_s: float) -> None:
         """Do the periodic work of the executor, core, archiver and disk, and become quiescent if all are idle."""
         was_quiescent = self._quiescence.is_quiescent
-        self._quiescence.is_quiescent = False
+        self._quiescence.is_quiescent = False  # The end of this tick decides anew.
         core = self._core
         supervisor = self._supervisor
         if core is None:
             if supervisor is not None and self.bootstrap.snapshot is not None:
                 supervisor.tick(now_s)  # Loading the bootstrap snapshot may hang.
             return
-        self._monitor.watch(core.replica, core.quarantined)
+        self._monitor.watch(core.replica, core.quarantined)  # Log new elections, views and quarantines.
         if supervisor is None:
             return
         self._tick_supervisor(core.replica, supervisor, now_s)
@@ -329,7 +335,7 @@ class ReplicaRole(MessageHandler):
             self._archiver.tick(now_s)
         store = self._snapshot_store
         store.tick(now_s)
-        if not self._is_stopping:  # A stopping replica looks idle, but callers are waiting for the leader's snapshot.
+        if not self._is_stopping:  # Memory changes can trigger a snapshot, which would delay the final one.
             store.schedule.record_memory(supervisor.status.used_bytes, core.applied_slot, is_quiescent=was_quiescent)
         self._take_snapshot_if_needed()
         if supervisor.is_idle and not self._is_displaced:
@@ -354,25 +360,25 @@ class ReplicaRole(MessageHandler):
             report,
             view=replica.view,
             is_leader=replica.is_leader,
-            applied_slot=replica.progress.reached_slot,
+            applied_slot=replica.progress.reached_slot,  # Its high-water mark, so a rollback does not lower it.
             decided_slot=replica.read_barrier,
             durable_slot=replica.progress.durable_slot,
             lagging=replica.lagging,
             slow_link=replica.slow_link,
             quarantined=core.quarantined,
-            unsaved=core.state.dry_runs.failure,
-            tried_slot=core.state.dry_runs.seen_slot,
-            last_token=core.batcher.last_token,
-            callers=core.callers,
-            limits=report.limits | core.limits | usage.at(now_ns),
+            unsaved=core.state.dry_runs.failure,  # Why the last snapshot failed, if it did.
+            tried_slot=core.state.dry_runs.seen_slot,  # The slot of that last attempt.
+            last_token=core.batcher.last_token,  # The highest fencing token issued.
+            callers=core.callers,  # The number of sessions, by library release.
+            limits=report.limits | core.limits | usage.at(now_ns),  # The utilization of each limit.
             data_fault=self._snapshot_store.fault,
             archive=None if self._archiver is None else self._archiver.report,
             divergences=self._anti_entropy.notices,
-            polling=core.batcher.timer_slices.describe_polling(now_ns),
+            polling=core.batcher.timer_slices.describe_polling(now_ns),  # A notice about objects that poll.
             state_notes=usage.notices_at(now_ns) + self._monitor.describe_ends(now_ns),
             state_warnings=usage.warnings,
             clock_jumps=self._monitor.clock_jumps,
-            unserved_jobs=self._unserved_jobs,
+            unserved_jobs=self._unserved_jobs,  # The Ray jobs that need an actor to make their objects' Ray calls.
         )
         if supervisor is None:
             return report
@@ -381,10 +387,10 @@ class ReplicaRole(MessageHandler):
         return replace(
             report,
             executing=status.executing,
-            stuck_slot=None if status.is_starting else core.stall.slot,
+            stuck_slot=None if status.is_starting else core.stall.slot,  # Starting up does not count as stuck.
             load=status.slow_log.load(),
             sizes=status.sizes,
-            stopped=str(supervisor.fault or ""),
+            stopped=str(supervisor.fault or ""),  # The crash or hang that blocks the executor.
             pickling_warnings=supervisor.pickling_warnings(),
             memory_warning="" if memory is None else memory.warning,
         )
@@ -401,7 +407,7 @@ class ReplicaRole(MessageHandler):
         messenger = self.messenger
         acceptors = messenger.directory.members_of(Role.ACCEPTOR)
         replicas = messenger.directory.members_of(Role.REPLICA)
-        listed = replicas.pop(messenger.me.index, messenger.me)
+        listed = replicas.pop(messenger.me.index, messenger.me)  # The process listed at this index: normally this one.
         messenger.set_targets(Role.ACCEPTOR, (*view.acceptors, *acceptors.values()))
         messenger.set_targets(Role.REPLICA, replicas.values())
         if self._core is not None:
@@ -443,16 +449,16 @@ class ReplicaRole(MessageHandler):
             decisions = outputs.decisions
             if outputs.send:
                 self._peer_sender.send(outputs.send, time.monotonic())
-                self._coalescer.flush()  # The acceptors can begin while this step ends.
+                self._coalescer.flush()  # Write now, so that the acceptors vote while this step continues.
         if core.state.to_restore is not None:
             self._replace_state(core, supervisor, core.state.to_restore)
-        if self._held or replica.learner.next_slot < replica.leader.adopted_below:
+        if self._held or replica.learner.next_slot < replica.leader.adopted_below:  # A new leader may have to wait.
             decisions = self._hold(decisions, replica)
         if decisions or core.reads.ready:
             reads = core.reads.ready
             core.reads.ready = []
             supervisor.execute(decisions, reads)
-            self._snapshot_store.logged(decisions)
+            self._snapshot_store.logged(decisions)  # For the log files, and towards the next snapshot.
         if core.outbox.messages and not self._is_stopping:
             messages = core.outbox.messages
             core.outbox.messages = []
@@ -463,7 +469,7 @@ class ReplicaRole(MessageHandler):
             self._is_flush_scheduled = True
             asyncio.get_running_loop().call_soon(self._coalescer.run, self.messenger.fail_stop.step, self._flush)
         if replica.view is not self._view or replica.leader.is_leading is not self._was_leader:
-            supervisor.wants_replies = replica.leader.is_leading
+            supervisor.wants_replies = replica.leader.is_leading  # Only a leader answers clients.
             self._announce_changes(core)
 
     def _hold(self, decisions: Sequence[Decided], replica: Replica) -> Sequence[Decided]:
@@ -500,26 +506,26 @@ class ReplicaRole(MessageHandler):
         self._monitor.watch(replica, core.quarantined)
 
     def _executed(self, applied: Applied | None, reads: list[Reply | Reading]) -> None:
-        """Pass the executor's results for slots (``applied``) and reads to the core, and handle the role's events."""
+        """Pass the executor's results for slots (``applied``, if any) and reads to the core, and act on its events."""
         core = self._core
-        if core is None:
+        if core is None:  # Before the first view, the only result is that of loading the bootstrap snapshot.
             self.bootstrap.on_loaded(applied)
             return
         if applied is not None:
             self._monitor.executed(core, applied, time.monotonic())
             core.executed(applied, time.monotonic())
-            while core.output.for_console:
+            while core.output.for_console:  # Text that user code has printed, and that no client will show.
                 write_output(core.output.for_console.popleft())
             self._alarm.is_next = applied.is_alarm_next
-            if applied.is_alarm_next:
+            if applied.is_alarm_next:  # An object's alarm must fire on time, so it cannot wait for the next tick.
                 self._alarm.set_if_near(core)
             for event in applied.events:
                 match event:
-                    case Flushed(slot) if self._archiver is not None:
+                    case Flushed(slot) if self._archiver is not None:  # A caller waits until the archive has them.
                         self._archiver.writer.flushed_slot = slot
-                    case DispatchersMissing(jobs):
+                    case DispatchersMissing(jobs):  # Ray jobs that need an actor to make their objects' Ray calls.
                         self._unserved_jobs = jobs
-                    case FaultRecordsExecuted():
+                    case FaultRecordsExecuted():  # Take a snapshot, so that no restart runs into the fault again.
                         self.archive_snapshot(applied.next_slot)
                         self._snapshot_requests.on_fault_record(applied.next_slot)
         for reply in reads:

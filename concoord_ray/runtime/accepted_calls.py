@@ -33,14 +33,14 @@ _DICT_EQUIVALENTS = {
 def no_method(info: ObjectInfo, method: str) -> AttributeError:
     """Return the error for a method that an object does not have, suggesting an equivalent or a similar name."""
     since = f" in version {info.version}, to which it was upgraded" if info.version > 1 else ""
-    is_queue = "qsize" in info.methods and "get_many" in info.methods
+    is_queue = "qsize" in info.methods and "get_many" in info.methods  # Recognizes this package's queues.
     if is_queue and method in _RAY_QUEUE_EQUIVALENTS:
         instead = f". Write {_RAY_QUEUE_EQUIVALENTS[method]}"
-    elif "replace_if_same" in info.methods and method in _DICT_EQUIVALENTS:
+    elif "replace_if_same" in info.methods and method in _DICT_EQUIVALENTS:  # Recognizes this package's ``Map``.
         instead = f". Write {_DICT_EQUIVALENTS[method]}"
     else:
         instead = _suggestion(info, method)
-    # With a ``name``, Python's traceback would add a second guess.
+    # With ``name`` set, Python's traceback would append its own "Did you mean" to this message.
     return AttributeError(f"{info.class_name!r} object has no public method {method!r}{since}{instead}", name=None)
 
 

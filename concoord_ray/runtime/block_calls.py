@@ -28,7 +28,10 @@ def default_block(handle: object, info: ObjectInfo) -> BlockCalls:
 
 
 def block_arguments(name: str, calls: BlockCalls, timeout: Any, kwargs: dict[str, Any]) -> dict[str, Any]:
-    """Validate the arguments of a method such as ``holding``, and return the keywords for the block's acquire call."""
+    """Validate the arguments of ``with handle.NAME(...)``, such as ``lock.holding``, and return those for its acquire.
+
+    ``calls`` declares the block's acquire and release methods, and the keywords that the block accepts.
+    """
     if unknown := next((keyword for keyword in kwargs if keyword not in calls.parameters), None):
         raise TypeError(
             f"{name}() got an unexpected keyword argument {unknown!r}; it takes {', '.join(calls.parameters)}. To try "
@@ -36,7 +39,7 @@ def block_arguments(name: str, calls: BlockCalls, timeout: Any, kwargs: dict[str
         )
     if timeout is None:
         return kwargs
-    limit: Any = timeout
+    limit: Any = timeout  # An alias that the type checker does not narrow to ``Real``.
     if isinstance(timeout, bool) or not isinstance(timeout, numbers.Real):
         raise TypeError(f"{name}(timeout={timeout!r}): give a number of seconds, or None for no limit")
     if not 0 <= limit <= MAX_TIMEOUT_S:

@@ -46,9 +46,8 @@ def is_repr_affordable(value: Any) -> bool:
     if n_parts < _MAX_PARTS:
         return True
     method = type(value).__repr__
-    is_handwritten = type(method) is FunctionType and not hasattr(
-        method, "__wrapped__"
-    )  # A dataclass's repr is wrapped.
+    # The repr that ``@dataclass`` generates is wrapped.
+    is_handwritten = type(method) is FunctionType and not hasattr(method, "__wrapped__")
     return is_handwritten and 2 * n_repeats < n_parts
 
 
@@ -74,12 +73,12 @@ def _count_parts(value: Any, max_parts: int) -> tuple[int, int]:
     todo = [(value, 0)]
     while todo and n_parts < max_parts:
         part, depth = todo.pop()
-        while len(path) > depth:
+        while len(path) > depth:  # The search is depth-first, and has left these values.
             path.popitem()
         kind: Any = type(part)
         key = identity(part)
         if key in path or kind.__repr__ is object.__repr__ or issubclass(kind, (type, FunctionType, ModuleType)):
-            continue
+            continue  # The repr of this part does not show what it refers to.
         base = _container_base(kind)
         if base is not None and base.__len__(part) >= max_parts:  # Even listing its parts would take long.
             inner, size = [], max_parts
@@ -104,15 +103,15 @@ def _container_base(kind: type) -> Any:
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
-    """Return an object's attributes, from both its ``__dict__`` and its slots. Do not modify the result."""
+    """Return an object's attributes from its ``__dict__`` and slots. The result may be that dict: do not modify it."""
     attributes: dict[str, Any] = {}
     for base in reversed(type(value).__mro__):
         for name, member in vars(base).items():
-            if type(member) is MemberDescriptorType and not name.startswith("__"):
+            if type(member) is MemberDescriptorType and not name.startswith("__"):  # A slot, but not one of Python's.
                 with contextlib.suppress(AttributeError):  # The slot is empty.
                     attributes[name] = member.__get__(value)
     with contextlib.suppress(AttributeError):  # The object has only slots.
-        in_dict: dict[str, Any] = object.__getattribute__(value, "__dict__")
+        in_dict: dict[str, Any] = object.__getattribute__(value, "__dict__")  # Bypasses the user's attribute hooks.
         return attributes | in_dict if attributes else in_dict
     return attributes
 
@@ -159,17 +158,17 @@ class StateRepr(BriefRepr):
 
     @override
     def repr1(self, x: Any, level: int) -> str:
-        """Format one value, calling its ``__repr__`` only if the value is small, and truncating everything else."""
+        """Format one value for ``reprlib``, with ``level`` more levels of nesting. Only small values get ``repr``."""
         self._n_shown += 1
         kind = type(x)
         if self._n_shown > _MAX_SHOWN:
             return "..."
         if kind in (str, bytes, bytearray) and len(x) > _TEXT_CHARACTERS:
             return f"{x[:_TEXT_CHARACTERS]!r}... ({len(x):,} in all)"
-        base = _container_base(kind)
-        if base is not None and (kind is base or not is_small(x)):
+        base = _container_base(kind)  # ``list``, ``dict`` and so on, or None.
+        if base is not None and (kind is base or not is_small(x)):  # A small subclass may use its own repr.
             return self._container(x, base, level)
-        if not has_repr(x) or (dataclasses.is_dataclass(kind) and not is_small(x)):
+        if not has_repr(x) or (dataclasses.is_dataclass(kind) and not is_small(x)):  # Only an address, or too much.
             return self.with_attributes(x, level)
         return repr(x)[:_LINE_CHARACTERS] if is_small(x) else f"<{kind.__name__}>"
 
@@ -190,7 +189,7 @@ class StateRepr(BriefRepr):
         return f"{brackets[0]}{', '.join(texts)}{brackets[1]}"
 
     def _container(self, x: Any, base: type, level: int) -> str:
-        """Format the first items of a container, with its class name unless a literal shows the type."""
+        """Format the first items of an instance of ``base``, such as ``list``. Name its class unless a literal does."""
 
         def show_pair(pair: tuple[Any, Any], level: int) -> str:
             return f"{self.repr1(pair[0], level)}: {self.repr1(pair[1], level)}"

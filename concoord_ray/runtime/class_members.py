@@ -43,12 +43,12 @@ class OnClass:
     def of_class(self, instance: Any, owner: type) -> Any:
         """Return the attribute that this descriptor shadows, as if ``@replicated`` had not added the descriptor.
 
-        That is the author's attribute in the same class, or else an inherited one. Raises AttributeError if there is
-        none.
+        That is the author's attribute in the same class (``covered``, a list of at most one), or else an inherited one.
+        It is bound to ``instance`` and ``owner`` as by ``__get__``. Raises AttributeError if there is none.
         """
         mro = owner.__mro__
         if not any(vars(base).get(self.name) is self for base in mro):
-            mro = instance.__mro__  # ``inspect`` passes the class as the instance.
+            mro = instance.__mro__  # ``inspect`` passes the class as ``instance``, and its metaclass as ``owner``.
         index_of_self = next(index for index, base in enumerate(mro) if vars(base).get(self.name) is self)
         inherited = [vars(base)[self.name] for base in mro[index_of_self + 1 :] if self.name in vars(base)]
         hidden = self.covered or inherited
@@ -104,7 +104,7 @@ def user_defined_hash(cls: type) -> Any:
 
 def functions_in(obj: Any) -> Iterator[FunctionType]:
     """Yield the Python functions inside a method, property, wrapper or partial; wrapped ones come first."""
-    for _ in range(_MAX_WRAPPERS):
+    for _ in range(_MAX_WRAPPERS):  # Bounded, since a ``__getattr__`` may invent an endless chain of ``__wrapped__``.
         if isinstance(obj, (staticmethod, classmethod, MethodType)):
             obj = obj.__func__
         elif isinstance(obj, property):
@@ -112,7 +112,7 @@ def functions_in(obj: Any) -> Iterator[FunctionType]:
         elif isinstance(obj, (partial, partialmethod, cached_property)):
             obj = obj.func
         elif not issubclass(type(obj), (FunctionType, type)) and hasattr(obj, "__wrapped__"):
-            obj = obj.__wrapped__
+            obj = obj.__wrapped__  # A wrapper object, such as ``lru_cache``. Wrapper functions are yielded below.
         else:
             break
     if isinstance(obj, FunctionType):

@@ -52,23 +52,23 @@ def _assigned_by(cls: type, bases: tuple[type, ...], method: str, seen: set[Any]
     if owner is None or not _method_functions(member) or member in seen:
         return
     seen.add(member)
-    function = _method_functions(member)[0]
+    function = _method_functions(member)[0]  # The innermost function, below any decorators.
     code = function.__code__
     if not code.co_argcount or can_suspend(code) or inspect.isgeneratorfunction(function):
-        return
+        return  # It has no ``self``, or calling it only creates a coroutine or generator.
     flow = _ControlFlow(function)
-    for name, offsets in flow.by_name.items():
+    for name, offsets in flow.by_name.items():  # Each operation on ``self``, with the instructions that perform it.
         if not flow.always_runs_one_of(offsets):
             continue
         kind, attribute = name
         is_property = isinstance(find_definition(cls.__mro__, attribute)[1], property)
         if kind == "assigns" and not is_property:
             yield attribute
-        elif kind == ("assigns" if is_property else "calls"):
+        elif kind == ("assigns" if is_property else "calls"):  # It runs a property's setter, or a method.
             yield from _assigned_by(cls, cls.__mro__, attribute, seen)
-        elif kind == "super":
+        elif kind == "super":  # ``super().__init__``.
             yield from _assigned_by(cls, cls.__mro__[cls.__mro__.index(owner) + 1 :], "__init__", seen)
-        elif kind == "base":
+        elif kind == "base":  # ``Base.__init__``, where ``attribute`` is the name of the base.
             named = tuple(base for base in cls.__mro__ if base.__name__ == attribute)
             yield from _assigned_by(cls, named[0].__mro__ if named else (), "__init__", seen)
 
@@ -77,7 +77,7 @@ class _ControlFlow:
     """The control-flow graph of a method's bytecode, and an index of the instructions that concern ``self``."""
 
     def __init__(self, function: FunctionType) -> None:
-        """Build the graph from fall-throughs, jumps and exception handlers, and classify the instructions."""
+        """Build a method's control-flow graph, in which ``_next`` maps each bytecode offset to its successors."""
         bytecode = dis.Bytecode(function)
         steps = list(bytecode)
         self._returns = {step.offset for step in steps if step.opname in _RETURNS}
@@ -91,9 +91,9 @@ class _ControlFlow:
             handlers = getattr(bytecode, "exception_entries", ())
             self._next[step.offset] += (entry.target for entry in handlers if entry.start <= step.offset < entry.end)
 
-        #: The offsets of the instructions, grouped by the result of ``_classify_instruction``.
+        #: For each operation on ``self``, such as ("assigns", "total"): the offsets of the instructions that do it.
         self.by_name: dict[tuple[str, str], set[int]] = {}
-        steps = [step for step in steps if step.opname != "EXTENDED_ARG"]
+        steps = [step for step in steps if step.opname != "EXTENDED_ARG"]  # It would separate a load from its use.
         for before, step in pairwise(steps):
             if (meaning := _classify_instruction(before, step, function)) is not None:
                 self.by_name.setdefault(meaning, set()).add(step.offset)
@@ -114,14 +114,16 @@ def _classify_instruction(
 ) -> tuple[str, str] | None:
     """Classify an instruction as ("assigns", attribute), ("calls", method), ("super", ""), ("base", class) or None.
 
-    The first two are operations on ``self``. The next two look up ``super().__init__`` and ``Base.__init__``.
+    The first two are operations on ``self``, which the previous instruction, ``before``, must have loaded. The next two
+    look up ``super().__init__`` and ``Base.__init__``.
     """
     code = function.__code__
     if step.opname.startswith(("LOAD_METHOD", "LOAD_ATTR", "LOAD_SUPER_ATTR")) and step.argval == "__init__":
         if before.opname in ("LOAD_GLOBAL", "LOAD_ATTR"):
             return "base", before.argval
         return ("super", "") if "super" in code.co_names else None
-    loaded = before.argval[-1] if type(before.argval) is tuple and before.argval else before.argval  # 3.13 loads two.
+    # Python 3.13 can load two variables in one instruction. The second is on top of the stack.
+    loaded = before.argval[-1] if type(before.argval) is tuple and before.argval else before.argval
     if not ("LOAD_FAST" in before.opname or before.opname == "LOAD_DEREF") or loaded != code.co_varnames[0]:
         return None
     if step.opname == "STORE_ATTR":

@@ -6,6 +6,7 @@ The state machine enters a ``CallContext`` around all user code. A method receiv
 This module also defines the interface between the state machine and *primitives*, such as locks and queues. The state
 machine calls the hooks of ``Primitive``, and a primitive calls the state machine's ``Effects``. A *grant* is what a
 call acquires from a primitive. A *scope* is the callers that end together: one Ray task, or the remainder of a session.
+A call that has to wait is *parked* as a ``Waiter``, and answered later. A client's session and seq identify a call.
 """
 
 from __future__ import annotations
@@ -64,17 +65,18 @@ class CallContext:
         self.seq = seq
         self._caller = caller
         self._site, self._block = (None, None) if origin is None else (origin.site, origin.block)
-        self._owner: Owner | None = None
+        self._owner: Owner | None = None  # The caller's identity as a holder of grants, built on first use.
         self.object_id = object_id
-        self.method = ""
+        self.method = ""  # The method's name, which the state machine sets later.
         #: The size of the call's arguments in the log.
         self.argument_bytes = 0
-        #: Whether the method is marked as blocking and has no await. If True, cancelling the call removes the items
-        #: that the method has put into a queue without waiting. If False, those items stay in the queue.
+        #: Whether the method is marked as blocking and has no await. Such a call counts as undoable: cancelling it also
+        #: removes the items that it has already put into a queue. If False, those items stay in the queue.
         self.may_wait = False
         #: Whether the call has been parked in a wait queue.
         self.is_parked = False
-        #: The stage of the last ``begin_user_code``, and the sandbox's record of the random values drawn since then.
+        #: The current stage, such as "unpickling" or "running", and the sandbox's random state for it. Each stage
+        #: restarts the random sequence, so that a method's draws do not depend on those of unpickling.
         self.stage = ""
         self.draws: Any = None
 
@@ -332,15 +334,14 @@ class Primitive:
 
     def __new__(cls: type[_P], *_: object, **__: object) -> _P:
         """Record which object the primitive belongs to. Raises TypeError if the class does not compare by identity."""
-        if (
-            cls.__eq__ is not object.__eq__ or user_defined_hash(cls) is not object.__hash__
-        ):  # Sessions use it as a key.
+        # Sessions track the primitives that they hold in dicts, so two primitives must never be equal.
+        if cls.__eq__ is not object.__eq__ or user_defined_hash(cls) is not object.__hash__:
             raise TypeError(
                 f"{cls.__name__} cannot have its own __eq__ or __hash__: the ensemble tells locks, queues and the like "
                 f"apart by identity. Remove them, or write @dataclass(eq=False)."
             )
         primitive = super().__new__(cls)
-        call = executing()
+        call = executing()  # None outside of replicated code, where the primitive belongs to no object.
         if call is not None:
             primitive.object_id = call.object_id
         return primitive
@@ -476,14 +477,14 @@ class Waiter:
     ) -> None:
         self.session = context.session
         self.seq = context.seq
-        self.owner: Owner = context.owner
+        self.owner: Owner = context.owner  # The caller, which will hold whatever the call is granted.
         self.object_id = context.object_id
         self.method = context.method
         self.queue = queue
         self.primitive = primitive
-        self.note = note
-        self.parked_at_ns = parked_at_ns
-        self.deadline_ns = deadline_ns
+        self.note = note  # The payload, which only ``primitive`` interprets. The name is saved in snapshots.
+        self.parked_at_ns = parked_at_ns  # In ensemble time, the replicated monotonic clock.
+        self.deadline_ns = deadline_ns  # When the wait times out; None for never.
 
     @property
     def has_timeout(self) -> bool:

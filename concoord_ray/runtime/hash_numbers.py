@@ -132,6 +132,7 @@ def first_hash(obj: Any, *, may_draw: bool = True) -> int:
     """Hash an object that has no number yet, and draw a number for it if possible.
 
     An inherited ``__hash__`` takes precedence. If no deterministic source of numbers is active, return the address.
+    Callers pass ``may_draw=False`` for an object outside the state, which may already be in a set under its address.
     """
     kind = type(obj)
     shadowed = _shadowed_hash(kind)
@@ -141,7 +142,7 @@ def first_hash(obj: Any, *, may_draw: bool = True) -> int:
         return int(shadowed(obj))
     call = executing()
     number = None
-    if _numberings:
+    if _numberings:  # A class is being loaded, which replicas do at different times. So use a fixed series.
         number = next(_numberings[-1].numbers)
     elif call is not None:
         number = call.effects.hash_number(call, obj)
@@ -161,7 +162,7 @@ def _can_have_numbers(kind: type) -> bool:
 
 def _shadowed_hash(kind: type) -> Any:
     """Return the ``__hash__`` that the injected method shadows in the MRO: ``str``'s for ``class A(Mixin, str)``."""
-    if len(kind.__mro__) == _MRO_WITHOUT_BASES:  # The common case.
+    if len(kind.__mro__) == _MRO_WITHOUT_BASES:  # The common case: the only base is ``object``.
         return object.__hash__
     is_past_injected = False
     for base in kind.__mro__[:-1]:
@@ -185,17 +186,17 @@ def rehash_keys(roots: list[Any]) -> None:
     found: dict[int, Any] = {}
     level = roots
     while level and len(found) < _MAX_SEARCHED:
-        new = {id(value): value for value in filter(gc.is_tracked, level) if id(value) not in found}
+        new = {id(value): value for value in filter(gc.is_tracked, level) if id(value) not in found}  # Skips scalars.
         found |= new
         level = gc.get_referents(*(value for value in new.values() if not issubclass(type(value), _NOT_SEARCHED)))
     if _TUPLES_CACHE_HASHES:
         for value in found.values():
             if issubclass(type(value), tuple):
-                _cached_hash(value).value = -1
+                _cached_hash(value).value = -1  # "Not computed", so that hashing the tuple hashes its items again.
     for value in found.values():
         if issubclass(type(value), (dict, set, frozenset)):
             base: Any = next(base for base in (dict, set, frozenset) if issubclass(type(value), base))
-            call_or_empty(list, map(hash, filter(gc.is_tracked, base.__iter__(value))))
+            call_or_empty(list, map(hash, filter(gc.is_tracked, base.__iter__(value))))  # Ignores results and errors.
 
 
 def _cached_hash(a_tuple: tuple[Any, ...]) -> ctypes.c_ssize_t:
@@ -227,14 +228,14 @@ def make_numbered_class(
     This must precede setting the class's attributes, which may include sets of its instances. A user-defined
     ``__hash__`` is among those attributes, and then replaces the injected one.
     """
-    if namespace.get("__slots__"):
+    if namespace.get("__slots__"):  # The side table of numbers needs weak references to the instances.
         namespace = namespace | {"__slots__": _with_weakref(namespace["__slots__"], resolve_bases(bases))}
     cls = make(metaclass, name, bases, namespace, *more)
     is_protocol = vars(cls).get("_is_protocol")  # ``__hash__`` would become a required member of the protocol.
     if cls.__hash__ is object.__hash__ and _can_have_numbers(cls) and not is_protocol:
         cls.__hash__ = hash_by_number
     elif cls.__hash__ is hash_by_number and _shadowed_hash(cls) is None:  # As in ``class Settings(Mixin, dict)``.
-        cls.__hash__ = None
+        cls.__hash__ = None  # The hash injected into ``Mixin`` must not make a ``dict`` hashable.
     return cls
 
 

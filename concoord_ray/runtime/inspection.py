@@ -1,6 +1,7 @@
 """Report who holds one primitive, who waits for it, and for how long, to find out why a job is stuck.
 
-``inspection.holders_and_waiters`` does the same for all objects of the ensemble.
+A *primitive* is a replicated lock, semaphore, queue or the like, and a *grant* is one acquisition of it. An ``owner``
+is a calling thread or asyncio task. ``inspection.holders_and_waiters`` reports on all objects of the ensemble.
 """
 
 from __future__ import annotations
@@ -42,15 +43,15 @@ def holder_report(held: Held) -> Holder:
         session=owner.session,
         owner=owner.name,
         for_s=(effects.time_ns - held.since_ns) / 1e9,
-        token=held.token,
-        depth=held.depth,
-        name=shorten_name(owner.label),
+        token=held.token,  # The fencing token.
+        depth=held.depth,  # The recursion count, or the number of permits.
+        name=shorten_name(owner.label),  # A display name that the caller has chosen.
         task=site.task,
         actor=site.actor,
         file=site.file,
         line=site.line,
         function=site.function,
-        in_block=site.in_block,
+        in_block=site.in_block,  # Whether it was acquired by ``with``.
     )
 
 
@@ -64,13 +65,13 @@ def waiter_report(waiter: Waiter) -> Waiting:
         session=waiter.session,
         owner=owner.name,
         for_s=(effects.time_ns - waiter.parked_at_ns) / 1e9,
-        name=shorten_name(owner.label) or waiter.primitive._label_of(waiter),
+        name=shorten_name(owner.label) or waiter.primitive._label_of(waiter),  # The caller's choice, or a default.
         method=waiter.method,
         task=site.task,
         actor=site.actor,
         file=site.file,
         line=site.line,
         function=site.function,
-        is_blocked=site.is_blocked,
+        is_blocked=site.is_blocked,  # False if the caller has only started the call, as with ``.remote()``.
         has_timeout=waiter.has_timeout,
     )

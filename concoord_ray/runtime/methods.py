@@ -1,6 +1,8 @@
 """Decorators for methods of replicated classes, such as ``readonly``, and the method flags that are derived from them.
 
-Handles and replicas use the flags to decide how to treat a call: whether it bypasses the log, may wait, and so on.
+Handles and replicas use the flags to decide how to treat a call: whether it bypasses the log, may wait (``PARKS``),
+contains an await (``SUSPENDS``), needs the event loop (``ON_LOOP``), acquires (``TAKES``), releases (``GIVES_BACK``),
+and so on. A method that declares the parameter ``_concoord_command`` receives its call's context, and may wait.
 """
 
 from __future__ import annotations
@@ -246,8 +248,9 @@ def _refuse_old_name(old: str, new: str) -> None:
 def stores(**shapes: Shape) -> Callable[[_C], _C]:
     """Declare the parameters whose values a built-in class only stores, in every method that has those parameters.
 
-    The class receives the values still pickled (see ``values.opaque_values``). It must return them through
-    ``for_reader`` or inside a record of ``protocol.payloads``, and inspect them only through ``opened``.
+    The class receives them still pickled, so replicas need not load them. It must return them through ``for_reader`` or
+    in a record of ``protocol.payloads``, and inspect them only through ``opened`` (see ``values.opaque_values``). A
+    ``Shape`` says where an argument has such values: as a whole, in each item, and so on.
     """
 
     def declare(cls: _C) -> _C:
@@ -317,7 +320,9 @@ def with_block(
 ) -> Callable[[_F], _F]:
     """Mark a method, such as ``holding``, that returns a context manager which calls ``enter`` and then ``leave``.
 
-    The method's parameters, ``timeout`` and then keywords, are passed to ``enter``. See ``BlockCalls`` for the options.
+    ``enter`` and ``leave`` name methods, which the handle calls from the caller's process. ``enter`` gets the marked
+    method's arguments. ``leave`` gets those named in ``shared``, the result of ``enter`` as the parameter ``grant``,
+    and with ``reports_errors`` the text of any exception in the block.
     """
 
     def mark(method: _F) -> _F:
@@ -422,8 +427,7 @@ def positional_names(parameters: Iterable[Parameter]) -> tuple[str, ...]:
 def run_to_completion(coroutine: Any) -> Any:
     """Run a coroutine without an event loop, and return its result. Any other value is returned unchanged.
 
-    This is for ``@readonly`` methods and timer callbacks, which cannot wait. Raises TypeError if the coroutine
-    suspends.
+    This is for ``@readonly`` methods and timer callbacks, which cannot wait. Raises TypeError if it suspends.
     """
     if type(coroutine) is not CoroutineType:
         return coroutine
@@ -452,10 +456,12 @@ def method_flags(cls: type) -> dict[str, int]:
     members = {name: user_defined_attribute(cls, name) for name in dir(cls)}
     functions = (function for member in members.values() for function in _functions_of(member))
     class_flags = MethodFlag.ON_LOOP if any(map(inspect.iscoroutinefunction, functions)) else MethodFlag.PLAIN
-    if members.get("_SHARES_LOCKS") and cls.__module__.startswith(f"{PACKAGE}."):  # Not a user's subclass.
+    # Built-in locks and conditions get lock arguments as objects, not as handles. A user's subclass does not.
+    if members.get("_SHARES_LOCKS") and cls.__module__.startswith(f"{PACKAGE}."):
         class_flags |= MethodFlag.SHARES_LOCKS
     methods: dict[str, int] = {}
     for name, member in members.items():
+        # ``refuse_block`` is a primitive's placeholder for ``__enter__`` and the like, which only raises.
         is_public = not name.startswith("_") or (name in OPERATORS and member is not refuse_block)
         method = getter_of(member)
         if is_public and callable(method) and not inspect.isclass(method):
@@ -474,7 +480,7 @@ def _flags_of(method: Callable[..., Any]) -> MethodFlag:
     flags = MethodFlag.PLAIN
     if _has_command_parameter(method):
         flags |= MethodFlag.TAKES_COMMAND | MethodFlag.PARKS
-    for mark, flag in _FLAGS.items():
+    for mark, flag in _FLAGS.items():  # Each decorator has set an attribute on the method.
         if getattr(method, mark, False) is not False:
             flags |= flag
     # A read cannot be suspended, so an async read has to run to completion at once.

@@ -150,14 +150,19 @@ class ReadEffects(ReadOnlyEffects):
 
     @override
     def hash_number(self, call: CallContext, obj: object) -> int | None:
-        """Abort the read to retry it through the log, or if it may have side effects, let it hash by address."""
+        """Handle a read's first hash of ``obj``, whose deterministic hash (its *number*) only the log can supply.
+
+        Normally the read is aborted. A read that seems to write a file or change a value hashes by address instead,
+        which None requests: through the log every replica would write the file, and an abort would leave the change
+        half-done. Afterwards the keys in the state are rehashed. For an object that the read has hashed and stored as a
+        key, this then returns the address as its permanent number, so that lookups still find the key.
+        """
         if self.by_address is None:
-            # Through the log, every replica would write the file. An abort would also leave a change half-done here.
             if not self._effects.may_write(call):
-                self.may_store()
+                self.may_store()  # This raises NeedsLog.
             self.by_address = WeakValueDictionary()
         address = identity(obj)
-        if self._has_ended:
+        if self._has_ended:  # The read is over, and ``preserve_stored_hashes`` is rehashing the keys.
             return address if address in self.by_address else None
         self.by_address[address] = obj
         return None

@@ -57,9 +57,10 @@ def with_builtin_methods(cls: type, methods: dict[str, int], about: About) -> tu
         return {**old, **{name: new[name] for name in inherited if name in new}}
 
     waits = updated(about.waits, declared.waits)
-    in_caller = updated(about.in_caller, declared.in_caller)
-    stores = declared.stores if stored_shapes(cls) else {}
-    # These bits describe the object, so all its methods have the same values. A user's subclass shares no locks.
+    in_caller = updated(about.in_caller, declared.in_caller)  # The methods that the handle runs in the caller.
+    stores = declared.stores if stored_shapes(cls) else {}  # A user's subclass may read values, so none stay pickled.
+    # Keep the object's own values of these bits, which all its methods share. They come from its options, or differ for
+    # a user's subclass, so the built-in class's values would be wrong.
     object_mask = int(MethodFlag.IN_ORDER | MethodFlag.OUT_OF_ORDER | MethodFlag.SHARES_LOCKS)
     object_bits = next(iter(methods.values()), 0) & object_mask
     flags = {name: bits & ~object_mask | object_bits for name, bits in flags.items()}
@@ -125,10 +126,10 @@ def wait_parameters(cls: type, methods: Mapping[str, int]) -> dict[str, WaitPara
     A method is included if it has a parameter ``timeout``, ``blocking`` or ``block``, or its name ends in ``_nowait``.
     Async methods are left out, since such a parameter may mean anything in them.
     """
-    left_out = MethodFlag.IN_CALLER | MethodFlag.SUSPENDS
+    left_out = MethodFlag.IN_CALLER | MethodFlag.SUSPENDS  # Methods that run in the caller's process, and async ones.
     by_method = {}
     for method, flags in methods.items():
-        if not flags & MethodFlag.PARKS or flags & left_out:
+        if not flags & MethodFlag.PARKS or flags & left_out:  # ``PARKS``: the method may make its caller wait.
             continue
         signature = callers_signature(cls, method)
         if signature is None:
@@ -139,7 +140,7 @@ def wait_parameters(cls: type, methods: Mapping[str, int]) -> dict[str, WaitPara
         elif defaults.keys() & {"timeout", "blocking", "block"}:
             by_method[method] = WaitParameters(
                 positional=positional_names(signature.parameters.values()),
-                timeout_s=seconds_of(defaults.get("timeout")),
+                timeout_s=seconds_of(defaults.get("timeout")),  # These two apply if a call omits the argument.
                 blocks=may_block(defaults, default=True),
             )
     return by_method
@@ -147,7 +148,7 @@ def wait_parameters(cls: type, methods: Mapping[str, int]) -> dict[str, WaitPara
 
 def _stored_parameters(cls: type, methods: Iterable[str]) -> dict[str, tuple[StoredParameter, ...]]:
     """Return, by method name, the ``@stores`` parameters, whose values a container stores without unpickling them."""
-    shapes = stored_shapes(cls)
+    shapes = stored_shapes(cls)  # By parameter name: whether the argument is one value, a collection, a mapping, ...
     if not shapes:
         return {}
     by_method = {}
@@ -155,6 +156,7 @@ def _stored_parameters(cls: type, methods: Iterable[str]) -> dict[str, tuple[Sto
         signature = callers_signature(cls, method)
         if signature is None:
             continue
+        # The caller pickles these arguments separately, so it must find them by position as well as by name.
         positions = {name: index for index, name in enumerate(positional_names(signature.parameters.values()))}
         names = [name for name in signature.parameters if name in shapes]
         if names:
@@ -181,7 +183,7 @@ def _sendable(text: str) -> str:
 
 
 def signature_of(described: Help) -> inspect.Signature:
-    """Rebuild a method's signature from its ``Help``. Raises ValueError if it has none."""
+    """Rebuild a method's signature from its text form, for ``help``. Raises ValueError if the method has none."""
     if described.parameters is None:
         raise ValueError("no signature found")
     parameters = [

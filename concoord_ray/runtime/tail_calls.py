@@ -12,6 +12,9 @@ the state machine and the primitive must therefore return the operation's result
 Before an operation has any effect, this module checks that by analysing the bytecode after each call on the stack. All
 replicas run the same Python version, so they agree. A decorator's wrapper may do anything before it returns the result,
 and is exempt. As a backstop, a parked call cannot perform further operations on a primitive.
+
+Replicas recompile async functions into resumable form (``coroutines.compiler``), with generated names that begin with
+$.
 """
 
 from __future__ import annotations
@@ -64,8 +67,9 @@ def check_is_tail_call(call: CallContext, primitive: object) -> None:
     for depth, frame in enumerate(_user_frames()):
         code = frame.f_code
         use = _use_of_result(code, frame.f_lasti)
-        if use is _Use.OTHER:
+        if use is _Use.OTHER:  # Neither returned, awaited nor dropped. Look again, seeing through ``typing.cast``.
             use = _use_of_result(code, frame.f_lasti, _names_of_cast(frame))
+        # The function that calls the primitive directly (depth 0) is never exempt.
         is_exempt_wrapper = depth > 0 and use is _Use.OTHER and _may_be_wrapper(frame)
         if use is not _Use.RETURNED and not is_exempt_wrapper:
             raise TypeError(
@@ -150,9 +154,9 @@ def _blank_casts(instructions: list[dis.Instruction], casts: tuple[str, ...]) ->
     for index, call in enumerate(instructions):
         if call.opname not in ("CALL", "CALL_FUNCTION", "CALL_METHOD") or call.arg != 2:
             continue
-        value_end = index - 1 if instructions[index - 1].opname == "PRECALL" else index
+        value_end = index - 1 if instructions[index - 1].opname == "PRECALL" else index  # Python 3.11 has a PRECALL.
         value_start = _start_of_expression(instructions, value_end)
-        start = _start_of_expression(instructions, index + 1)
+        start = _start_of_expression(instructions, index + 1)  # From here: the callee, ``kind``, ``value``, the call.
         callee = instructions[start : _start_of_expression(instructions, value_start)]
         if ".".join(str(step.argval) for step in callee if step.opname.startswith("LOAD")) in casts:
             for position in (*range(start, value_start), *range(value_end, index + 1)):
@@ -164,7 +168,7 @@ def _use_after(instructions: list[dis.Instruction], index: int) -> _Use:
     following = list(_path_after(instructions, index))
     # ``coroutines.compiler`` rewrites an await to ``$frame.begin(call)``, and some calls to ``$support.name([call])``.
     receiver, method = _names_before_call(instructions, index)
-    if receiver == "$support" and following[0].opname == "BUILD_LIST":
+    if receiver == "$support" and following[0].opname == "BUILD_LIST":  # Skip the generated call around the result.
         following = list(dropwhile(lambda step: not step.opname.startswith("CALL"), following))[1:]
     # The compiler stores the result of an await in ``$saved[key]``, so follow the value to where it is loaded again.
     if len(following) > 2 and (following[0].argval, following[2].opname) == ("$saved", "STORE_SUBSCR"):
@@ -230,9 +234,9 @@ def _returns_top_of_stack(path: list[dis.Instruction]) -> bool:
         op = step.opname
         if op == "RETURN_VALUE":
             return n_above == 0
-        if op == "SWAP":
+        if op == "SWAP":  # It exchanges the top of the stack with the value that is ``argval - 1`` below.
             n_above = {0: step.argval - 1, step.argval - 1: 0}.get(n_above, n_above)
-        elif op in _ROTATIONS:
+        elif op in _ROTATIONS:  # Python 3.10 instead moves the top down to this depth, which lifts the values between.
             n_above = _ROTATIONS[op] if n_above == 0 else n_above - (n_above <= _ROTATIONS[op])
         else:
             n_above += dis.stack_effect(step.opcode, step.arg, jump=False)
@@ -249,7 +253,7 @@ def _without_round_trip(path: list[dis.Instruction]) -> list[dis.Instruction]:
         return path[1:] if stored == loaded else path
     if not path or path[0].opname not in ("STORE_FAST", "STORE_DEREF"):
         return path
-    # A compiled async function has ``if not $at:`` before each statement.
+    # A recompiled async function has ``if not $at:`` before each statement, to find where to resume. Skip that test.
     remainder = list(dropwhile(lambda step: step.argval == "$at" or step.opname.startswith(_TESTS), path[1:]))
     is_loaded = (
         bool(remainder)

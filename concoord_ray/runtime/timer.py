@@ -87,10 +87,11 @@ class Timer(Primitive):
 def refuse_if_remote(callback: object, function: str, when: float) -> None:
     """Raise TypeError if a timer's callback is a handle's method or a Ray task without ``.remote``.
 
-    Such a callback would fail only when the timer fires. ``function`` and ``when`` are for the error message.
+    Such a callback would fail only when the timer fires. ``function`` is the name of the scheduling function that the
+    user called, and ``when`` its time argument. Both are only for the error message.
     """
     target = callback.func if isinstance(callback, partial) else callback
-    if getattr(target, "__name__", "") == "aio":
+    if getattr(target, "__name__", "") == "aio":  # ``handle.method.aio``, the awaitable form, is refused too.
         target = getattr(target, "__self__", None)
     if hasattr(type(target), "remote") and type(target).__module__.startswith(f"{PACKAGE}."):
         name = getattr(target, "name", "method")

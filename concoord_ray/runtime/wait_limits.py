@@ -46,7 +46,7 @@ def seconds_of(timeout: Any) -> float | None:
 
 
 def checked_timeout(timeout: Any) -> float | None:
-    """Return a call's timeout as a float. Raises TypeError or ValueError if it is not a positive number of seconds."""
+    """Validate ``options(timeout=...)``, and return it as a float, or None for no limit. It must be positive."""
     if timeout is None:
         return None
     if isinstance(timeout, bool) or not isinstance(timeout, numbers.Real):
@@ -54,7 +54,7 @@ def checked_timeout(timeout: Any) -> float | None:
             f"options(timeout={timeout!r}): give a positive number of seconds, or None for no limit; not a "
             f"{type(timeout).__name__}"
         )
-    limit: Any = timeout
+    limit: Any = timeout  # For type checkers, which cannot compare a ``Real``.
     if not 0 < limit <= MAX_TIMEOUT_S:
         raise ValueError(
             f"options(timeout={timeout!r}): give a positive number of seconds, at most {MAX_TIMEOUT_S:.0f}, "

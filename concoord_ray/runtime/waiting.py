@@ -79,16 +79,16 @@ class WaitQueue:
         return self.park_unchecked(primitive, timeout_s=timeout_s, payload=payload)
 
     def park_unchecked(self, primitive: Primitive, *, timeout_s: float | None = None, payload: Any = None) -> Any:
-        """Park an async or queued call. Its method is not running, so the tail-call check is skipped."""
+        """Like ``park``, for a call that waits for its async task or to be started, so needs no tail-call check."""
         context = current()
-        check_has_caller(context)
+        check_has_caller(context)  # A timer's callback or a background task has no caller that could wait.
         now_ns = context.effects.time_ns
         # The deadline must be later than ``now_ns``, which is in the log already. For a deadline equal to ``now_ns``
         # the leader would propose no new time stamp, and the call would never time out.
         deadline_ns = None if timeout_s is None else now_ns + max(1, int(timeout_s * 1e9))
-        waiter = Waiter(context, self, primitive, payload, now_ns, deadline_ns)
-        context.effects.record_parked(waiter)
-        context.is_parked = True
+        waiter = Waiter(context, self, primitive, payload, now_ns, deadline_ns)  # ``payload`` is for ``primitive``.
+        context.effects.record_parked(waiter)  # List the waiter in its session.
+        context.is_parked = True  # The call may now do nothing more to a primitive.
         self.append(waiter)
         return PARKED
 

@@ -60,7 +60,7 @@ class ChangeByRead(NamedTuple):
         )
         try:
             warnings.warn(text, NondeterminismWarning, stacklevel=1)
-        except NondeterminismWarning as warning:  # A filter made it an error. Return it: this may be the client thread.
+        except NondeterminismWarning as warning:  # A filter made it an error. Return it, to raise it in the caller.
             return warning
         return None
 
@@ -131,6 +131,7 @@ class ReadWatch:
 
         To check, temporarily remove the new keys and compare the object with its earlier pickle.
         """
+        # ``tables`` has each defaultdict with its earlier size. Dicts keep insertion order, so new keys come last.
         added = [(table, key, table[key]) for table, size in before.tables for key in islice(table, size, None)]
         if not all(_may_be_default(value, table.default_factory) for table, _, value in added):
             return False

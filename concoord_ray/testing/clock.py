@@ -5,8 +5,11 @@ wait takes about as long as on Ray, and other threads get as much time to end it
 at all, so a test that skips its long waits with ``advance`` sees exact times, however many threads it has.
 
 A caller counts as waiting while it blocks in a call or awaits it, reads a ref that is not ready, or polls: that is,
-keeps repeating calls that return the same replies. Without that last rule, a loop that polls for an expiry would never
-end.
+keeps repeating calls that return the same replies. Otherwise a loop that polls for an expiry would never end.
+
+A **deadline** is that of a timer or a timeout. An **outgoing call** is a Ray task or actor call that a replicated
+method has started. A **hold** briefly ignores other threads' waits, so that a test can check the outcome of
+``advance``.
 """
 
 from __future__ import annotations
@@ -66,9 +69,12 @@ class _Polling:
             if len(self._answers) >= _MAX_REPLIES:
                 self._answers.clear()
             self._answers.add(key)
-            if self.is_over():  # During polling, the reply may be new only because the clock has moved.
+            # Polling is detected only some time after the last new reply. Once it is, do not restart that time, since a
+            # reply may then be new only because the clock has moved.
+            if self.is_over():
                 self._new_ns = now_ns
             self._n_repeats = 0
+        # Polling counts as over if no reply follows within twice the latest pause, plus a margin.
         self._overdue_ns = now_ns + 2 * (now_ns - self._latest_ns) + _MAX_POLL_NS
         self._latest_ns = now_ns
 
@@ -90,18 +96,18 @@ class Clock:
     """
 
     def __init__(self) -> None:
-        #: Ensemble time.
+        #: The virtual time, which all ensembles on this clock share.
         self.time_ns = 0
         #: The Unix time at ensemble time 0. It is a whole second, so that differences of ``now()`` come out even.
         self.origin_ns = int(time.time()) * 10**9
         self._replicas: list[InProcessReplica] = []
         #: The calls with a client-side timeout, each with its deadline and its replica.
         self._timeouts: dict[PendingCall, tuple[int, InProcessReplica]] = {}
-        self._waits: set[Wait] = set()
+        self._waits: set[Wait] = set()  # For each waiting caller, a function that says whether its wait is over.
         self._polling = _Polling()
-        #: Returns whether an outgoing call is running.
+        #: Returns whether an outgoing call is running. ``LocalTasks`` replaces this default, which returns False.
         self.has_work: Callable[[], bool] = bool
-        #: How long callers have waited for the next deadline, and how much of that time was after the latest command.
+        #: The real time that callers have waited for the next deadline, and how much of it was after the latest write.
         self._waited_ns = 0
         self._quiet_ns = 0
         #: The thread that called ``hold`` last.
@@ -169,8 +175,8 @@ class Clock:
         with self._moving:
             until_ns = self.time_ns + duration_ns
             self._settle()
-            before = {replica: replica.timer_errors for replica in self._replicas}
-            are_tasks_quick = self._await_tasks()
+            before = {replica: replica.timer_errors for replica in self._replicas}  # To report only new errors.
+            are_tasks_quick = self._await_tasks()  # After one timeout, do not wait again at every deadline.
             while self.time_ns < until_ns:
                 deadline_ns = self._next_deadline_ns()
                 self._move_to(until_ns if deadline_ns is None else min(deadline_ns, until_ns))
@@ -218,16 +224,16 @@ class Clock:
                 checked_ns = monotonic_ns()
                 try:
                     with self._moving:
-                        self._count_wait(min(checked_ns - before_ns, _MAX_POLL_NS))
+                        self._count_wait(min(checked_ns - before_ns, _MAX_POLL_NS))  # A long gap is a breakpoint.
                 except ConcoordError:  # That ensemble has stopped, and its calls fail. Other ensembles continue.
                     logger.exception("a local ensemble has stopped in a timer")
 
     def _count_wait(self, waited_ns: int) -> None:
         """Credit real time that callers have waited, and move the clock to each deadline that the total now covers.
 
-        A command during the wait may have set or renewed a deadline, as ``extend`` does, and a jump would cut that
-        deadline short. So the clock moves by no more than the time since the latest command (``_quiet_ns``). While
-        commands keep arriving, it therefore runs at the speed of real time instead of jumping.
+        A write during the wait may have set or renewed a deadline, such as a lock's expiry, and a jump would cut that
+        deadline short. So the clock moves by no more than the time since the latest write (``_quiet_ns``). While writes
+        keep arriving, it therefore runs at the speed of real time instead of jumping.
         """
         before = {replica: replica.timer_errors for replica in self._replicas}
         # A caller may poll for something that has no deadline, such as the next permit of a rate limiter.
@@ -247,7 +253,7 @@ class Clock:
             if step_ns < distance_ns:
                 break
             self._waited_ns -= distance_ns
-        if failures := _timer_failures(before):
+        if failures := _timer_failures(before):  # No test would see an exception on the clock's thread.
             logger.error("%s", failures)
 
     def _is_waited_for(self) -> bool:

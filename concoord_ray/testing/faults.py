@@ -92,7 +92,7 @@ class Faults:
             alive = [(other.node_id, other.pid) for other in members if other.alive]
             return (member.node_id, member.pid) not in alive
 
-        # Prefer the GCS's plan: a connection outlives a restart, and keeps the plan of the run that it was made for.
+        # The plan has the actors' names. Prefer the GCS's: the connection's is stale after a restart of the ensemble.
         plan = gcs.find_plan(self.ensemble.name) or connection_to(self.ensemble.name).plan
         name = plan.actor_name(Role(member.role), member.index)
         ray.kill(named_actors.find_actor(name), no_restart=False)

@@ -40,12 +40,12 @@ def in_sandbox() -> Iterator[None]:
     """
     is_nested = SANDBOX.has_this_thread
     with SANDBOX, contextlib.ExitStack() as stack:
-        if not is_nested:
+        if not is_nested:  # In a nested block, this thread already owns the locks.
             for lock, count in _counts.items():
                 for _ in range(count):
                     lock.acquire()
             stack.callback(_release_all)
-            for patch in _PATCHES:
+            for patch in _PATCHES:  # They patch ``RLock.acquire`` to record the locks that methods acquire.
                 patch.apply()
                 stack.callback(patch.undo)
         yield

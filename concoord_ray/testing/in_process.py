@@ -2,6 +2,9 @@
 
 Handles, the client and the state machine are the production classes. ``InProcessReplica`` replaces the members. The
 client has an event loop on a background thread, but most calls execute directly on their caller's thread.
+
+Methods run in the **sandbox**, so ``SANDBOX.has_this_thread`` means that this thread is inside a replicated method. A
+**snapshot failure** (unpicklable state) is recorded when it happens, and raised later by ``check_snapshots``.
 """
 
 from __future__ import annotations
@@ -82,15 +85,15 @@ class _SteppingClient(Client):
         """Execute a blocking call. Raise instead of hanging if it is nested in a method, or nothing could wake it."""
         if SANDBOX.has_this_thread and not call.flags & RELEASES:  # A finalizer may release a lock.
             raise ConfigurationError(_INSIDE)
-        if self.is_on_loop:
+        if self.is_on_loop:  # The client's loop, or a finalizer inside a method: neither may execute a call.
             super()._run_call(call)
             return
         self.begin(call)
         while not call.wait(_DEADLOCK_CHECK_S):
             if call.flags & _MAY_WAIT and self.clock.is_deadlocked() and call.outcome is None:
-                self.replica.check_snapshots()
+                self.replica.check_snapshots()  # A snapshot failure takes precedence over the deadlock error.
                 raise ConfigurationError(_FOR_EVER.format(method=getattr(call.command, "method", "This call")))
-        if not call.flags & RELEASES:
+        if not call.flags & RELEASES:  # A release may run in a finalizer, where the test would not see an error.
             self.replica.check_snapshots()
 
     @property
@@ -114,7 +117,8 @@ class _SteppingClient(Client):
     def _attempt(self, call: PendingCall) -> None:
         """Try to execute a call directly on this thread, after all earlier calls.
 
-        If the call is held back, too large or refused, it stays pending, and the client's loop sends it as usual.
+        If the call is held back (by ``ObjectRef`` arguments), has no open session, is too large, or is refused, it
+        stays pending, and the client's loop sends it as usual.
         """
         self.replica.settle()
         if self.is_closed or self.tracker.is_held_back(call):
@@ -122,12 +126,12 @@ class _SteppingClient(Client):
         entry = self.tracker.assign_seq(call)
         if entry is None or len(entry.command) > self.boot.config.max_payload_bytes:
             return
-        call.sent_by_fast_path = not call.readonly
+        call.sent_by_fast_path = not call.readonly  # Tells the loop that the write may have been executed.
         replies = [self.replica.read(entry)] if call.readonly else self.replica.decide(entry)
         for reply in replies:
             if (reply.session, reply.seq) == (entry.session, entry.seq) and reply.outcome is not REFUSED:
                 self.tracker.answered(call, reply)
-                # Each acquire attempt has a new ``block``. Ignore it, so that the clock can detect a polling loop.
+                # ``block``, the id of the caller's ``with`` block, differs in each acquire. It would hide polling.
                 asked = replace(call.command, block=None) if type(call.command) is Call else call.command
                 self.clock.on_reply((encode_message(asked), bytes(reply.payload)))
 
@@ -192,9 +196,10 @@ class _Ensembles:
             raise ConfigurationError(_INSIDE)
         with self._lock:
             if name not in self.running:
-                config = config_of(**{**settings, **self._settings})
+                config = config_of(**{**settings, **self._settings})  # The settings of ``local()`` take precedence.
                 plan = Plan(name=name, ensemble=uuid.uuid4().hex, secret=secrets.token_bytes(32), config=config)
                 started = _LocalConnection(plan, self.clock, restarts=self._restarts)
+                # When methods start Ray tasks, wake the dispatcher that runs them on local threads.
                 started.client.replica.on_requests = partial(self.tasks.wake, started.client.replica)
                 self.running[name] = started
             return self.running[name]

@@ -47,7 +47,7 @@ class _Process:
 
     def __init__(self, cls: type, args: Any, kwargs: Any, options: dict[str, Any], helpers: TaskHelpers):
         """Start constructing the instance on a new thread. For an async actor, also start an event loop."""
-        self._helpers = helpers
+        self._helpers = helpers  # Functions shared with ``local_tasks``, which run calls and resolve their futures.
         self._class_name = cls.__name__
         is_async = any(inspect.iscoroutinefunction(member) for _, member in inspect.getmembers(cls))
         self._loop = asyncio.new_event_loop() if is_async else None
@@ -56,7 +56,7 @@ class _Process:
         #: The calls to run. None stops the worker threads.
         self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
-        self._unfinished: set[Future[Any]] = set()
+        self._unfinished: set[Future[Any]] = set()  # The results that must fail if the actor dies.
         self._instance: Any = None
         self._is_constructed = threading.Event()
         #: The cause of death, or "" while the actor is alive.
@@ -95,10 +95,10 @@ class _Process:
             return await returned if inspect.iscoroutine(returned) else returned
 
         with self._lock:
-            if self.death:
+            if self.death:  # The loop is stopping, and the actor's death fails the call, so no result is needed.
                 return None
             running = asyncio.run_coroutine_threadsafe(on_loop(), self._loop)
-        outcome.add_done_callback(lambda _: running.cancel())
+        outcome.add_done_callback(lambda _: running.cancel())  # ``outcome`` ends early on a cancel or a kill.
         return running.result()
 
     def call(self, name: str, args: Any, kwargs: Any, futures: list[Future[Any]]) -> None:
@@ -109,18 +109,18 @@ class _Process:
             if name == "__ray_terminate__" and not self.death:
                 self._exit()
             instance = self._instance
-            if self.death or name == "__ray_ready__":
+            if self.death or name == "__ray_ready__":  # After a death the call fails, and this result is ignored.
                 return True
             return self._invoke(futures[0], getattr(instance, name), *values, **keywords)
 
-        method.__name__ = name
+        method.__name__ = name  # A ``RayTaskError`` names the function.
         with self._lock:
             self._unfinished.update(futures)
             needs_thread = self._n_threads < min(self._max_threads, len(self._unfinished))
             self._n_threads += needs_thread
         for future in futures:
             future.add_done_callback(self._unfinished.discard)
-        if self.death:
+        if self.death:  # Test this after registering the futures, so that a concurrent kill cannot miss them.
             self._fail_calls()
             return
         self._calls.put(partial(self._helpers.run, method, args, kwargs, {}, futures))

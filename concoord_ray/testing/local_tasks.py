@@ -127,11 +127,11 @@ class LocalTasks:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self.crashes = CrashCounts()
-        #: By ensemble and job.
+        self.crashes = CrashCounts()  # The dispatcher's backend must have these, though nothing crashes here.
+        #: The dispatchers, and their stores of submitted calls' refs, by ensemble and Ray job.
         self._dispatchers: dict[tuple[str, str], Dispatcher] = {}
         self._shelf_of: dict[tuple[str, str], RefStore] = {}
-        #: The tasks and refs that have entered or left an ensemble. They are retained until the block ends.
+        #: The tasks, refs and actors that were pickled by identity, by their keys. They live until ``local()`` ends.
         self._tasks: dict[bytes, Any] = {}
         self._refs: dict[str, Any] = {}
         self._actors: dict[bytes, LocalActor] = {}
@@ -139,6 +139,7 @@ class LocalTasks:
         self._work: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._n_threads = 0
         self._is_closed = False
+        # The clock asks whether a call is running, so that ``advance`` can wait for it.
         clock.has_work = lambda: any(dispatcher.is_busy for dispatcher in self._dispatchers.copy().values())
 
     @contextlib.contextmanager
@@ -147,6 +148,7 @@ class LocalTasks:
 
         On exit, kill all local actors and stop the worker threads.
         """
+        # Each pickler calls Ray through the hooks in its module's ``of_ray``. A local ref needs no ``deposit`` to live.
         for_tasks = ray_tasks.TaskFunctions(parts_of, self._dump_task, self.load_task)
         for_refs = ray_refs.RefFunctions(self.describe, self.rebuild, deposit=lambda *_: None)
         for_actors = actor_handles.RayFunctions(fields_of, self.load_actor, failed_call)
@@ -196,14 +198,14 @@ class LocalTasks:
         chosen = callee.options(**options) if options else callee  # Ray validates the options.
         if type(chosen) is LocalMethod:
             return chosen.remote(*args, **kwargs)
-        if not ray_tasks.is_task_of_ray(type(callee)):
+        if not ray_tasks.is_task_of_ray(type(callee)):  # A real actor's method. Ray does not know local refs.
             return _call_with_values(chosen.remote, args, kwargs)
-        function, options = parts_of(chosen)
+        function, options = parts_of(chosen)  # The plain function or class inside the ``@ray.remote`` wrapper.
         if isinstance(function, type):
             actor = LocalActor(function, args, kwargs, options, TaskHelpers(self._new_refs, _run_task, _settle))
             self._actors[actor.concoord_id()] = actor
             return actor
-        refs = self._new_refs(options.get("num_returns") or 1)
+        refs = self._new_refs(options.get("num_returns") or 1)  # The ``siblings`` of each ref are the futures of all.
         self._work.put(partial(_run_task, function, args, kwargs, options, refs[0].siblings))
         if self._n_threads < _THREADS:
             self._n_threads += 1
@@ -268,10 +270,9 @@ class LocalTasks:
         return SentRef(key, RefResult(ResultKind.STORED, b"", key))
 
     def rebuild(self, sent: SentRef) -> Any:
-        """Return a usable ref for a ``SentRef`` from the replicated state.
+        """Unpickle a ref that has left the ensemble as a ``SentRef``: its key, and its result if the call has finished.
 
-        If the ref is unknown here and has no result yet, return a new ref that follows the dispatcher's ref for that
-        call.
+        If the ref is unknown here and has no result yet, return a new ref that follows the dispatcher's ref for it.
         """
         if sent.key in self._refs:
             return self._refs[sent.key]
@@ -286,7 +287,7 @@ class LocalTasks:
 
         if (submitted := self._shelf_of[ensemble, job].get(sent.key)) is not None:
             follow(submitted)  # Follow it now: this may be the dispatcher's thread, about to block on the ref.
-        self._dispatchers[ensemble, job].hand_out(sent.key, follow)
+        self._dispatchers[ensemble, job].hand_out(sent.key, follow)  # Calls back with the ref, or None if it is lost.
         return ref
 
 
@@ -310,15 +311,15 @@ def _run_task(function: Any, args: Any, kwargs: Any, options: dict[str, Any], fu
     """Run a task, retrying as Ray's options specify, and resolve ``futures`` with its results or its error."""
     retried = options.get("retry_exceptions") or ()
     retries = options.get("max_retries", TASK_RETRIES)
-    while not futures[0].done():
+    while not futures[0].done():  # A cancellation ends the retries.
         try:
             returned = _call_with_values(function, args, kwargs)
             outcomes = list(zip(futures, [returned] if len(futures) == 1 else returned, strict=True))
         except BaseException as error:  # The task may raise anything.
             if retries and isinstance(error, Exception if retried is True else tuple(retried)):
-                retries -= 1
+                retries -= 1  # -1 never reaches 0: as in Ray, it means unlimited retries.
                 continue
-            cause = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
+            cause = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error  # Ray does not nest these.
             failure = ray.exceptions.RayTaskError(function.__name__, traceback.format_exc(), cause)
             outcomes = [(future, failure) for future in futures]
         for future, outcome in outcomes:

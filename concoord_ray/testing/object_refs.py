@@ -46,14 +46,14 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
         published: PendingCall | None = None,
     ) -> None:
         """Create the ref before the call starts. ``finished`` is called once the ref is resolved."""
-        super().__init__(os.urandom(ray.ObjectRef.size()), skip_adding_local_ref=True)
+        super().__init__(os.urandom(ray.ObjectRef.size()), skip_adding_local_ref=True)  # A random id, unknown to Ray.
         client = replica.client
         self._replica = replica
         self.clock = clock
         self._call = call
         self._future: Future[Any] = Future()
-        self._future.set_running_or_notify_cancel()  # Cancelling an ``await`` does not cancel the future.
-        #: The call whose outcome resolves the ref.
+        self._future.set_running_or_notify_cancel()  # So that cancelling an ``await`` cannot cancel the future.
+        #: The call whose outcome resolves the ref: ``call``, or a placeholder that ends when its result may be read.
         self._published = call if published is None else published
         self._published.on_end = partial(_resolve_ref, client, self._future, finished)
 
@@ -106,9 +106,14 @@ class LocalAwaitedRef(CancellableAwait, LocalRef):
     def __init__(
         self, replica: InProcessReplica, clock: Clock, call: PendingCall, finished: Callable[[], None]
     ) -> None:
+        """Create the ref of an acquire, such as a lock's. ``finished`` is called once the ref is resolved.
+
+        Tasks that await the ref get the result before it is published to other readers, so that a cancelled await can
+        still undo the acquire. Dropping the ref cancels a pending call, whose grant nobody could release.
+        """
         client = replica.client
         self._result = result = AwaitedResult(client, call)
-        self._awaits = {}
+        self._awaits = {}  # The running ``__await__`` generator of each asyncio task.
 
         def resolved() -> None:
             result.resolved()
@@ -116,7 +121,7 @@ class LocalAwaitedRef(CancellableAwait, LocalRef):
 
         super().__init__(replica, clock, call, resolved, result.published)
         weakref.finalize(self, client.on_loop, client.tracker.drop, call).atexit = False
-        result.subscribe()
+        result.subscribe()  # Last, because the call may have ended already, which resolves the ref at once.
 
     @override
     def _await_result(self) -> Generator[Any, None, Any]:
@@ -156,13 +161,13 @@ def _resolve_ref(client: Client, future: Future[Any], finished: Callable[[], Non
 
 def _as_ray_raises(error: BaseException, call: PendingCall) -> BaseException:
     """Return the exception that ``ray.get`` would raise for a call's error in a real ensemble."""
-    if isinstance(error, CallCancelled) and isinstance(call.outcome, Failed):
+    if isinstance(error, CallCancelled) and isinstance(call.outcome, Failed):  # Cancelled; not raised by the method.
         return ray.exceptions.TaskCancelledError()
     reply = call.outcome
     text = summary_of(error)
     if isinstance(reply, Reply) and reply.outcome == Outcome.RAISED:
-        text = error_text(reply.payload)
-    cause = as_cause(error, (RuntimeError, (text,)))  # Ray only checks that it can be pickled.
+        text = error_text(reply.payload)  # The text with the method's own traceback.
+    cause = as_cause(error, (RuntimeError, (text,)))  # A stand-in, if Ray cannot subclass or pickle ``error``.
     of_task: Any = ray.exceptions.RayTaskError(getattr(call.command, "method", ""), text, cause)
     raised: BaseException = of_task.as_instanceof_cause()
     return raised
@@ -197,9 +202,9 @@ def _wait_for(refs: list[Any], count: int, timeout: float | None, *, ends_at_err
     local_refs = [ref for ref in refs if isinstance(ref, LocalRef)]
     has_returned = False
 
-    def is_over() -> bool:
+    def is_over() -> bool:  # The clock's thread calls this, and must not advance if a result has arrived.
         for ref in local_refs:
-            ref.wait_if_answered()
+            ref.wait_if_answered()  # Decoding the result may still be in progress on another thread.
         done = [future for future in futures if future.done()]
         has_failed = ends_at_error and any(future.exception() for future in done)
         return has_returned or len(done) >= count or has_failed
@@ -244,7 +249,7 @@ def _wait(
     timeout: float | None = None,
     **options: Any,
 ) -> Any:
-    """Replace ``ray.wait``. Lists without a ``LocalRef`` are passed on to the original function."""
+    """Emulate ``ray.wait`` with its argument checks. Lists of only Ray's refs go to the ``original`` function."""
     if _are_for_ray(ray_waitables):
         return original(ray_waitables, num_returns=num_returns, timeout=timeout, **options)
     if len(set(ray_waitables)) < len(ray_waitables):

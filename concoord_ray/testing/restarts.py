@@ -2,7 +2,7 @@
 
 This tests that objects survive a restart at every await. A *round* is one iteration of the replicated event loop. A
 real replica runs many rounds in one slot, and can take a snapshot between two rounds only if its tasks have used up
-their time slice. Here the next round is deferred to another slot, which follows immediately at the same ensemble time.
+their step budget. Here the next round is deferred to another slot, which follows immediately at the same ensemble time.
 """
 
 from __future__ import annotations
@@ -76,18 +76,20 @@ class Restarts:
 
     def _defer(self, machine: StateMachine, callbacks: list[coroutines.Callback]) -> bool:
         """Defer a round to a timer that fires after the next restart, if that is safe and useful. True if deferred."""
+        # Run the first round after a restart, or nothing would progress. Limit the restarts: rounds may never end.
         if self._is_fresh or self._n_rounds >= _MAX_ROUNDS:
             self._is_fresh = False
             return False
         if 0 <= MARKER.entry < self._n_entries - 1:  # Deferring would run the slot's next entry before the round.
             return False
+        # Tasks that only spin on ``sleep(0)`` are polling, and more restarts would show nothing new.
         if all(task is not None and task.n_spins > _MAX_SPINS for task in map(coroutines.task_of, callbacks)):
             return False
         # An unreferenced object would be deleted before the deferred round could make the call that keeps it alive.
         if not machine.state.refcounts.is_referenced(callbacks[0].owner.object_id):
             return False
         with saving(machine.effects):
-            # A task may hand any value to the next round, such as a ``re.Match``. A snapshot would drop it.
+            # Defer only a picklable round. A task may hand on any value, such as a ``re.Match``, which would be lost.
             if not call_or_empty(size_of, callbacks, {}, sys.maxsize):
                 return False
         machine.state.timers.set(Alarm(_NextRound(callbacks), machine.effects.time_ns))

@@ -1,4 +1,8 @@
-"""Real ensembles on Ray that the tests of one pytest process share. Each test borrows an emptied ensemble."""
+"""Real ensembles on Ray that the tests of one pytest process share. Each test borrows an emptied ensemble.
+
+There is one ensemble per size. They run on the user's Ray cluster if Ray is initialized, or else on a local Ray that is
+started for them. A user's fixture may start or stop Ray at any time, so ``ray.init`` and ``ray.shutdown`` are wrapped.
+"""
 
 from __future__ import annotations
 
@@ -24,19 +28,15 @@ _DEFAULT = settings.variable_of("ensemble")
 
 
 class SharedEnsembles:
-    """The ensembles that the tests of one pytest process share. There is one ensemble per size, with a unique name.
-
-    They run on the user's Ray cluster if Ray is initialized; otherwise this class starts a local Ray. A user's fixture
-    may start or stop Ray at any time, so ``ray.init`` and ``ray.shutdown`` are wrapped until ``close``.
-    """
+    """The shared ensembles of one pytest process. Ray's functions stay wrapped until ``close``."""
 
     def __init__(self) -> None:
-        self._prefix = f"pytest-{secrets.token_hex(6)}"
-        self._started: set[str] = set()
-        self._owns_ray = False
+        self._prefix = f"pytest-{secrets.token_hex(6)}"  # Makes the ensembles' names unique on a shared cluster.
+        self._started: set[str] = set()  # The names of the running ensembles.
+        self._owns_ray = False  # Whether this class has started Ray, and so has to stop it.
         #: The size of the ensemble that the current test uses, or 0 between tests.
         self._size = 0
-        self._lent: ensemble.Ensemble | None = None
+        self._lent: ensemble.Ensemble | None = None  # The ensemble that the test's fixture has received.
         #: While open, module-level handles point to objects in the test's ensemble. Closing it restores the handles.
         self._module_objects = contextlib.ExitStack()
         self._init_ray = ray.init
@@ -65,14 +65,14 @@ class SharedEnsembles:
             if not ray.is_initialized():
                 self._init_ray(address="local", include_dashboard=False)
                 self._owns_ray = True
-            patch.setenv(_DEFAULT, f"{self._prefix}-{size}")
+            patch.setenv(_DEFAULT, f"{self._prefix}-{size}")  # This variable names the process's default ensemble.
             self._size = size
             try:
                 self._lent = self._start_empty()
                 yield self._lent
             finally:
                 self._size = 0
-                self._module_objects.close()
+                self._module_objects.close()  # Restore the module-level handles that were pointed at this ensemble.
                 if ray.is_initialized():
                     gcs_entries.set_job_default(ray.get_runtime_context().get_job_id(), "")
 
@@ -86,7 +86,8 @@ class SharedEnsembles:
         for object_id, _ in list_all(partial(client.call, readonly=True), ListObjects(unnamed=True)):
             with contextlib.suppress(NoSuchObject):  # It was deleted together with the object that stored it.
                 client.call(Delete(object_id))
-        gcs_entries.set_job_default(ray.get_runtime_context().get_job_id(), name)
+        gcs_entries.set_job_default(ray.get_runtime_context().get_job_id(), name)  # The default in the test's workers.
+        # Recreate here the objects that modules created at import time, and point their handles at them for this test.
         self._module_objects.enter_context(import_time_handles.recreated(in_every_ensemble=False))
         return started
 
@@ -99,11 +100,11 @@ class SharedEnsembles:
 
         If that happens during a test, start the test's ensemble again on the new cluster.
         """
-        accepts_running_ray = self._size and kwargs.get("ignore_reinit_error")
+        accepts_running_ray = self._size and kwargs.get("ignore_reinit_error")  # ``_size`` is 0 between tests.
         if self._owns_ray and not accepts_running_ray:
             self._on_shutdown()
         with pytest.MonkeyPatch.context() as patch:
-            if self._size:  # Ray's workers would keep the variable after the test.
+            if self._size:  # Hide the variable that names the test's ensemble: Ray's workers would keep it for ever.
                 patch.delenv(_DEFAULT, raising=False)
             context = self._init_ray(*args, **kwargs)
         if self._size and not self._started:

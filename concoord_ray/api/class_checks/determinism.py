@@ -38,7 +38,7 @@ class NondeterminismWarning(UserWarning):
 
 
 def check_determinism(cls: type, methods: Mapping[str, int], determinism: Determinism) -> None:
-    """Check that the methods of a class are deterministic. ``methods`` comes from ``runtime.methods.method_flags``.
+    """Check that the methods of a class are deterministic. ``methods`` maps their names to ``MethodFlag`` bits.
 
     Raises NotDeterministic, which names each finding, and ConfigurationError for an unknown value of ``determinism``.
     """
@@ -51,9 +51,9 @@ def check_determinism(cls: type, methods: Mapping[str, int], determinism: Determ
     certain = [finding for finding in all_findings if finding.rule.is_certain]
     if certain and determinism == "refuse":
         message = "\n".join(map(str, certain))
-        if all(finding.rule.can_run for finding in certain):
+        if all(finding.rule.can_run for finding in certain):  # Otherwise "warn" is no use: a replica cannot run it.
             message += '\nIf this is harmless, decorate the class with @concoord.replicated(determinism="warn").'
-        if any(finding.is_in_helper and finding.rule.can_run for finding in certain):
+        if any(finding.is_in_helper and finding.rule.can_run for finding in certain):  # A helper is outside the class.
             message += f"\n{ADVICE_ON_HELPERS}"
         raise NotDeterministic(message)
     warned_once = set()

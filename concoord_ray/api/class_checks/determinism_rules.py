@@ -153,7 +153,7 @@ def resolve_denylist() -> dict[int, DenylistEntry]:
 
 def _resolve_names(path: str, names: str, rule: Rule) -> Iterator[DenylistEntry]:
     """Resolve a rule's ``names`` in a module or class, such as "pathlib.Path". "*" is ``__all__``; "-x" exempts x."""
-    module, _, class_name = path.rpartition(".")
+    module, _, class_name = path.rpartition(".")  # ``path`` is never imported: if unloaded, it yields nothing.
     namespace = sys.modules.get(path) or getattr(sys.modules.get(module), "__dict__", {}).get(class_name)
     all_public = " ".join(getattr(namespace, "__all__", ()))
     for listed in names.replace("*", all_public).split():
@@ -163,9 +163,9 @@ def _resolve_names(path: str, names: str, rule: Rule) -> Iterator[DenylistEntry]
             _, target = find_definition(namespace.__mro__, name)
         else:
             target = getattr(namespace, name, None)
-        if target is os.environ:
+        if target is os.environ:  # The only denylisted object that is not callable.
             yield DenylistEntry(rule, "os.environ", target)
-        elif _is_listable(target):
+        elif _is_listable(target):  # Skips missing names, constants and exception classes.
             yield DenylistEntry(None if is_exempt else rule, f"{path}.{name}()".removeprefix("builtins."), target)
 
 

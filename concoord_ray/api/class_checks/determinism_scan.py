@@ -4,6 +4,9 @@ The scan reads bytecode because a class may have no source, as in an interactive
 interpreter: it runs nothing, and resolves only chains of names, such as ``os.path.exists``. A *step* is one
 instruction, and its *value* is the object that it loads, or None if unknown. ``_Instance`` represents values such as
 ``self``. Stack depth is tracked only to tell a call from a mention, as in ``isinstance(value, threading.Thread)``.
+
+``following`` is the next step. A *member* is a class attribute, and a *helper* is user code outside the checked class.
+``_CHECKED_CLASS`` stands for that class, whose name is still unbound during the scan. To *read* code is to scan it.
 """
 
 from __future__ import annotations
@@ -80,16 +83,16 @@ class Finding(NamedTuple):
 def findings(cls: type, methods: Mapping[str, int]) -> list[Finding]:
     """Return the nondeterministic lines in a class's constructor and methods.
 
-    Methods that run in the caller's process are skipped. In ``@readonly`` methods, only writes to ``self`` and local
-    time count. Local time counts only if this process is not on UTC.
+    Methods that run in the caller's process are skipped. A ``@readonly`` method runs on the leader alone, so only its
+    writes to ``self`` and local time count. Local time counts only if this process is not on UTC, as replicas are.
     """
     # A class that chooses what to pickle may keep a cache outside of its state.
     has_custom_pickling = any(name in vars(base) for base in cls.__mro__[:-1] for name in _PICKLING_HOOKS)
     reads = [] if has_custom_pickling else [name for name, flags in methods.items() if flags & MethodFlag.READONLY]
-    scan = _scan(cls, methods)
+    scan = _scan(cls, methods)  # Skips the ``@readonly`` methods.
     found = [finding for finding in scan.findings.values() if finding.rule is not LOCAL_TIME]
     found += (finding for name in reads for finding in _writes_of(cls, name))
-    if time.timezone or time.altzone:  # London is on UTC only in winter.
+    if time.timezone or time.altzone:  # Check the summer offset too: London is on UTC only in winter.
         for name, flags in methods.items():
             if flags & MethodFlag.READONLY and not flags & MethodFlag.IN_CALLER:
                 scan.read_method(name)
@@ -129,7 +132,7 @@ def _writes_of(cls: type, method: str) -> Iterator[Finding]:
     The methods that it calls are not scanned: whether they write may depend on their arguments.
     """
     member = find_definition(cls.__mro__, method)[1]
-    function = next(functions_in(member), None)
+    function = next(functions_in(member), None)  # The innermost function, without its decorators.
     if function is None or isinstance(member, (classmethod, staticmethod)) or not function.__code__.co_argcount:
         return
     code = function.__code__
@@ -142,15 +145,16 @@ def _writes_of(cls: type, method: str) -> Iterator[Finding]:
 
 
 def _written_target(steps: list[_Instruction]) -> str:
-    """Return the path, such as ".n", that ``steps`` assign or delete in the value loaded before them, or ""."""
+    """Return what ``steps`` assign or delete in the value loaded just before them, such as ".n" or ".d[...]", or ""."""
     path = "".join(f".{step.argument}" for step in takewhile(lambda step: step.op == "LOAD_ATTR", steps))
-    padding = [_Instruction("", None, 0, 0)] * 3
+    padding = [_Instruction("", None, 0, 0)] * 3  # So that three steps remain after the attribute loads.
     first, second, third, *_ = steps[path.count(".") :] + padding
     if first.op in ("STORE_ATTR", "DELETE_ATTR"):
         return f"{path}.{first.argument}"
     if first.op in ("COPY", "DUP_TOP") and second.op == "LOAD_ATTR":  # As in ``self.n += 1``.
         return f"{path}.{second.argument}"
     has_simple_key = first.op.startswith(("LOAD_FAST", "LOAD_DEREF", "LOAD_CONST", "LOAD_SMALL_INT"))
+    # An augmented assignment, ``d[k] += 1``, first duplicates the container and the key.
     is_augmented = second.op == "DUP_TOP_TWO" or (second.op, second.argument, third.op) == ("COPY", 2, "COPY")
     writes_item = has_simple_key and (second.op in ("STORE_SUBSCR", "DELETE_SUBSCR") or is_augmented)
     return f"{path}[...]" if writes_item else ""
@@ -185,12 +189,12 @@ class _ClassScan:
             logger.debug("%s could not be read", self._method, exc_info=True)
 
     def report(self, file: str, line: int, code_text: str, rule: Rule) -> None:
-        """Record a finding for the method that is being read."""
-        if rule is BLOCKS_IN_RAY:
+        """Record a finding for the method being scanned, unless another method has already reached the same code."""
+        if rule is BLOCKS_IN_RAY:  # ``ray.get`` or ``ray.wait``. How to await instead depends on the method.
             advice = instead_of_blocking(
                 rule.instead,
                 is_constructor=self._method.endswith((".__init__", ".__new__")),
-                is_plain=not any_has(
+                is_plain=not any_has(  # No async code or ``max_concurrency``, so an await is new to the class.
                     {**method_flags(self.cls), **self._methods}, MethodFlag.ON_LOOP | MethodFlag.LIMITED
                 ),
             )
@@ -207,9 +211,9 @@ class _ClassScan:
             self._seen.add(code)
             cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
             variables = {name: cell.cell_contents for name, cell in cells if cell != CellType()}  # Skip empty cells.
-            if cls is not None and code.co_argcount and not isinstance(member, staticmethod):
+            if cls is not None and code.co_argcount and not isinstance(member, staticmethod):  # Bind ``self``/``cls``.
                 variables[code.co_varnames[0]] = cls if isinstance(member, classmethod) else _Instance(cls, cls.__mro__)
-            was_in_helper = self._is_in_helper
+            was_in_helper = self._is_in_helper  # Restored below, since the scan recurses into callees.
             self._is_in_helper = cls is not self.cls
             try:
                 _FunctionScan(self, code, function.__globals__, variables).read()
@@ -252,17 +256,17 @@ class _FunctionScan:
     """
 
     def __init__(self, scan: _ClassScan, code: CodeType, namespace: Mapping[str, Any], known: dict[str, Any]) -> None:
+        """Prepare to scan one function. ``namespace`` is its globals, and ``scan`` collects the class's findings."""
         self._scan = scan
         self._code = code
         self._globals = namespace
-        #: The values of the local and closure variables.
-        self._variables = known
+        self._variables = known  # The values of the local and closure variables, by name.
         #: The module of the last ``import`` statement.
         self._imported: ModuleType | None = None
-        #: The values of the instructions so far, after two entries of padding.
+        #: The values of the steps so far. Two entries of padding let checks always look back two steps.
         self._values: list[Any] = [None, None]
         self._instructions = list(dis.get_instructions(code))
-        #: The values of the calls of ``Path``, ``type`` and ``decimal.getcontext``, by their offsets.
+        #: Stand-ins for the results of ``Path()``, ``type(self)`` and ``decimal.getcontext()``, by the call's offset.
         self._results: dict[int, _Instance] = {}
 
     def read(self) -> None:
@@ -273,11 +277,11 @@ class _FunctionScan:
             if step.op.startswith("LOAD"):
                 self._check_value(value, step, following)
             self._check_assignment(step, following)
-            self._check_remote(step)
+            self._check_remote(step)  # Reports ``self.method.remote``.
             self._values.append(value)
         for inner in self._code.co_consts:
             if isinstance(inner, CodeType):
-                outer = {name: self._variables.get(name) for name in inner.co_freevars}
+                outer = {name: self._variables.get(name) for name in inner.co_freevars}  # Its closure's values.
                 _FunctionScan(self._scan, inner, self._globals, outer).read()
 
     def _value_of(self, step: _Instruction) -> Any:
@@ -293,13 +297,13 @@ class _FunctionScan:
             return self._attribute(self._values[-1], name)
         if step.op == "LOAD_SUPER_ATTR":
             return self._attribute(self._super(), name)
-        if step.op.startswith("CALL") and self._values[-1] is super:  # Before Python 3.12.
+        if step.op.startswith("CALL") and self._values[-1] is super:  # ``super()`` before Python 3.12.
             return self._super()
         if step.offset in self._results:  # As in ``Path(name).read_text()``.
             return self._results[step.offset]
         if step.op == "IMPORT_NAME":
             self._imported = sys.modules.get(name)
-            return sys.modules.get(name.partition(".")[0])
+            return sys.modules.get(name.partition(".")[0])  # ``import a.b`` binds ``a``.
         if step.op == "IMPORT_FROM":
             return self._attribute(self._imported, name)
         if step.op in ("STORE_FAST", "STORE_DEREF"):
@@ -317,12 +321,12 @@ class _FunctionScan:
 
     def _attribute(self, owner: Any, name: str) -> Any:
         """Statically resolve ``owner.name``, or return None. If it is a user-defined method, scan it too."""
-        if isinstance(owner, ModuleType):
+        if isinstance(owner, ModuleType):  # Loading a lazy attribute is slow, so only ``_LAZY`` modules may do so.
             return getattr(owner, name, None) if owner.__name__ in _LAZY else vars(owner).get(name)
         if name == "__class__" and self._is_self(owner):
             return _CHECKED_CLASS
         if owner is _CHECKED_CLASS and _is_public_class_method(self._scan.cls, name):
-            owner = self._scan.cls
+            owner = self._scan.cls  # Its other members are not followed through the class.
         if owner is None:
             return None
         if type(owner) is _Instance:
@@ -332,7 +336,7 @@ class _FunctionScan:
             mro = cls.__mro__
         member = find_definition(mro, name)[1]
         self._scan.read(member, cls)
-        # Only an instance's methods are known, since the instance may shadow its class's other attributes.
+        # On an instance, trust only methods: its own attributes may shadow the class's other members.
         is_known = owner is cls or type(member) is FunctionType
         return member if is_known else None
 
@@ -349,9 +353,9 @@ class _FunctionScan:
         if value is os.environ:  # The only denylisted object that is used without a call.
             self._check_denylist(value, step)
         elif following.op == "IS_OP" and _is_copied_constant(value):
-            self._report(step, f"is {step.argument}", SAME_CONSTANT)
+            self._report(step, f"is {step.argument}", SAME_CONSTANT)  # A snapshot copies it, which breaks ``is``.
         elif callable(value) or isinstance(value, classmethod):
-            if callable(value) and not isinstance(value, type):
+            if callable(value) and not isinstance(value, type):  # A class is scanned only where it is called.
                 self._scan.read(value, None)
             call_offset = _find_call(self._instructions, step, following)
             if call_offset is not None:
@@ -371,19 +375,20 @@ class _FunctionScan:
         if called is Path:
             self._results[call_offset] = _Instance(Path, Path.__mro__)
         if called is type and following.op != "LOAD_CONST" and self._is_self(self._variables.get(following.argument)):
-            self._results[call_offset] = _CHECKED_CLASS
+            self._results[call_offset] = _CHECKED_CLASS  # ``type(self)``.
         if isinstance(called, type):
             for name in ("__new__", "__init__"):
                 self._scan.read(find_definition(called.__mro__, name)[1], called)
         entry = self._scan.denylist.get(id(called))
         if entry is not None and entry.code_text == "decimal.getcontext()":
-            self._results[call_offset] = _DECIMAL_CONTEXT
+            self._results[call_offset] = _DECIMAL_CONTEXT  # Only an assignment to it is reported, later.
         elif entry is not None and entry.rule is GRAD_MODE:
             after_call = next(later for later in self._instructions if later.offset > call_offset)
-            if after_call.opname == "POP_TOP":  # A with block or a decorator would restore the setting.
+            if after_call.opname == "POP_TOP":  # The result is unused, so no ``with`` restores the setting.
                 self._check_denylist(called, step)
         elif entry is None or entry.code_text != "sqlite3.connect()" or not self._is_in_memory(following):
             self._check_denylist(called, step)
+        # The functions that use the local time zone, such as ``datetime.now``, are all written in C.
         if isinstance(called, (BuiltinFunctionType, ClassMethodDescriptorType)):
             self._check_local_time(called.__qualname__, call_offset, step)
         is_given_now = following.op == "LOAD_CONST" and following.argument in ("now", "today")
@@ -398,11 +403,12 @@ class _FunctionScan:
     def _check_local_time(self, name: str, call_offset: int, step: _Instruction) -> None:
         """Report a call that uses the local time zone, unless its result is immediately converted to an instant."""
         call, after_call, *_ = (later for later in self._instructions if later.offset >= call_offset)
+        # ``call.argval`` counts the arguments, and ``LOCAL_CLOCKS`` has each function's highest count without a zone.
         has_no_zone = call.opname != "CALL_FUNCTION_EX" and call.argval <= LOCAL_CLOCKS.get(name, -1)
         if not has_no_zone or after_call.argval in ("timestamp", "astimezone"):
             return
         instance = self._variables.get(self._code.co_varnames[0]) if self._code.co_argcount else None
-        # The ``__init__`` of a dataclass has no source, so show the class.
+        # "_dflt_" marks a default factory in a dataclass's generated ``__init__``. That has no source: show the class.
         if "_dflt_" in step.argument and type(instance) is _Instance:
             with contextlib.suppress(OSError, TypeError):  # The class may have no source either.
                 line = inspect.findsource(instance.cls)[1] + 1
@@ -421,13 +427,13 @@ class _FunctionScan:
             self._report(step, entry.code_text, entry.rule)
 
     def _check_assignment(self, step: _Instruction, following: _Instruction) -> None:
-        """Report an assignment to a global, or to an attribute of anything but ``self``."""
-        stored, owner = self._values[-2:]
+        """Report a write to state outside the object: to a global, or to an attribute of a class, module or global."""
+        stored, owner = self._values[-2:]  # ``owner.x = stored`` loads these two just before its store.
         if step.op == "STORE_GLOBAL":
             self._report(step, f"global {step.argument}", SHARED_STATE)
         elif step.op == "STORE_ATTR":
             if step.argument == "__dict__" and stored is not None and owner is not _DECIMAL_CONTEXT:
-                self._report(step, "__dict__ = ...", SHARED_DICT)
+                self._report(step, "__dict__ = ...", SHARED_DICT)  # An argument or result would unshare the dict.
             else:
                 self._check_changed_attribute(owner, step.argument, step)
         elif step.op in ("COPY", "DUP_TOP") and following.op == "LOAD_ATTR":  # As in ``Shop.sold += 1``.
@@ -471,11 +477,11 @@ def _simplified_instructions(code: CodeType) -> Iterator[_Instruction]:
     line = code.co_firstlineno
     for instruction in dis.get_instructions(code):
         line = lines.get(instruction.offset) or line
-        op = instruction.opname.replace("_BORROW", "")
+        op = instruction.opname.replace("_BORROW", "")  # Python 3.14's variant of LOAD_FAST.
         if "FAST" in op and isinstance(instruction.argval, tuple):  # Two in one, such as STORE_FAST_LOAD_FAST.
             for half, name in zip(op.split("FAST")[:2], instruction.argval, strict=True):
                 yield _Instruction(f"{half.lstrip('_')}FAST", name, line, instruction.offset)
-        elif op == "LOAD_ATTR" and "NULL|self" in instruction.argrepr:
+        elif op == "LOAD_ATTR" and "NULL|self" in instruction.argrepr:  # How Python 3.12 and later load a method.
             yield _Instruction("LOAD_METHOD", instruction.argval, line, instruction.offset)
         elif op not in ("EXTENDED_ARG", "PRECALL", "PUSH_NULL"):
             yield _Instruction(op, instruction.argval, line, instruction.offset)
@@ -493,7 +499,7 @@ def _find_call(instructions: list[dis.Instruction], step: _Instruction, followin
 def _offset_of_call(instructions: list[dis.Instruction], loaded_at: int) -> int | None:
     """Return the offset of the instruction that calls the value loaded at ``loaded_at``, or None if it is not called.
 
-    This counts the values above it on the stack, until an instruction pops it.
+    This counts the values above it on the stack, until an instruction pops it as the callee, or as something else.
     """
     n_above = 0
     next_offset = loaded_at + 1
@@ -505,14 +511,16 @@ def _offset_of_call(instructions: list[dis.Instruction], loaded_at: int) -> int 
         is_jump = instruction.opcode in dis.hasjrel or instruction.opcode in dis.hasjabs
         if is_jump:
             next_offset = instruction.argval
-        if op == "CALL":  # Python 3.11 reports a part of this effect for PRECALL.
+        if op == "CALL":  # Python 3.11 splits a call's stack effect with PRECALL, so compute all of it here.
             n_above -= instruction.argval + 1
         else:
             n_above += dis.stack_effect(instruction.opcode, instruction.arg, jump=is_jump)
+        # This call has consumed the value. The value was the callee, unless the call popped further, as for an
+        # argument.
         if op.startswith("CALL") and "INTRINSIC" not in op and n_above <= 0:
             # A call also pops a stack slot for ``self``, except for a plain function call in Python 3.10.
             has_self = sys.version_info >= (3, 11) or op == "CALL_METHOD"
             return instruction.offset if n_above >= (-1 if has_self else 0) else None
-        if n_above < 0:
+        if n_above < 0:  # Something other than a call has consumed the value.
             break
     return None

@@ -41,7 +41,7 @@ def timed_reads(cls: type, methods: Mapping[str, int]) -> dict[str, int]:
     """Return the flags of each read-only method, plus ``NEEDS_TIME``, ``MAY_SAVE`` and ``MAY_CHANGE`` as needed."""
     reads = [name for name, flags in methods.items() if flags & MethodFlag.READONLY]
     if not reads or is_builtin(cls):
-        return {}
+        return {}  # ``without_additions`` drops what this package has added to the class.
     user_bases = [base for base in cls.__mro__ if not is_builtin(base)]
     members = [member for base in user_bases for member in without_additions(vars(base)).values()]
     functions = {
@@ -50,7 +50,7 @@ def timed_reads(cls: type, methods: Mapping[str, int]) -> dict[str, int]:
         if isinstance(member, (FunctionType, classmethod, staticmethod, property))
         for function in functions_in(member)
     }
-    functions.update(sent_functions(cls) if goes_by_value(cls) else ())
+    functions.update(sent_functions(cls) if goes_by_value(cls) else ())  # Helpers that are pickled with the class.
     return {name: methods[name] | int(_flags_of(cls, name, functions)) for name in reads}
 
 
@@ -60,7 +60,7 @@ def _flags_of(cls: type, method: str, functions: set[FunctionType]) -> MethodFla
     reached = list(functions.intersection(functions_in(find_definition(cls.__mro__, method)[1])))
     for function in reached:  # The loop appends to it.
         for code in nested_code(function.__code__):
-            called = {_real_name(function, name) for name in called_names(code)}
+            called = {_real_name(function, name) for name in called_names(code)}  # Resolves import aliases.
             if any(map(_SAVING.fullmatch, called)):
                 flags |= MethodFlag.NEEDS_TIME | MethodFlag.MAY_SAVE
             if any(map(_CLOCKS.fullmatch, called)):
@@ -73,21 +73,22 @@ def _flags_of(cls: type, method: str, functions: set[FunctionType]) -> MethodFla
 
 
 def _mutations_in(code: CodeType) -> Iterator[bool]:
-    """For each mutation in ``code``, yield False if its target is a container that ``code`` created, else True.
+    """For each mutation in ``code``, yield whether it may outlive the call: False if ``code`` created the container.
 
     This simulates the stack, ignoring jumps. An attribute, item or call result counts as the value that it came from.
     """
-    is_new = [False] * (len(code.co_code) + code.co_stacksize)  # The stack, padded so that it cannot underflow.
-    variables: dict[str, bool] = {}
+    # The simulated stack: whether each value is a container created here. The padding prevents an underflow.
+    is_new = [False] * (len(code.co_code) + code.co_stacksize)
+    variables: dict[str, bool] = {}  # Per local: whether every value assigned to it was created here.
     last_op = ""
     for step in dis.get_instructions(code):
         op = step.opname
         if op in ("STORE_ATTR", "DELETE_ATTR"):
             yield True
         elif op in ("STORE_SUBSCR", "DELETE_SUBSCR"):
-            yield not is_new[-3 if last_op in ("SWAP", "ROT_THREE") else -2]  # ``+=`` emits these opcodes.
+            yield not is_new[-3 if last_op in ("SWAP", "ROT_THREE") else -2]  # ``+=`` swaps its operands.
         elif op in ("LOAD_ATTR", "LOAD_METHOD", "LOAD_GLOBAL") and _CHANGING.fullmatch(step.argval):
-            yield op == "LOAD_GLOBAL" or not is_new[-1]
+            yield op == "LOAD_GLOBAL" or not is_new[-1]  # A global such as ``heappush`` has an unknown target.
         last_op = op
 
         if op.startswith(("LOAD_FAST", "STORE_FAST")):  # There may be two in one, such as STORE_FAST_LOAD_FAST.
@@ -98,11 +99,12 @@ def _mutations_in(code: CodeType) -> Iterator[bool]:
                 else:
                     is_new.append(variables.get(name, False))
             continue
+        # Apply the net stack effect. A slot is new if it holds a constructor such as ``dict``, or a new value's method.
         n_pushed = dis.stack_effect(step.opcode, step.arg, jump=False)
         is_container = op == "LOAD_GLOBAL" and step.argval in _CONTAINERS
         is_new += [is_container or (op in ("LOAD_ATTR", "LOAD_METHOD") and is_new[-1])] * n_pushed
         del is_new[len(is_new) + min(0, n_pushed) :]
-        if op in _DISPLAYS:
+        if op in _DISPLAYS:  # A literal such as ``[]`` or ``{}``.
             is_new[-1] = True
         elif op == "ROT_TWO":  # As in ``a, b = c, d`` in Python 3.10.
             is_new[-2:] = is_new[-1], is_new[-2]

@@ -6,7 +6,7 @@ it). The client polls three append-only streams of records: results, *claims* (i
 failures. It submits its unclaimed items in *chunks*, one per Ray call, which run as tasks or on a *pool* of actors.
 
 A *signature* (a function's name and hashes of its bound arguments) detects a changed function between runs, and a
-*digest* stored with each result detects a changed item.
+*digest* stored with each result detects a changed item. Bound *data* (arrays, models, mappings) has a second signature.
 """
 
 from __future__ import annotations
@@ -229,41 +229,45 @@ def _count_local_cpus() -> int:
 def _settings_for(
     function: Any, item_classes: dict[str, type], timeout: float | None
 ) -> tuple[dict[str, Any], BoundData]:
-    """Wrap ``function`` as a Ray task or actor class. Return the run's class attributes, and its argument hashes."""
+    """Wrap ``function`` as a Ray task or actor class. Return the run's class attributes, and the hashes of its data.
+
+    ``item_classes`` are the items' classes from ``__main__``, which workers cannot import.
+    """
     is_partial = type(function) is functools.partial
     inner = function.func if is_partial else function
     options: dict[str, Any] = {}
     if is_task_of_ray(type(inner)):
-        inner, options = task_parts(inner)
+        inner, options = task_parts(inner)  # Undo ``@ray.remote``, but keep its options.
     is_pool = isinstance(inner, type) and inner.__module__ != "builtins"  # ``str`` is meant as a function.
     _check_callable(inner, is_pool=is_pool)
     plain = functools.partial(inner, *function.args, **function.keywords) if is_partial else inner
     timeout_s = None if timeout is None else float(timeout)
     runner = map_workers.ChunkRunner(plain, item_classes, timeout_s, options)
-    # A local ensemble runs the test's own function, with its mocks.
+    # A test's in-process ensemble runs the function unpickled, with its mocks. Random bytes then make the id unique.
     code = runner.pack() if stand_in() is None else uuid.uuid4().bytes
+    # Ray gets only the options that apply to a whole chunk. The runner itself implements ``retry_exceptions``.
     chosen = {key: value for key, value in options.items() if key not in _NOT_FOR_CHUNKS and value is not None}
     crash_retries = chosen.get("max_task_retries" if is_pool else "max_retries", _CRASH_RETRIES)
     if is_pool:
         # Ray would retry on the same actor, even if its node is gone. The map reassigns the chunk instead.
         chosen["max_task_retries"] = 0
-        # Otherwise the loss of a cluster would bring a warning for each actor.
+        # After a cluster's loss the actors are recreated. Without restarts left, each would fail with a warning.
         chosen["max_restarts"] = -1
-    held = {"num_cpus": 0 if is_pool else 1} | chosen
+    held = {"num_cpus": 0 if is_pool else 1} | chosen  # The resources that each actor or task holds while it lives.
     wrap = map_workers.class_for if is_pool else map_workers.task_for
     wrapped = wrap(runner, getattr(inner, "__name__", type(inner).__name__))
     inputs = code, chosen, list(map_workers.classes_of_script()), RELEASE, ray.__version__
     name, hashes = signature_of(plain)
     data = BoundData(plain)
     settings = {
-        # The id forces a new class version even if the function differs only in data, which versions do not cover.
+        # A class version ignores data, so this id forces a new version if the function differs only in its data.
         # Maps with equal ids share their class, which takes 90 kB of each snapshot.
         "settings_id": hashlib.sha256(cloudpickle.dumps(inputs)).hexdigest(),
         "task": ray.remote(**chosen)(wrapped) if chosen else ray.remote(wrapped),
         "is_pool": is_pool,
         "signature": (name, hashes),
         "data_signature": (name, data.hashes),
-        "resources": repr([chosen.get(key) for key in _RESOURCES]),
+        "resources": repr([chosen.get(key) for key in _RESOURCES]),  # Compared between runs.
         "holds_resources": any(map(held.get, _HELD_RESOURCES)),
         "crash_retries": crash_retries,
         "timeout_s": timeout_s,
@@ -302,7 +306,8 @@ def _object_module() -> Any:
 def _begin_run(name: str, settings: dict[str, Any], data: BoundData, *, redo: bytes | bool, has_items: bool) -> Any:
     """Create the map's object, or start a new run in the existing object by upgrading it. Return the handle.
 
-    If the previous run stored no hashes of its bound data, those arguments are added to ``data.uncompared``.
+    ``redo`` is a bool, or the keys of results to discard. If the previous run stored no hashes of its bound data,
+    nothing can be compared, so those arguments are added to ``data.uncompared``, for a warning.
     """
     attributes = {**settings, "__module__": MAP_MODULE}
     cls: Any = replicated(type(_CLASS_NAME, (_object_module().MapOfChunks,), attributes))
@@ -319,14 +324,16 @@ def _begin_run(name: str, settings: dict[str, Any], data: BoundData, *, redo: by
     info = handle.concoord_info()
     if (info.about.module, info.class_name) != (MAP_MODULE, _CLASS_NAME):
         raise ObjectExists(f"The name {name!r} is that of a {info.class_name}. Give durable_map another name.")
-    if not has_items:  # Skip the upgrade: this function is not checked, so it must not run other callers' items.
+    # A call without items is not checked for a changed function, so do not install its function for other clients.
+    if not has_items:
         handle.begin(redo=redo)
         return handle
+    # An earlier release stored no hashes of bound data.
     if data.hashes and _known_data(handle) is None:
         data.uncompared.update(data.hashes)
     try:
-        upgrade_routinely(handle, cls, operator.methodcaller("begin", redo=redo))
-    except ObjectExists as change:
+        upgrade_routinely(handle, cls, operator.methodcaller("begin", redo=redo))  # ``begin`` is the migration.
+    except ObjectExists as change:  # ``begin`` found that the function differs from the previous run's.
         raise ObjectExists(
             f"The map {name!r} has results or running items of {change}. Nothing has changed. Give this run another "
             f"name; or pass redo=False to keep those results as this function's; or pass redo=True, once, to delete "
@@ -367,25 +374,25 @@ class _MapCaller:
         *,
         accepts_changes: bool,
     ) -> None:
-        """With ``accepts_changes``, reuse results even if the function or the item has changed."""
+        """Track one ``durable_map`` call. ``accepts_changes`` reuses results even if the function or item changed."""
         self._name = name
-        self._handle = handle
+        self._handle = handle  # The map's replicated object.
         self._items = items
-        self._labels = items.labels
+        self._labels = items.labels  # The labels by their keys.
         self._chunksize = chunksize
-        self._page_bytes: int = settings["page_bytes"]
+        self._page_bytes: int = settings["page_bytes"]  # The limit for the records in one call to the object.
         self._accepts_changes = accepts_changes
         #: The signature that the object's function must have for its results to be used. None accepts any function.
         self._signature = settings["signature"] if items.labels and not accepts_changes else None
         self._data_signature = settings["data_signature"]
-        self._status = _RunStatus()
+        self._status = _RunStatus()  # As of the last poll.
         self._reset()
 
     def _reset(self) -> None:
         """Reset what this client has read. The streams must be reread from the start whenever a new run begins."""
         self._results: dict[bytes, Any] = {}
         self._tracebacks: dict[bytes, str] = {}
-        self._unreadable: dict[bytes, Exception] = {}
+        self._unreadable: dict[bytes, Exception] = {}  # The errors of results that cannot be unpickled here.
         #: For the streams of results, claims and failures: the read offset, and the bytes of an incomplete record.
         self._starts = [0, 0, 0]
         self._unparsed = [bytearray(), bytearray(), bytearray()]
@@ -397,9 +404,12 @@ class _MapCaller:
         self._uncompared: list[tuple[list[bytes], list[bytes], int]] = []
 
     def finish(self, uncompared_arguments: set[str]) -> dict[Any, Any]:
-        """Submit the items without a result, and poll until all finish. Return the results, or raise ItemsFailed."""
+        """Submit the items without a result, and poll until all finish. Return the results, or raise ItemsFailed.
+
+        ``uncompared_arguments`` names the function's bound arguments in which a change would go undetected.
+        """
         self._read()
-        resumes = len(self._unclaimed) < len(self._labels)
+        resumes = len(self._unclaimed) < len(self._labels)  # Some items are already finished or running.
         if resumes and uncompared_arguments and not self._accepts_changes:
             logger.warning(
                 "The map %r resumes, and could not fully compare these arguments with those of its earlier results: "
@@ -413,20 +423,20 @@ class _MapCaller:
             while True:
                 display.show(len(self._results), len(self._tracebacks), self._status.n_older_chunks)
                 have_all_ended = len(self._results) + len(self._tracebacks) == len(self._labels)
-                if have_all_ended and not self._status.has_ending_actors:
+                if have_all_ended and not self._status.has_ending_actors:  # Exiting actors may still flush output.
                     break
-                if self._status.pool_failure is not None:
+                if self._status.pool_failure is not None:  # No actor of the pool could start.
                     _raise_pool_failure(self._name, *self._status.pool_failure)
                 # A typo fails every item, and the user should not have to wait for the last item to see the error.
                 if self._tracebacks and not (has_logged_failure or have_all_ended):
                     has_logged_failure = True
                     display.end_line()
                     self._log_first_failure()
-                if self._add_unclaimed():
+                if self._add_unclaimed():  # False if another client got ahead: then read again at once.
                     self._handle.wait(_POLL_S)
                 self._read()
         self._warn_of_changed_items()  # Deferred to the end, so that hashing the items does not delay the start.
-        if self._status.n_bad_ends:
+        if self._status.n_bad_ends:  # The number of actors that did not exit cleanly.
             logger.warning(
                 "%d of the actors of %r have failed while they ended, or were killed after %d s. Output that they had "
                 "not flushed may be lost.",
@@ -455,13 +465,15 @@ class _MapCaller:
         is_all = False
         while not is_all:
             pages, status = self._handle.read(self._status.run, self._starts)
-            is_all = sum(map(len, pages)) < self._page_bytes
-            self._on_status(_RunStatus(**status))
+            is_all = sum(map(len, pages)) < self._page_bytes  # A page that is not full is the last.
+            self._on_status(_RunStatus(**status))  # Resets this client if a new run has begun.
             results, claims, failures = map(self._parse, range(len(pages)), pages)
             for keys, data, end in results:
+                # Only with a user's ``key`` can an item change and keep its label. Its digest is compared later.
                 if self._items.label_of is not None and (digests := map_workers.digests_in(data, len(keys))):
                     self._uncompared.append((keys, digests, end))
                 try:
+                    # Unpickle a record only if it has any of this client's keys.
                     self._results |= self._select_values(keys, functools.partial(pickle.loads, data))
                 except Exception as error:  # Unpickling runs user code, which may raise anything.
                     self._unreadable |= dict.fromkeys(keys, error)
@@ -473,7 +485,7 @@ class _MapCaller:
         if self._unreadable:
             self._raise_unreadable()
         if self._accepts_changes:
-            self._accept_changed_items()
+            self._accept_changed_items()  # Stores their new digests, so that later runs do not warn.
 
     def _on_status(self, status: _RunStatus) -> None:
         self._check_same(status.signature, self._signature)
@@ -556,10 +568,10 @@ class _MapCaller:
         return True
 
     def _pages_to_add(self) -> Iterator[tuple[list[bytes], list[bytes]]]:
-        """Yield pages of unclaimed keys with their chunks' records. A page exceeds the limit only for a lone chunk."""
+        """Yield pages of unclaimed keys and their chunks' records, one per ``add``. Only a lone chunk may overflow."""
         unclaimed = list(self._unclaimed)
         chunks: list[bytes] = []
-        first = size_bytes = 0
+        first = size_bytes = 0  # The index of the page's first key, and the page's size so far.
         for start in range(0, len(unclaimed), self._chunksize):
             chunk = self._make_chunk(unclaimed[start : start + self._chunksize])
             if chunks and (size_bytes + len(chunk) > self._page_bytes or len(chunks) >= _CHUNKS_PER_PAGE):

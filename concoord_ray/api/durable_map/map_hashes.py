@@ -2,8 +2,8 @@
 
 An item's *label* is the item itself or the user's key for it, and the label's hash is its *key*. Its *digest* hashes
 its contents, to detect changes. A value is *plain* if it can be compared across processes: numbers, strings,
-containers, dataclasses and so on. *Data* means the arrays, models and other mappings among a function's bound
-arguments.
+containers, dataclasses and so on. *Data* means the arrays, models and non-dict mappings among a function's bound
+arguments. The function's *signature* hashes only their plain parts. ``ExactHasher`` hashes an object graph by value.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class MapItems:
         labels: dict[bytes, Any] = {}
         hasher = ExactHasher(self._record_class, normalize=_normalized)
         for index, label in enumerate(self.by_label, 1):
-            if not index % _ITEMS_PER_HASHER:
+            if not index % _ITEMS_PER_HASHER:  # A hasher retains every value that it has seen, so bound its memory.
                 hasher = ExactHasher(self._record_class, normalize=_normalized)
             try:
                 key = hash_tokens((hasher.hashed(label),))
@@ -95,7 +95,7 @@ class MapItems:
                     f"an item's id."
                 ) from None
             first = labels.setdefault(key, label)
-            if first is not label and not self._is_listed_twice(first, label):
+            if first is not label and not self._is_listed_twice(first, label):  # Equal items with a NaN are fine.
                 raise TypeError(
                     f"durable_map knows items by their value, and two that are not equal have the same: "
                     f"{reprlib.repr(label)}. Give it a key= that returns an item's id."
@@ -116,20 +116,20 @@ class MapItems:
         return b"".join([key for key, label in self.labels.items() if label in chosen])
 
     def _labels_named_by(self, entry: Any) -> list[Any]:
-        """Resolve an entry of ``redo``, which may be an item or a label, to labels. It has two if it is both."""
+        """Return the labels that an entry of the user's ``redo`` list names: as a label, as an item, or as both."""
         try:
             labels = [entry] if entry in self.by_label else []
         except TypeError:  # It is not hashable.
             labels = []
         cause = None
-        if self.label_of is not None:
+        if self.label_of is not None:  # The user's ``key`` function. Try the entry as an item.
             try:
                 label = self.label_of(entry)
                 item = self.by_label[label]
             except Exception as error:  # The user's ``key`` may raise anything if the entry is not an item.
                 cause = error
             else:
-                # ``key`` may accept a label that is not an item: ``row[0]`` also maps the label "ab" to "a".
+                # If the entry is a label, ``key`` may accept it by accident: ``row[0]`` maps the label "ab" to "a".
                 if not labels or _are_equal(item, entry):
                     labels.append(label)
         if not labels:
@@ -217,7 +217,7 @@ def _hash_of_plain_parts(item: Any) -> bytes:
 
 
 def _plain_parts(value: Any) -> Any:
-    """Return a value without its non-plain parts. In a list, ``_NOT_PLAIN`` stands in for each such part."""
+    """Return a value's plain parts, so that changes in those can be detected. In a list, others are ``_NOT_PLAIN``."""
     if _is_a(value, "pandas", "Series"):
         value = {str(label): part for label, part in value.items()}  # Strings sort several times as fast as dates.
     elif _is_a(value, "numpy", "bool_"):  # Another run may have Python's bool here.
@@ -247,18 +247,18 @@ def _as_bytes(value: Any) -> bytes:
 def _canonical(value: Any) -> Any:
     """Return a canonical form, the same for all equal plain values. Raises NoFingerprint for a non-plain value.
 
-    An ``ExactHasher`` is many times slower, which would delay a run with a million rows.
+    The caller marshals and hashes this form. ``ExactHasher`` is many times slower, which matters for a million rows.
     """
     kind = type(value)
     if kind in _NEED_NO_CONVERSION:
         return value
     if kind is float:
-        if value.is_integer():
+        if value.is_integer():  # 1.0 equals 1.
             return int(value)
-        return ... if math.isnan(value) else value  # NaNs differ in their bits.
+        return ... if math.isnan(value) else value  # NaNs differ in their bits, so ``...`` stands for them all.
     if kind is list or kind is tuple:
         return [part if type(part) in _NEED_NO_CONVERSION else _canonical(part) for part in value]
-    if kind is dict:
+    if kind is dict:  # A dict becomes a pair and a set a 1-tuple, so that neither collides with a list.
         is_sortable = set(map(type, value)) <= {str}
         keys = sorted(value) if is_sortable else sorted(value, key=_as_bytes)
         return keys if is_sortable else _canonical(keys), _canonical([value[key] for key in keys])
@@ -317,16 +317,18 @@ class BoundData:
         #: A hash of each argument that has data, by the parameter's name.
         self.hashes: dict[str, bytes] = {}
         #: The names of the arguments with a part that neither this hash nor the signature covers.
-        self.uncompared: set[str] = {"self"} if _has_state(function) else set()
+        self.uncompared: set[str] = {"self"} if _has_state(function) else set()  # As for ``model.predict``.
+        # The arguments that contain data. The hasher's callback, ``_as_builtin``, adds to this set and to
+        # ``uncompared``.
         self._with_data: set[str] = set()
         for name, value in arguments.items():
             hasher = ExactHasher(qualified_name, normalize=functools.partial(self._as_builtin, name))
             try:
                 hashed = hasher.hashed([value])
-            except NoFingerprint:
+            except NoFingerprint:  # The value cannot be hashed.
                 self.uncompared.add(name)
                 continue
-            if name in self._with_data:
+            if name in self._with_data:  # The signature already covers an argument without data.
                 self.hashes[name] = hashed
 
     def _as_builtin(self, name: str, part: Any) -> Any:
@@ -349,14 +351,14 @@ def _loses_information(value: Any, builtin: Any) -> bool:
     """Return whether reducing ``value`` to its hashed form ``builtin`` loses information, so changes may be missed."""
     if value is builtin:
         return False
-    if _is_a(value, "omegaconf", "Container"):  # It is not resolved, since "${now:%H}" would differ in each run.
+    if _is_a(value, "omegaconf", "Container"):  # Interpolations stay unresolved: "${now:%H}" differs in each run.
         return "${" in repr(builtin)
     if isinstance(value, Mapping) and not isinstance(value, dict) and type(builtin) is dict:
-        return len(builtin) < len(getattr(value, "__dict__", ()))
-    if inspect.isroutine(value):
+        return len(builtin) < len(getattr(value, "__dict__", ()))  # Only some of its attributes were hashed.
+    if inspect.isroutine(value):  # Only its name is hashed, which omits a lambda's code and any captured state.
         is_closure = bool(getattr(value, "__closure__", None)) and "<locals>" in value.__qualname__
         return builtin == "<lambda>" or is_closure or _has_state(value)
-    return hasattr(type(value), "model_extra") and bool(value.model_extra)
+    return hasattr(type(value), "model_extra") and bool(value.model_extra)  # Pydantic's extra fields are not hashed.
 
 
 def _has_state(function: Any) -> bool:
@@ -372,9 +374,9 @@ def _as_data(value: Any) -> Any:
     """Convert an array, model or mapping to a form that hashes alike in every process; else return ``_NOT_PLAIN``."""
     if _is_a(value, "numpy", "dtype") or _is_a(value, "torch", "dtype") or _is_a(value, "torch", "device"):
         return str(value)
-    if _is_a(value, "numpy", "ndarray") and value.dtype == object:  # Its items may be anything.
+    if _is_a(value, "numpy", "ndarray") and value.dtype == object:  # Its buffer holds pointers, so hash its items.
         return [value.tolist()]
-    if reader_of(type(value), READERS) is not None:
+    if reader_of(type(value), READERS) is not None:  # A known array, tensor or table type: hash its contents.
         return ExactHasher(lambda cls: cls.__name__).hashed(value)
     if _is_a(value, "torch.nn", "Module"):
         # The attributes that every module has differ between versions of PyTorch, and its hooks between runs.
@@ -386,7 +388,7 @@ def _as_data(value: Any) -> Any:
         return sys.modules["omegaconf"].OmegaConf.to_container(value)
     if type(value) is MappingProxyType:
         return dict(value)
-    if isinstance(value, Mapping) and type(value).__module__ not in _OF_PROCESS:
+    if isinstance(value, Mapping) and type(value).__module__ not in _OF_PROCESS:  # ``os.environ``, say, is excluded.
         # Do not read its items: they may be the files of a store to which the function writes. Also ignore
         # attributes that cannot hold items, such as the time at which a configuration was loaded.
         attributes = getattr(value, "__dict__", {})
@@ -407,14 +409,14 @@ def _as_plain(value: Any) -> Any:
 
     Module names are omitted, so that hashes still match if the code moves, as from a script to a module.
     """
-    if is_proxy(value):  # A proxy passes ``isinstance`` checks, but its contents change while the map runs.
+    if is_proxy(value):  # A replicated object's proxy passes ``isinstance``, but may change while the map runs.
         return _NOT_PLAIN
     if isinstance(value, Enum):
         return [value.name, value.value]
-    value = _normalized(value)
+    value = _normalized(value)  # So that 1, 1.0 and NumPy's 1 hash alike.
     if value is None or type(value) in (int, float, str, bytes):
         return value
-    if isinstance(value, _KNOWN_BY_TEXT):
+    if isinstance(value, _KNOWN_BY_TEXT):  # Paths, dates, UUIDs, decimals and the like.
         return str(value)
     if isinstance(value, dict):
         return dict(value)
@@ -427,5 +429,5 @@ def _as_plain(value: Any) -> Any:
     if dataclasses.is_dataclass(type(value)):
         return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value) if field.compare}
     if isinstance(value, (argparse.Namespace, SimpleNamespace)) or hasattr(type(value), "model_dump"):
-        return vars(value)
+        return vars(value)  # ``model_dump`` marks a Pydantic model.
     return _NOT_PLAIN

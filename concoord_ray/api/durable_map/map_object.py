@@ -163,15 +163,15 @@ class _ActorPool:
     """The actors that are not running a chunk. Each is unplaced, then loads the user's instance, idles, and exits."""
 
     def __init__(self, on_change: Callable[[], None]) -> None:
+        """Track the actors that run no chunk. ``on_change`` reruns the scheduler when an actor's state changes."""
         self._on_change = on_change
         #: Actors without a process yet, each with the ref and the future of its ``ready`` call.
         self._unplaced: dict[Any, tuple[Any, Any]] = {}
-        self._loading: dict[Any, None] = {}
+        self._loading: dict[Any, None] = {}  # An ordered set of the actors that are constructing the user's instance.
         self.idle: list[Any] = []
         #: Actors that are shutting down, each with the timer that kills it.
         self.ending: dict[Any, Any] = {}
-        #: The number of constructed actors that failed to shut down cleanly.
-        self.n_bad_ends = 0
+        self.n_bad_ends = 0  # The number of constructed actors that failed to shut down cleanly.
         #: The number of consecutive start failures, and the last failure's traceback and pickled exception.
         self._n_failures = 0
         self.last_failure = "", b""
@@ -203,13 +203,13 @@ class _ActorPool:
     def shrink(self, size: int) -> None:
         """Stop the actors beyond ``size``, starting with those that are furthest from being able to run a chunk."""
         while len(self) > size:
-            if self._unplaced:  # It has run none of the user's code.
+            if self._unplaced:  # It has run none of the user's code, so it needs no clean shutdown.
                 actor, (ref, outcome) = self._unplaced.popitem()
-                # Cancel the future: to unpickle its error, the replicas would import Ray, which stalls other objects.
+                # Cancel the future first: unpickling the kill's error would import Ray, and stall other objects.
                 outcome.cancel()
                 cancel(ref)
                 kill(actor)
-            elif self._loading:
+            elif self._loading:  # It is constructing the user's instance. ``end`` lets it exit cleanly.
                 actor, _ = self._loading.popitem()
                 self.end(actor, is_constructed=False)
             else:
@@ -230,20 +230,20 @@ class _ActorPool:
         actor.load.remote().future().add_done_callback(partial(self._note_loaded, actor, self._n_failures))
 
     def _note_loaded(self, actor: Any, n_failures_before: int, outcome: Any) -> None:
-        """Handle the outcome of an actor's ``load`` call: mark the actor idle, or record a failed start."""
+        """Handle the outcome of ``load``, which constructs the user's instance: mark the actor idle, or back off."""
         error = outcome.exception()
-        if actor not in self._loading:
+        if actor not in self._loading:  # ``shrink`` has stopped it meanwhile.
             return
         del self._loading[actor]
-        if error is not None:
+        if error is not None:  # The actor died. That counts only if the failure count is unchanged since ``load``.
             self._note_early_death(actor, n_failures_before, error)
-        elif outcome.result() is not None:
+        elif outcome.result() is not None:  # The constructor raised: this is its traceback and pickled error.
             self.end(actor, is_constructed=False)
             self._note_failure(*outcome.result())
         else:
             self.idle.append(actor)
             self.forget_failures()
-        self._on_change()
+        self._on_change()  # Reruns the scheduler.
 
     def _note_early_death(self, actor: Any, n_failures_before: int, error: BaseException) -> None:
         kill(actor)
@@ -324,10 +324,10 @@ class MapOfChunks:
 
     def __init__(self) -> None:
         self.progress = _MapProgress(0, 0)
-        self._run = 0
-        #: The signature of the function that the results are attributed to.
+        self._run = 0  # The number of the current run.
+        #: The function (name and argument hashes) that the results are attributed to. ``signature`` is this class's.
         self._signature = self.signature
-        self._data_of_run = self._run, self.data_signature
+        self._data_of_run = self._run, self.data_signature  # The same for the function's bound arrays and models.
         #: The records that callers read: of results, of claims, which have no data, and of failures.
         self._results = bytearray()
         self._claims = bytearray()
@@ -335,19 +335,18 @@ class MapOfChunks:
         #: The queue: first the chunks to retry, then the records of newly added chunks.
         self._repeats: deque[_Chunk] = deque()
         self._added = bytearray()
-        self._n_added = 0
+        self._n_added = 0  # The number of chunks in ``_added``.
         #: The number of chunks that are backing off before a retry.
         self._n_delayed = 0
-        self._running: dict[int, _Attempt] = {}
-        self._n_attempts = 0
+        self._running: dict[int, _Attempt] = {}  # By attempt number.
+        self._n_attempts = 0  # The last attempt number.
         #: The numbers of the running attempts whose items must be redone, so that their outcomes are ignored.
         self._void: set[int] = set()
         self._pool = _ActorPool(self._go_on)
-        #: The pool's last failure, if it has ended the run.
-        self._pool_failure: tuple[str, bytes] | None = None
-        self._n_cpus = self.first_n_cpus
-        self._is_recounting = False
-        self._is_over = asyncio.Event()
+        self._pool_failure: tuple[str, bytes] | None = None  # The traceback and error, if no actor could start.
+        self._n_cpus = self.first_n_cpus  # The cluster's CPU count, which sets the default concurrency.
+        self._is_recounting = False  # Whether a refresh of that count is pending.
+        self._is_over = asyncio.Event()  # Set while no work remains. Clients long-poll it in ``wait``.
 
     def __repr__(self) -> str:
         return f"<DurableMap: {self.progress}>"
@@ -355,9 +354,10 @@ class MapOfChunks:
     # For callers.
 
     def begin(self, *, redo: bytes | bool) -> None:
-        """Start a run. ``redo`` holds the keys of the results to discard, or is a bool as in ``durable_map``.
+        """Start a run. ``redo`` holds the keys of results to discard. True discards all; False accepts a new function.
 
-        Raises ObjectExists if the function has changed. This runs as the upgrade's ``migrate``, so an error undoes it.
+        Raises ObjectExists if results or attempts of another function remain. This runs as the upgrade's ``migrate``,
+        so ``self.signature`` is already the new function's, and an error undoes the upgrade.
         """
         if redo:
             self._forget(None if redo is True else set(split_keys(redo)))
@@ -369,8 +369,9 @@ class MapOfChunks:
         self._signature = self.signature
         self._run += 1
         self._data_of_run = self._run, self.data_signature
-        self._drop_waiting_chunks()
+        self._drop_waiting_chunks()  # Clients add them again, if they still want them.
         self.progress = _MapProgress(self.progress.n_done, self.progress.n_running)
+        # Items that are still running stay claimed, so that no client adds them again.
         self._claims = bytearray(make_record(b"".join([attempt.chunk.chosen_keys for attempt in valid]), b""))
         self._failures.clear()
         self._pool_failure = None
@@ -378,9 +379,10 @@ class MapOfChunks:
         asyncio.get_running_loop().call_soon(self._wind_up_last_run)  # A ``migrate`` cannot call Ray itself.
 
     def add(self, run: int, claims_bytes: int, keys: bytes, chunks: bytes, n_chunks: int) -> bool:
-        """Claim keys, and queue the records of their chunks.
+        """Claim ``keys``, and queue the records of their ``chunks``.
 
-        Returns False, and does nothing, if there is a run or a claim that the caller has not read.
+        This is a compare-and-swap: it returns False, and does nothing, unless the client has read this ``run``, and all
+        ``claims_bytes`` of its claims.
         """
         if (run, claims_bytes) != (self._run, len(self._claims)):
             return False
@@ -395,15 +397,15 @@ class MapOfChunks:
     def read(self, run: int, starts: list[int]) -> tuple[list[bytes], dict[str, Any]]:
         """Return one page of results, claims and failures from the offsets ``starts``, and the run's status fields.
 
-        Claims get only the space that results leave. So a client that has read all claims has missed no result of an
-        earlier run, and ``add`` rejects a client that stopped reading too soon because it expected larger pages.
+        The three share ``page_bytes``, in that order. So a client that has read all claims has missed no earlier
+        result, and one that stopped early, expecting larger pages, has unread claims, for which ``add`` rejects it.
         """
-        if run != self._run:
+        if run != self._run:  # The client's offsets belong to an earlier run.
             starts = [0, 0, 0]
         pages = []
         room_bytes = self.page_bytes
         for records, start in zip((self._results, self._claims, self._failures), starts, strict=True):
-            if start > len(records):
+            if start > len(records):  # The ensemble was restored from an older state.
                 raise concoord.ConcoordError("The map has gone back to an earlier state. Call durable_map again.")
             pages.append(bytes(records[start : start + room_bytes]))
             room_bytes -= len(pages[-1])
@@ -443,7 +445,7 @@ class MapOfChunks:
         for number, attempt in self._running.items():
             if keys is None or not keys.isdisjoint(split_keys(attempt.chunk.chosen_keys)):
                 self._void.add(number)
-        records = self._results
+        records = self._results  # Rebuild the results, and recount them, from the keys that remain.
         self._results = bytearray()
         self.progress.n_done = 0
         if keys is None:
@@ -460,18 +462,18 @@ class MapOfChunks:
         self._n_added = self._n_delayed = self.progress.n_waiting = 0
 
     def _wind_up_last_run(self) -> None:
-        """Stop the previous run's spare actors, and abort its attempts that are void or may be stuck."""
+        """Stop the previous run's spare actors, which have its code. Abort attempts that are void or may be stuck."""
         self._pool.shrink(0)
         self._pool.forget_failures()
-        self._pool.n_bad_ends = 0
+        self._pool.n_bad_ends = 0  # Count unclean actor exits per run.
         for number, attempt in self._running.items():
             # If the resources have changed, the attempt may be stuck on a request that the cluster cannot satisfy.
             is_unwanted = number in self._void or attempt.resources != self.resources
             if is_unwanted and attempt.actor is not None:
-                self._pool.end(attempt.actor)
+                self._pool.end(attempt.actor)  # Lets it finish within a grace period, and then kills it.
             elif is_unwanted:
                 self._abort(number)
-            elif self.timeout_s is not None:  # The attempt may have no timeout of its own, or be waiting for a node.
+            elif self.timeout_s is not None:  # Apply the new timeout: the attempt may have none, or await a node.
                 concoord.call_later(min(self.timeout_s * len(attempt.chunk.positions), 1e9), self._abort, number)
         self._go_on()
 
@@ -523,18 +525,18 @@ class MapOfChunks:
 
     def _go_on(self) -> None:
         """Run the scheduler: start as many chunks and actors as allowed, stop unneeded actors, and wake ``wait``."""
-        # A void attempt must finish first, or it might overwrite the output of its replacement.
+        # A void attempt must finish first, or it might overwrite files of its replacement. ``_room`` counts free slots.
         while self._n_waiting and self._room and not self._void and (self._pool.idle or not self.is_pool):
             self._start(self._take_chunk(), self._pool.idle.pop() if self.is_pool else None)
         if self.is_pool:
             self._resize_pool()
         if self.max_in_flight is None and self._n_waiting and not self._is_recounting:
-            self._is_recounting = True
+            self._is_recounting = True  # The default limit follows the cluster's CPU count, so refresh that.
             concoord.call_later(_RECOUNT_S, self._recount)
         if self._n_waiting or self._n_delayed or self._running or self._pool.ending:
             self._is_over.clear()
         else:
-            self._is_over.set()
+            self._is_over.set()  # Wakes the clients that long-poll in ``wait``.
 
     def _resize_pool(self) -> None:
         if self._n_waiting and not self._running and self._pool.is_hopeless:
@@ -553,12 +555,12 @@ class MapOfChunks:
         """Submit a chunk to ``actor``, or as a task if that is None, and register ``_finish`` for its outcome."""
         n_items = len(chunk.positions)
         callee = self.task if actor is None else actor.run
-        if actor is None and n_items > 1:
+        if actor is None and n_items > 1:  # Ray retries a crash at most once. Then the items are retried singly.
             callee = callee.options(max_retries=self._crash_retries_of(chunk))
         self.progress.n_waiting -= n_items
         try:
             ref = callee.remote(chunk.items, chunk.chosen, len(chunk.keys) // KEY_BYTES)
-        except concoord.FrameTooLarge:
+        except concoord.FrameTooLarge:  # The arguments exceed the ensemble's message size limit.
             text = f"FrameTooLarge: The chunk has {len(chunk.items):,} bytes. Give a smaller chunksize, or pass paths."
             self._fail(chunk, self._run, text, [text])
             if actor is not None:
@@ -574,14 +576,14 @@ class MapOfChunks:
         attempt = self._running.pop(number)
         chunk = attempt.chunk
         self.progress.n_running -= len(chunk.positions)
-        error = outcome.exception()
+        error = outcome.exception()  # Never an item's own exception: workers return those as results.
         has_crashed = error is not None and not isinstance(error, concoord.ResultTooLarge)
         has_lost_actor = has_crashed and attempt.actor is not None
         if has_lost_actor:
             self._pool.note_death(attempt.actor)
         elif attempt.actor is not None and attempt.run == self._run:
             self._pool.idle.append(attempt.actor)
-        elif attempt.actor is not None:
+        elif attempt.actor is not None:  # It has an earlier run's code.
             self._pool.end(attempt.actor)
 
         if number in self._void:
@@ -589,6 +591,7 @@ class MapOfChunks:
         elif error is None:
             self._take_results(attempt, *outcome.result())
         elif has_lost_actor and attempt.run == self._run and chunk.n_deaths != self._crash_retries_of(chunk):
+            # Ray retries crashed tasks, but a pool's chunks are retried here. A limit of -1 is never reached.
             self._repeat(chunk._replace(n_deaths=chunk.n_deaths + 1))
         else:
             self._take_error(attempt, error)
@@ -608,8 +611,8 @@ class MapOfChunks:
     def _take_error(self, attempt: _Attempt, error: BaseException) -> None:
         """Handle a Ray error, which does not identify the faulty item: retry each item alone, or fail the chunk."""
         chunk = attempt.chunk
-        if len(chunk.positions) > 1 and attempt.run == self._run:
-            for position in reversed(chunk.positions):
+        if len(chunk.positions) > 1 and attempt.run == self._run:  # ``_fail`` requeues an earlier run's chunk whole.
+            for position in reversed(chunk.positions):  # ``_repeat`` prepends to the queue.
                 self._repeat(chunk.only([position]))
             return
         text = f"{type(error).__name__}: {error}"
@@ -628,11 +631,11 @@ class MapOfChunks:
         if run != self._run:  # They failed in an earlier run, and the current code may have the fix.
             self._repeat(chunk._replace(n_failures=0, n_deaths=0))
         elif chunk.n_failures < self.retries:
-            self._n_delayed += 1
+            self._n_delayed += 1  # The number of chunks that are backing off.
             self.progress.n_waiting += len(chunk.positions)
             again = chunk._replace(n_failures=chunk.n_failures + 1, n_deaths=0)
             concoord.call_later(_backoff_s(chunk.n_failures), self._retry, run, again)
-        else:
+        else:  # A str is one error from Ray, and gets a prefix. Bytes are a worker's per-item tracebacks.
             data = OF_RAY + tracebacks.encode(errors="replace") if isinstance(tracebacks, str) else tracebacks
             self._failures += make_record(chunk.chosen_keys, data)
             self.progress.note_end(0, len(chunk.positions), summaries)

@@ -45,9 +45,10 @@ class ProgressDisplay:
         if self._is_terminal:
             bar = "#" * (_BAR_CHARACTERS * (n_done + n_failed) // max(1, self._n_items))
             line = f"{self._name} [{bar:{_BAR_CHARACTERS}}] {text}"[: shutil.get_terminal_size().columns - 1]
+            # Overwrite the previous bar, and erase the rest of the line.
             print(f"\r{line}\x1b[K", end="", file=sys.stderr, flush=True)  # noqa: T201
             return
-        self._unwritten = f"{self._name}: {text}"
+        self._unwritten = f"{self._name}: {text}"  # If it is not printed now, it may be printed on exit.
         if monotonic() >= self._due_s:
             print(self._unwritten, file=sys.stderr, flush=True)  # noqa: T201
             self._unwritten = ""
@@ -55,7 +56,7 @@ class ProgressDisplay:
             self._interval_s = min(2 * self._interval_s, _MAX_INTERVAL_S)
 
     def _text(self, n_done: int, n_failed: int, n_older_chunks: int) -> str:
-        """Format the counts, the throughput of this run, and the estimated time left."""
+        """Format the counts, this run's rate and the time left. *Reused* results, from earlier runs, add no rate."""
         parts = [f"{n_done:,} of {self._n_items:,} done", f"{self._n_reused:,} reused"]
         if n_failed:
             parts.append(f"{n_failed:,} failed")

@@ -154,10 +154,10 @@ class ChunkRunner:
         failures: dict[int, str] = {}
         items = None
         try:
-            code, classes, retried = self.unpack()
+            code, classes, retried = self.unpack()  # The function, the items' classes, and the exceptions to retry.
             items = _ItemUnpickler(data, classes).load()
             function = code if instance is None else instance
-        except (Exception, SystemExit):  # User code may raise anything.
+        except (Exception, SystemExit):  # Loading runs user code. If it fails, every item fails.
             failures = dict.fromkeys(chosen, _traceback_text())
         else:
             for position in chosen:
@@ -167,8 +167,8 @@ class ChunkRunner:
                     raise
                 except BaseException:
                     failures[position] = _traceback_text()
-        pickled = self._dump_results(results, failures)
-        if digests := digests_in(data, count):
+        pickled = self._dump_results(results, failures)  # Adds unpicklable results to ``failures``.
+        if digests := digests_in(data, count):  # Copy the digests from the items' pickle to the results'.
             pickled = with_digests(pickled, [digests[each] for each in results if each not in failures])
         if not failures:
             return pickled, [], b"", []
@@ -212,7 +212,7 @@ def _summary(item: list[Any] | None, text: str) -> str:
 def _call_within(timeout_s: float, function: Any, item: Any) -> Any:
     """Return ``function(item)``, or raise TimeoutError. The worker enforces this, as only it knows the start time."""
     too_late = TimeoutError(f"The item has run for more than its timeout of {timeout_s:g} s.")
-    if threading.current_thread() is not threading.main_thread():
+    if threading.current_thread() is not threading.main_thread():  # Only the main thread can get signals.
         return _call_on_thread(timeout_s, partial(function, item), too_late)
     is_running = True
     is_late = False
@@ -228,10 +228,10 @@ def _call_within(timeout_s: float, function: Any, item: Any) -> Any:
     faulthandler.dump_traceback_later(timeout_s + _GRACE_S, exit=True, file=2)
     try:
         try:
-            signal.setitimer(signal.ITIMER_REAL, timeout_s, _GRACE_S / 2)
+            signal.setitimer(signal.ITIMER_REAL, timeout_s, _GRACE_S / 2)  # It repeats, in case the item swallows it.
             result = function(item)
         finally:
-            is_running = False
+            is_running = False  # From here on, ``interrupt`` ignores the signal.
     except BaseException as error:
         if not is_late:
             raise
@@ -239,8 +239,8 @@ def _call_within(timeout_s: float, function: Any, item: Any) -> Any:
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         faulthandler.cancel_dump_traceback_later()
-        signal.signal(signal.SIGALRM, previous_handler or signal.SIG_DFL)
-    if is_late:
+        signal.signal(signal.SIGALRM, previous_handler or signal.SIG_DFL)  # None means a handler installed from C.
+    if is_late:  # The item swallowed the interrupt, and returned anyway.
         raise too_late
     return result
 
@@ -298,7 +298,7 @@ def class_for(runner: ChunkRunner, name: str) -> Any:
             return None
 
         def run(self, data: bytes, positions: list[int] | None, count: int) -> tuple[Any, ...]:
-            if self.instance is None:
+            if self.instance is None:  # Ray has restarted the actor since ``load``.
                 raise RuntimeError("The actor has died, and has lost its instance.")
             return runner.run(data, positions, count, self.instance)
 
@@ -311,7 +311,7 @@ def class_for(runner: ChunkRunner, name: str) -> Any:
                 traceback.print_exc()
                 raise
             finally:
-                # Garbage may refer to the instance. If both were collected together, a file could lose its buffer.
+                # Collect cycles that refer to the instance first. Collected with them, its files could lose buffers.
                 gc.collect()
                 self.instance = None
                 gc.collect()

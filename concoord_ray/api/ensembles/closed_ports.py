@@ -29,7 +29,7 @@ def find_closed_ports(plan: Plan) -> list[str]:
     """
     until_s = time.monotonic() + 2 * HANDSHAKE_TIMEOUT_S
     while True:
-        members = [] if gcs.is_guest(plan) else gcs.members_of(plan)
+        members = [] if gcs.is_guest(plan) else gcs.members_of(plan)  # A guest cluster's members are only standbys.
         unreached = list(find_unreached(plan, member_requests.describe(plan, members).reports.values()))
         closed = closed_port_warnings(unreached)
         if not unreached or time.monotonic() > until_s:
@@ -51,8 +51,8 @@ class Unreached(NamedTuple):
 def find_unreached(plan: Plan, reports: Collection[MemberReport]) -> Iterator[Unreached]:
     """Yield the pending attempts, by the members and by this process, to connect to a member in ``reports``."""
     running = {(report.member, report.address): report for report in reports}
-    dialers = [(_node_text(report), report.unreached) for report in reports]
-    for connection in connections():
+    dialers = [(_node_text(report), report.unreached) for report in reports]  # Each attempt has its age in s.
+    for connection in connections():  # This process's own clients.
         if connection.plan.ensemble == plan.ensemble and connection.is_usable():
             local_attempts = connection.client.tracker.messenger.peers.unreached()
             dialers.append((f"this process on node {connection.node_id:.8}", local_attempts))

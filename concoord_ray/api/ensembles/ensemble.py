@@ -288,9 +288,10 @@ def start_or_attach(
 ) -> Ensemble:
     """Implement ``init``. An existing ensemble must agree with ``settings``; ``defaults`` apply only to a new one.
 
-    ``needs_state`` forbids starting an empty ensemble. It is set by a process that has just seen data on the disks.
+    ``desired`` is this cluster's requested role for the archive: owner, standby or only a client. ``needs_state``
+    forbids starting an empty ensemble. It is set by a process that has just seen data on the disks.
     """
-    given = with_environment(settings)
+    given = with_environment(settings)  # Adds the ``CONCOORD_*`` variables.
     config = config_of(**{**defaults, **given})
     check_name(name)
     if (local := stand_in()) is not None:
@@ -299,10 +300,10 @@ def start_or_attach(
         _start_ray()
     if _has_terminal() and current_plan(name) is None:
         sys.stderr.write(f"concoord: starting the ensemble {name!r}. This takes some seconds.\n")
-    if (relay := find_relay()) is not None:  # Resolve paths and environment variables on the cluster too.
+    if (relay := find_relay()) is not None:  # Send the raw arguments, so that the cluster resolves their paths.
         given |= {setting: value for setting, value in settings.items() if value is not None}
         started = relay.run(start_or_attach, name, given, defaults, timeout_s, desired)
-        connection_to(name, started.id).client.wait_until_open(timeout_s)
+        connection_to(name, started.id).client.wait_until_open(timeout_s)  # This process needs a session too.
         return started
     until_s = time.monotonic() + timeout_s
     return Ensemble(start_and_await_leader(name, config, given, desired, until_s, needs_state=needs_state))
@@ -368,15 +369,15 @@ def _shut_down(plan: Plan, *, force: bool, timeout_s: float) -> None:
         return
     if (relay := find_relay()) is not None:
         relay.run(functools.partial(_shut_down, force=force, timeout_s=timeout_s), plan)
-        detach(plan.name)
+        detach(plan.name)  # Close this process's own connection too.
         return
     gcs.check_same_release(plan.name, "shutdown()")
     if force:
-        desired_state.kill(plan)
+        desired_state.kill(plan)  # Skips the final upload to the archive.
     else:
-        with time_to_save():
+        with time_to_save():  # After a SIGTERM, delays Ray's abort of this driver. Half the time may go to a guest.
             desired_state.stop(plan, time.monotonic() + timeout_s, guest_timeout_s=timeout_s / 2)
-    if plan.rescued is not None:
+    if plan.rescued is not None:  # A recovery had saved the only copy of the state there.
         text = "a recovery of %r had not ended: its state stays in %s, and recover() takes that file as source="
         logger.warning(text, plan.name, plan.rescued)
 
@@ -447,15 +448,15 @@ def attach_or_init(ensemble: str) -> EnsembleConnection:
         connection = find_connection(ensemble)
     if connection is None:
         try:
-            check_implicit_start(ensemble)
+            check_implicit_start(ensemble)  # Raises if ``CONCOORD_IMPLICIT_START`` forbids it, here or on the cluster.
             if (relay := find_relay()) is not None:
                 relay.run(check_implicit_start, ensemble)
         except ConfigurationError:
             if has_ray() and current_plan(ensemble) is not None:  # It is being recovered or stopped, so it does exist.
                 return connection_to(ensemble)
             raise
-        if has_ray():
-            # A worker has seen only this cluster's runs, for which the record in the GCS is always current.
+        if has_ray():  # False in a local test ensemble, and in a forked child.
+            # A driver may recall where a run on an earlier cluster saved its state. For a worker, the GCS knows it all.
             saved_in = {} if is_worker() else last_saved_in.get(ensemble, {})
             in_cluster(check_hides_no_state, ensemble, with_environment({}), saved_in)
         init(ensemble)
@@ -481,7 +482,7 @@ def advising_take_over(connection: EnsembleConnection) -> Iterator[None]:
                 f"{str(error).rstrip('.')}. The replicas run in another cluster, and this one is its guest. If this "
                 f"cluster has what they lack, move the ensemble here with {take_over}."
             )
-            error.args = (error.msg,)
+            error.args = (error.msg,)  # ``str`` reads ``msg``, while ``repr`` and pickling read ``args``.
         raise
 
 

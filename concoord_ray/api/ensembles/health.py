@@ -1,7 +1,9 @@
 """Build an ``EnsembleStatus`` from the members' reports. ``ensembles.status_warnings`` writes its texts.
 
 A *view* is a membership configuration. A *guest* is a cluster that stands by while another cluster, the owner of their
-shared archive, runs the ensemble. A *gateway* is a per-node actor that supplies ObjectRefs to callers.
+shared archive, runs the ensemble. A *gateway* is a per-node actor that supplies ObjectRefs to callers. A *run* is one
+start-to-stop lifetime of the ensemble. *Warnings* make it unready, unless ``near_limits`` or ``drifting`` (replica
+divergence) lists them too. *Notices* (``notes``) only inform.
 """
 
 from __future__ import annotations
@@ -177,10 +179,10 @@ def gather_status(plan: Plan) -> EnsembleStatus:
 
     The wait is longer if members are starved of CPU, or if a silent replica may be the leader: they would seem dead.
     """
-    if (relay := find_relay()) is not None:
+    if (relay := find_relay()) is not None:  # Under Ray Client, run this function on the cluster.
         return relay.run(gather_status, plan)
     gateways = named_actors.gateways_of(plan)
-    layout = gcs.find_layout(plan)
+    layout = gcs.find_layout(plan)  # The members, and their nodes.
     nodes = ray_nodes.find_nodes()
     run = gcs.find_run(plan)
     starved = [] if run is None else starvation_notices(run, nodes)
@@ -192,10 +194,10 @@ def gather_status(plan: Plan) -> EnsembleStatus:
         reports |= member_requests.find_leader(plan, replicas, _LATE_LEADER_S)
     status = _status_of(plan, Observed(plan.config, layout, nodes, reports), faults, gateways)
     closed_ports = closed_port_warnings(find_unreached(plan, reports.values()))
-    of_dispatchers = dispatcher_warnings(plan)
+    of_dispatchers = dispatcher_warnings(plan)  # About idle task-submitting actors that finished jobs left behind.
     warnings = (*closed_ports, *status.warnings, *of_dispatchers)
     status = dataclasses.replace(status, warnings=warnings, near_limits=status.near_limits + of_dispatchers)
-    if status.leader is not None and status.has_quorum:
+    if status.leader is not None and status.has_quorum:  # The notices about objects' Ray calls need a leader's reply.
         notices = outgoing_notices(plan, has_unserved_jobs=any(report.unserved_jobs for report in reports.values()))
         status = dataclasses.replace(status, notes=(*status.notes, *notices))
     run = gcs.find_run(plan)  # Read it again: this cluster may have taken over meanwhile.
@@ -214,7 +216,7 @@ def _status_of_guest(run: Run, local: EnsembleStatus) -> EnsembleStatus:
     plan = run.plan
     messenger = connection_to(plan.name, plan.ensemble, plan.clients_id).client.tracker.messenger
     until_s = time.monotonic() + _DIRECTORY_TIMEOUT_S
-    while not messenger.listed.members and time.monotonic() < until_s:
+    while not messenger.listed.members and time.monotonic() < until_s:  # Await the owner's member directory.
         time.sleep(_POLL_INTERVAL_S)
     status = _status_of(plan, placement.observed_in(messenger.listed), faults={}, gateways=[])
     waiting = (*local.acceptors, *local.replicas, *local.registries) if run.has_members else ()
@@ -223,7 +225,7 @@ def _status_of_guest(run: Run, local: EnsembleStatus) -> EnsembleStatus:
     role_text = "takes over after it" if run.has_members else "is only a client"
     notice = f"the members run in another cluster, which owns {archive_requests.chain_of(plan)}. This one {role_text}."
     warnings = (*status.warnings, *warning)
-    notices = (run.obstacle or notice, *status.notes)
+    notices = (run.obstacle or notice, *status.notes)  # ``obstacle`` says what blocks a hand-over, if anything.
     return dataclasses.replace(status, gateways=local.gateways, warnings=warnings, notes=notices, is_guest=True)
 
 
@@ -239,10 +241,10 @@ def _status_of(
     furthest = max(reports, key=lambda report: (report.is_leader, report.applied_slot), default=None)
     load = (furthest and furthest.load) or ExecutorLoad()
     archive = archive_requests.best_report(reports)
-    has_ended = archive is not None and archive.is_ending  # The leader of an ending run serves no calls.
+    has_ended = archive is not None and archive.is_ending  # A run that hands over to its archive serves no calls.
     near_limits = limit_warnings(reports, plan.config) + (() if furthest is None else furthest.state_warnings)
     drifting = () if furthest is None else tuple(warning.text for warning in furthest.divergences)
-    tolerance = observed.tolerance()
+    tolerance = observed.tolerance()  # How many nodes or zones may fail. Clamped to 0 below.
     return EnsembleStatus(
         name=plan.name,
         id=plan.ensemble,
@@ -263,7 +265,7 @@ def _status_of(
         load=load,
         near_limits=near_limits,
         drifting=drifting,
-        sizes=max((report.sizes for report in reports), key=lambda sizes: sizes.at_s, default=Sizes()),
+        sizes=max((report.sizes for report in reports), key=lambda sizes: sizes.at_s, default=Sizes()),  # The newest.
         archive_lag_s=None if archive is None else archive.lag_s,
         release=None if furthest is None else furthest.release,
         callers={} if furthest is None else furthest.callers,
@@ -313,7 +315,7 @@ def _member_status(
     fault: str | None = None,
 ) -> MemberStatus:
     """Return one member's status from its report, or from the view and ``node_id`` if it has not answered."""
-    incarnation_in_view = _incarnation_in_view(role, index, view)
+    incarnation_in_view = _incarnation_in_view(role, index, view)  # None unless it is an acceptor in the view.
     is_index_in_view = _is_index_in_view(role, index, view)
     if report is None:
         return MemberStatus(
@@ -339,8 +341,8 @@ def _member_status(
         in_view=is_index_in_view and incarnation_in_view in (None, report.member.incarnation),
         applied_slot=report.applied_slot if role is Role.REPLICA else None,
         is_leader=report.is_leader,
-        executing=report.executing or None,
-        fault=report.stopped or fault,
+        executing=report.executing or None,  # A method that has been running for over a second.
+        fault=report.stopped or fault,  # ``stopped`` describes a fault in user code that halts a replica.
     )
 
 

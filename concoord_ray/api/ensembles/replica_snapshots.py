@@ -42,7 +42,7 @@ def snapshot_of_any(plan: Plan, replicas: Sequence[tuple[int, int]], until_s: fl
         share_s = max(1.0, (until_s - time.monotonic()) / (len(replicas) - position))
         try:
             return index, member_requests.snapshot_of(plan, index, slot, share_s)
-        except SnapshotFailed:
+        except SnapshotFailed:  # All replicas hold the same state, so the others would fail too.
             raise
         except (ConcoordError, ray.exceptions.RayError) as error:
             refusals.append(f"replica {index}: {error}")

@@ -31,20 +31,20 @@ _POLL_INTERVAL_S = 0.1
 def resize(
     plan: Plan, replicas: int | None, acceptors: int | None, timeout_s: float, *, node: str = ""
 ) -> EnsembleStatus:
-    """Request a new size, and wait until it is reached. New members start on ``node`` if that node is suitable."""
+    """Request a size, and wait for it. None leaves a count as it is. New members start on ``node`` if it suits."""
     until_s = time.monotonic() + timeout_s
     _check_count(replicas)
     _check_count(acceptors)
     size = _layout_to_resize(plan).size
-    gcs.check_is_owner(plan.name, "resize()")
+    gcs.check_is_owner(plan.name, "resize()")  # Refuses a standby cluster, while another cluster runs the ensemble.
     connection = connection_to(plan.name, plan.ensemble, plan.clients_id)
-    at_least = Size(acceptors or 1, replicas or 1)
+    at_least = Size(acceptors or 1, replicas or 1)  # A lower bound: an omitted count needs no new nodes.
     if max(at_least) > max(size):  # An acceptor and a replica share a node, so the larger count sets the node count.
         await_nodes(plan.name, plan.config, at_least, until_s)
-    await_leader_reply(connection.client, plan.config.quorum_timeout_s)  # Fail before anything has changed.
+    await_leader_reply(connection.client, plan.config.quorum_timeout_s)  # Without a quorum, fail before any change.
     _record_request(plan, replicas, acceptors, node)
     environment.reconciler_of(plan, until_s).wake.remote()
-    while _layout_to_resize(plan).is_resizing or has_leftover_members(plan):
+    while _layout_to_resize(plan).is_resizing or has_leftover_members(plan):  # Removed actors must exit too.
         if time.monotonic() > until_s:
             raise CallTimeout(
                 f"The ensemble {plan.name!r} has not reached the new size yet; the resize continues. "

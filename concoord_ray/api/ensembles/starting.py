@@ -6,7 +6,9 @@ absent, and one put-if-absent decides the first view. So exactly one ensemble re
 half-way. If the start is abandoned, each process stops the actors that it started.
 
 Clusters may share an *archive* in object storage. One cluster owns it and runs the ensemble, and the others are its
-*guests*. ``DesiredState`` is the role that the user wants for this cluster. A *release* is a version of this package.
+*guests*. ``desired`` is the role that the user wants for this cluster: ``OWN``, ``STAND_BY`` (take over if the owner
+stops) or ``CALL`` (only a client). A *release* is a version of this package. ``config`` applies to a new run, and an
+existing run must agree with the explicit settings, ``given``. ``needs_state`` forbids starting an empty ensemble.
 """
 
 from __future__ import annotations
@@ -59,17 +61,17 @@ def check_hides_no_state(name: str, given: Mapping[str, Any], saved_in: dict[str
     ``given`` holds the settings from the caller's environment, and ``saved_in`` where its last run saved its state.
     """
     given = with_environment(given)  # Through Ray Client, the cluster's variables count too.
-    if "archive" in given:
+    if "archive" in given:  # The start will restore whatever the archive has.
         return
     if _await_end(name, time.monotonic() + _END_TIMEOUT_S).run is not None:  # It was recovered or started meanwhile.
         return
-    if (archive := gcs_entries.find_departure(name)) is not None:
+    if (archive := gcs_entries.find_departure(name)) is not None:  # The archive through which the ensemble left.
         raise ConfigurationError(
             f"The ensemble {name!r} has moved to a cluster that this one cannot call. When that cluster has ended, "
             f"{advise('init', name, archive=archive)} brings it back. Without the archive, init starts an empty one."
         )
     saved_in = gcs_entries.find_saved_in(name) or saved_in
-    if saved_in and "storage" not in given:
+    if saved_in and "storage" not in given:  # With ``storage``, the start finds the state on the disks.
         raise ConfigurationError(
             f"The ensemble {name!r} is not running, and its last run has saved its state. To go on with that state, "
             f"call {advise('init', name, **saved_in)}. To start an empty ensemble, call {advise('init', name)}."
@@ -85,30 +87,26 @@ def start_and_await_leader(
     *,
     needs_state: bool,
 ) -> Plan:
-    """Start the ensemble unless it is running, wait for its leader, run the post-start checks, and return its plan.
-
-    ``config`` applies to a new ensemble; an existing ensemble must agree with the ``given`` settings. ``desired`` is
-    None if the user has not chosen a role. With ``needs_state``, raise ConfigurationError instead of starting an empty
-    ensemble if no saved state is found.
-    """
+    """Start the ensemble unless it is running, wait for its leader, run the post-start checks, and return its plan."""
     is_start = gcs.find_plan(name) is None
     if is_start:
         refuse_untested_python()
     plan = _await_serving_run(name, config, given, desired, until_s, needs_state=needs_state)
-    # Report that earlier clusters' jobs have ended. The process that began the start may have died or timed out first.
+    # State from disks may refer to jobs of earlier Ray clusters, so tell the ensemble that they have ended. Any process
+    # does so until one has completed the start, since the process that began it may have died.
     if plan.config.storage and not plan.config.archive and not has_starter(name):
         report_previous_clusters(plan)
     if desired is DesiredState.OWN and (run := gcs.find_run(plan)) is not None and run.way_back:
-        _warn_once(run.way_back)
+        _warn_once(run.way_back)  # How to roll back, if this take-over replaced an older release.
     warnings = version_notices()
     if is_start:
         warnings += find_closed_ports(plan)
     for warning in warnings:
         _warn_once(warning)
-    if is_start and plan.config.storage and not gcs.is_guest(plan):  # For other starts, see ``build``.
-        retry_missing_code(connection_to(name).client)
+    if is_start and plan.config.storage and not gcs.is_guest(plan):  # Archives and updates do this elsewhere.
+        retry_missing_code(connection_to(name).client)  # Resumes objects that were quarantined for missing code.
     if is_start:
-        adopt_calls(name)
+        adopt_calls(name)  # Marks the start as complete, and lets restored objects submit their Ray calls again.
     return plan
 
 
@@ -124,12 +122,12 @@ def _await_serving_run(
     """Start or find a run, and wait for its leader. Start over if the run is replaced before the leader replies."""
     while True:
         plan = _start(name, config, given, desired, until_s, needs_state=needs_state)
-        if plan is None:
+        if plan is None:  # The run was stopped, or another release is still starting it.
             continue
         try:
             _await_leader(plan, until_s)
         except (NoSuchObject, QuorumLost, SessionExpired):
-            # If the archive's owner was lost meanwhile, this cluster has started a new ensemble. Wait for it instead.
+            # A guest that loses its owner starts a successor run, which old clients cannot use. Wait for that instead.
             was_replaced = gcs.find_current(plan) is not None and gcs.find_for_clients(plan) is None
             if not was_replaced:
                 raise
@@ -160,18 +158,18 @@ def _start(
 
     Return None if the caller must retry: the run was stopped meanwhile, or another release is still starting it.
     """
-    by_default = DesiredState.CALL if read_switch("takeover") is False else None
-    claim = None
+    by_default = DesiredState.CALL if read_switch("takeover") is False else None  # From ``CONCOORD_TAKEOVER``.
+    claim = None  # Becomes the run in the GCS, and whether this process recorded it.
     while claim is None:
         claim = _claim_name(name, config, given, desired, by_default, until_s, needs_state=needs_state)
     run = claim.run
     if run.release != RELEASE:
         return _attach_to_other_release(run, desired, until_s)
-    if run.ownership is not None:  # With an archive, the controller starts the members.
-        watch_exit()
+    if run.ownership is not None:  # With an archive, a controller actor starts the members; ``settle`` waits.
+        watch_exit()  # Flush the archive before this driver exits.
         return desired_state.settle(run.plan, desired or by_default, until_s, is_ours=claim.is_ours)
     if gcs.is_running(run.plan):
-        environment.reconciler_of(run.plan, until_s)  # Creates the reconciler if it is missing.
+        environment.reconciler_of(run.plan, until_s)  # Recreates the actor that repairs members, if missing.
     else:
         _start_members(claim, until_s)
     return run.plan
@@ -188,7 +186,7 @@ def _claim_name(
     needs_state: bool,
 ) -> _Claim | None:
     """Find the run recorded under ``name``, or else record a new run. Return None if another process won the race."""
-    record = _await_end(name, until_s)
+    record = _await_end(name, until_s)  # Waits while a previous run is stopping.
     if record.run is not None:
         check_agreement(record.run, given)
         _check_has_archive(record.run, desired)
@@ -196,6 +194,7 @@ def _claim_name(
     run = _first_run(name, config, given, desired or by_default or DesiredState.STAND_BY, until_s)
     if run is None:
         return None
+    # The run is empty unless it was recovered (``is_first`` is false), or found on the disks (it has a view).
     is_empty = run.plan.is_first and run.view is None
     if needs_state and is_empty:
         if gcs.find_plan(name) is not None:  # A concurrent start has cut the search for data short.
@@ -208,10 +207,10 @@ def _claim_name(
     if run.release != RELEASE:  # The data on the disks was written by another release.
         update = UpdateFromDisks(run.plan, until_s)
         run = update.run
-    _check_has_archive(run, desired)
-    if not gcs.propose(run, record):
+    _check_has_archive(run, desired)  # Only an ensemble with an archive supports ``OWN`` and ``CALL``.
+    if not gcs.propose(run, record):  # The compare-and-swap.
         return None
-    gcs_entries.set_departure(name, None)
+    gcs_entries.set_departure(name, None)  # Clear any record that the ensemble has moved to another cluster.
     return _Claim(run, is_ours=True, update=update)
 
 
@@ -230,7 +229,7 @@ def _start_members(claim: _Claim, until_s: float) -> None:
     try:
         if claim.update is None:
             build(plan, until_s)
-        else:
+        else:  # The run starts from data that the previous release left on the disks.
             claim.update.build(until_s)
     except BaseException:
         if claim.is_ours and gcs.abandon_start(plan):  # False if another process has completed the start.
@@ -252,7 +251,7 @@ def _await_end(name: str, until_s: float) -> NameRecord:
 
 def _still_stopping_error(name: str, plan: Plan | None) -> ConfigurationError:
     """Return the error for a timeout while the previous run is stopping, with advice on finishing the stop."""
-    if plan is not None and plan.rescued is not None:
+    if plan is not None and plan.rescued is not None:  # The directory where a recovery has saved the state.
         return ConfigurationError(
             f"The ensemble {name!r} is being stopped for a recovery, which has not finished. Its state is in "
             f"{plan.rescued}. If whoever recovers it has died, call {advise('recover', name)} there; or "
@@ -272,13 +271,13 @@ def _first_run(
     The state comes from the archive if there is one, or else from the nodes' disks, or else it is empty.
     """
     if config.archive:
-        return first_run(name, config, given, desired, until_s)
-    if (run := find_stopped(name, config, until_s)) is None:
+        return first_run(name, config, given, desired, until_s)  # Plans the run from the archive.
+    if (run := find_stopped(name, config, until_s)) is None:  # No node's disk has data of a stopped run.
         return Run(Plan(name, uuid.uuid4().hex, run_plan.new_secret(), config, next_generation(time.time())))
-    run = for_restart(run, given)
+    run = for_restart(run, given)  # Applies the settings that may change on a restart.
     if run.plan.config.archive:  # The data on the disks names an archive, which may hold newer state.
         return first_run(name, run.plan.config, given, desired, until_s)
-    if run.has_ended:
+    if run.has_ended:  # The disks' state is final: its run went on to hand over to an archive.
         raise ConfigurationError(
             f"The ensemble {name!r} in {config.storage} has handed its state over to an archive. Give that archive= "
             f"(--archive). To go on without it, and lose all calls since the hand-over, call "
@@ -288,12 +287,12 @@ def _first_run(
 
 
 def _attach_to_other_release(run: Run, desired: DesiredState | None, until_s: float) -> Plan | None:
-    """Attach to a run that only processes of its own release may start or change. None means: still starting."""
+    """Attach to a run of another release, which this process must not start or change. None means: poll again."""
     would_take_archive = desired is DesiredState.OWN and run.is_guest
     would_start_members = desired is DesiredState.STAND_BY and not run.has_members
-    if would_take_archive or would_start_members:
+    if would_take_archive or would_start_members:  # Both would change the run, so this raises OtherVersion.
         gcs.check_same_release(run.plan.name, "Taking over")
-    if run.phase is gcs.Phase.RUNNING or run.is_guest:
+    if run.phase is gcs.Phase.RUNNING or run.is_guest:  # A guest's run stays ``STARTING`` until it takes over.
         return run.plan
     if time.monotonic() > until_s:  # The check raises OtherVersion.
         gcs.check_same_release(run.plan.name, "Another process has begun a start, and finishing it")
@@ -304,23 +303,22 @@ def _attach_to_other_release(run: Run, desired: DesiredState | None, until_s: fl
 def _await_leader(plan: Plan, until_s: float) -> None:
     """Wait until the leader serves a new request. Fail early on disk faults or closed ports, and log a long wait."""
     client = connection_to(plan.name, plan.ensemble, plan.clients_id).client
-    logged = ""
+    logged = ""  # The last logged error, so that it is not repeated.
     faults: dict[named_actors.Key, str] = {}
     while True:
         left_s = until_s - time.monotonic()
         timeout_s = min(_LEADERLESS_S, max(1.0, left_s))
         try:
-            client.wait_until_open(timeout_s)
+            client.wait_until_open(timeout_s)  # The session may be open from earlier, so also make a new read.
             await_leader_reply(client, timeout_s)
         except QuorumLost as error:
-            members = [] if gcs.is_guest(plan) else gcs.members_of(plan)
-            faults |= member_requests.describe(
-                plan, members
-            ).faults  # Accumulate the faults: a member with a full disk fails again after each restart.
+            members = [] if gcs.is_guest(plan) else gcs.members_of(plan)  # A guest's own members are standbys.
+            # Accumulate the faults: a member with a full disk keeps restarting, so one poll may miss its fault.
+            faults |= member_requests.describe(plan, members).faults
             check_disks(plan, members, faults)
             if closed := find_closed_ports(plan):
                 raise ConfigurationError(f"The ensemble {plan.name!r} does not answer: {' '.join(closed)}") from None
-            if left_s <= _LEADERLESS_S or client.is_gone:
+            if left_s <= _LEADERLESS_S or client.is_gone:  # Out of time, or the ensemble was shut down.
                 raise
             if str(error) != logged:
                 logged = str(error)

@@ -48,16 +48,16 @@ def member_warnings(observed: Observed) -> list[str]:
 def member_notices(
     observed: Observed, furthest: MemberReport | None, load: ExecutorLoad, archive: ArchiveReport | None
 ) -> tuple[str, ...]:
-    """Return the notices derived from the members' reports. ``furthest`` is the leader's report, if there is one."""
+    """Return the notices in the members' reports. ``furthest`` is the leader's, or else the most advanced replica's."""
     reports = observed.reports.values()
     return (
         *placement_warnings.notices_of(observed),
         *_slow_method_notices(load),
-        *([furthest.polling] if furthest is not None and furthest.polling else []),
+        *([furthest.polling] if furthest is not None and furthest.polling else []),  # Objects that poll.
         *(() if furthest is None else furthest.state_notes),
         *_archive_notices(archive),
         *clock_notices(reports),
-        *dict.fromkeys(text for report in reports for text in report.pickling_warnings),
+        *dict.fromkeys(text for report in reports for text in report.pickling_warnings),  # Without duplicates.
         *_slow_link_notices(reports),
     )
 
@@ -126,7 +126,7 @@ def _archive_notices(report: ArchiveReport | None) -> list[str]:
     """
     if report is None:
         return []
-    if report.is_ending:
+    if report.is_ending:  # ``fenced`` has a text if another run has claimed the archive by force.
         reason = report.fenced or "This run serves no more calls: it hands over to the archive."
         return [f"{reason} {report.error}".strip()]
     if report.error or report.is_late:
@@ -157,10 +157,10 @@ def _slow_link_notices(reports: Iterable[MemberReport]) -> list[str]:
 
 def starvation_notices(run: Run, nodes: Collection[str]) -> list[str]:
     """Return a notice for each live node on which members are starved of CPU, with the remedy."""
-    layout = run.layout or Layout.first(run.plan.config)
+    layout = run.layout or Layout.first(run.plan.config)  # Maps each member's index to its node.
     names: dict[gcs.Starved, list[str]] = {}
     for role, index, starved in sorted(run.starved, key=lambda entry: entry[:2]):
-        # The record outlives a member that was removed, or has moved to another node.
+        # An entry in ``run.starved`` outlives its member's removal or move. Gateways are per node, and in no layout.
         is_there = (role, index) in layout.members(run.plan.config) and layout.nodes[index] == starved.node_id
         if starved.node_id in nodes and (is_there or role is Role.GATEWAY):
             names.setdefault(starved, []).append(f"{role} {index}" if is_there else "the gateway")

@@ -28,11 +28,12 @@ class UpdateFromDisks:
     """Starts one ensemble from the previous release's data."""
 
     def __init__(self, old: Plan, until_s: float) -> None:
-        """Read the last snapshot and plan ``run``, without side effects. Raises OtherVersion if the log is needed."""
+        """Plan the new run, without side effects. Raises OtherVersion if calls were logged after the last snapshot."""
         self._last_snapshot = find_last_snapshot(old)
+        # Also refuse a snapshot with calls retained for a quarantined object, which only the old release can replay.
         check_retained_calls(self._last_snapshot.saved, self._last_snapshot.origin)
         state = open_snapshot(self._last_snapshot.saved).state
-        size = state.size or Size(old.config.acceptors, old.config.replicas)
+        size = state.size or Size(old.config.acceptors, old.config.replicas)  # A resize overrides the settings.
         config = replace(old.config, acceptors=size.acceptors, replicas=size.replicas)
         members.await_nodes(old.name, config, size, until_s)
         run_id = run_plan.new_run_id()
@@ -41,11 +42,12 @@ class UpdateFromDisks:
             ensemble=old.ensemble,
             secret=old.secret,
             config=config,
+            # The new run's fencing tokens must start above every token that the old run has issued.
             generation=next_generation(time.time(), (old.generation,), state.tokens.last_token),
             run_id=run_id,
-            replaced=(*old.replaced, old.data_name or old.ensemble),
+            replaced=(*old.replaced, old.data_name or old.ensemble),  # Marks the old directories as superseded.
             data_name=f"{old.ensemble}.{run_id}",
-            is_first=False,
+            is_first=False,  # It does not start empty.
         )
         self.run = Run(plan)
 

@@ -97,28 +97,28 @@ def _describe(cls: type, pickled: bytes) -> DescribedClass:
 
     The result is cached, and sent with each creation or upgrade. Raises NotDeterministic for unsupported async code.
     """
-    refused = _refused_methods(cls)
+    refused = _refused_methods(cls)  # Class methods that failed the checks. Only their reasons are sent, as help.
     methods = {
         name: with_num_returns(flags, option_of_method(cls, name, "num_returns"))
         for name, flags in method_flags(cls).items()
         if name not in refused
     }
-    methods |= timed_reads(cls, methods)
+    methods |= timed_reads(cls, methods)  # Flags the reads that must not run twice.
     uses_asyncio = needs_asyncio(cls)
     if uses_asyncio:
         check_asyncio(cls)
         if reasons := list(without_source(async_functions(cls, goes_by_value))):
             raise NotDeterministic("\n".join(reasons))
-        # Even a plain method may start a task.
+        # Even a plain method may start a task, so every method needs the event loop.
         methods = {name: flags | int(MethodFlag.ON_LOOP) for name, flags in methods.items()}
     if goes_by_value(cls):
         attach_sources(cls)  # The decorator missed helpers defined after the class, and code from ``%autoreload``.
         recompute_version(cls)
-        pickled = encode_class(cls)
+        pickled = encode_class(cls)  # Again, now with the sources.
         class_id = version_of(cls).id
     else:  # The pickle has only the class's name.
         class_id = hashlib.blake2b(pickled + encode_message(methods), digest_size=16).digest()
-    if is_builtin(cls):  # A handle looks up the docstrings of built-in classes locally.
+    if is_builtin(cls):  # Handles find the docstrings of ``Typed`` built-in classes locally, so those are not sent.
         about = About(class_id, help={} if issubclass(cls, Typed) else method_help(cls, methods))
     else:
         location = _location_of(cls)
@@ -131,6 +131,7 @@ def _describe(cls: type, pickled: bytes) -> DescribedClass:
             source=_source_digest(cls),
             python=PYTHON[1],
         )
+    # ``with_declarations`` adds what handles must know of the methods' parameters, such as which are only stored.
     return DescribedClass(pickled, methods, with_declarations(about, cls, methods), uses_asyncio, _mentions_remote(cls))
 
 
@@ -145,20 +146,20 @@ def may_call_ray(cls: type) -> bool:
 
 
 def attach_sources(cls: type) -> None:
-    """Attach source text to a class's async functions and generators. Raises NotDeterministic if it was edited.
+    """Attach source text to a class's async functions and generators. Raises NotDeterministic if it is out of date.
 
     Afterwards the source files may safely be edited, and Ray may send the class to a node that lacks them.
     """
     functions = sent_functions(cls)
-    if not any(has_async_code(function.__code__) for function in functions):
+    if not any(has_async_code(function.__code__) for function in functions):  # Generators alone need no source.
         return
     codes = {
-        function: with_its_file(function)
+        function: with_its_file(function)  # Restores a file name that ``%autoreload`` has dropped.
         for function in functions
         if needs_source(function.__code__) and not has_source(function.__code__)
     }
     if reasons := [reason for code in codes.values() for reason in source_mismatches(code)]:
-        clear_source_cache()
+        clear_source_cache()  # So that a retry rereads the files, which the user may revert.
         raise NotDeterministic("\n".join(reasons))
     for function, code in codes.items():
         function.__code__ = with_source(code)

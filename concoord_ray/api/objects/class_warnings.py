@@ -62,7 +62,8 @@ def warn_of_edit(cls: type, local: About, info: ObjectInfo, ensemble: str) -> No
     """Warn, once per class, if the existing object ``info`` runs a different class version than ``local`` does."""
     if info.about.class_id == local.class_id or cls in _warned or is_builtin(cls):
         return
-    if info.about.module == local.module == LIBRARY and info.class_name == cls.__name__:  # It contains no user code.
+    # Both versions are empty subclasses of a library's class, so there is no user code that could have been edited.
+    if info.about.module == local.module == LIBRARY and info.class_name == cls.__name__:
         return
     _warned.add(cls)
     theirs, ours = (
@@ -82,10 +83,10 @@ def warn_of_edit(cls: type, local: About, info: ObjectInfo, ensemble: str) -> No
 
 def warn_of_unsent_edit(cls: type, local: About, info: ObjectInfo, ensemble: str) -> None:
     """Warn if a library class's source has changed locally: the replicas import it, so an upgrade cannot send it."""
-    sources = local.source, info.about.source
+    sources = local.source, info.about.source  # Hashes of the class's modules. The next line gets those of its package.
     packages = [about.place.partition(PACKAGE_HASH)[2] for about in (local, info.about)]  # Empty for 1.0.0rc3.
     has_other_source = any(ours and theirs and ours != theirs for ours, theirs in (sources, packages))
-    # A package that contains a decorated class is sent by value after all.
+    # ``cls`` is an empty subclass of the library's class, which is sent by value if its package has a decorated class.
     if has_other_source and info.about.module == local.module == LIBRARY and not goes_by_value(cls.__base__):
         text = (
             f"The installed package of {cls.__module__}.{cls.__qualname__} has changed, but an upgrade does not send "
@@ -100,18 +101,18 @@ def warn_of_unsent_edit(cls: type, local: About, info: ObjectInfo, ensemble: str
 
 
 def warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:
-    """Warn if ``get_if_exists`` found an object whose constructor arguments differ from ``texts``, the caller's."""
-    existing = {IDLE_TTL: "None", **info.given}
-    arguments = {name: text for name, text in texts.items() if not is_field(name)}
+    """Warn if ``get_if_exists`` found an object with other constructor arguments. ``texts`` has ours as strings."""
+    existing = {IDLE_TTL: "None", **info.given}  # The option ``idle_ttl`` is compared like an argument.
+    arguments = {name: text for name, text in texts.items() if not is_field(name)}  # ``texts`` also lists fields.
     differing = [name for name, text in arguments.items() if texts_differ(existing.get(name, text), text)]
-    if differing:
+    if differing:  # Show an argument's differing fields, or else the whole argument.
         shown = [
             part for name in differing for part in differing_fields(name, existing, texts)[:_MAX_SHOWN_FIELDS] or [name]
         ]
         made = ", ".join(f"{name}={existing.get(name, '<missing>')}" for name in shown)
         ignored = ", ".join(f"{name}={texts.get(name, '<missing>')}" for name in shown)
         text = f"The {info.class_name} called {info.name!r} exists and was created with {made}; {ignored} is ignored."
-        if info.is_family and differing != [IDLE_TTL]:
+        if info.is_family and differing != [IDLE_TTL]:  # ``configure`` cannot change ``idle_ttl``.
             text += " The family's configure(...) changes the arguments for its next objects."
         warn_caller(text, ArgumentsIgnored)
 
@@ -130,10 +131,10 @@ def warn_of_other_limit(creation: Create, info: ObjectInfo) -> None:
 
 
 def warn_of_settings(cls: type, location: str) -> None:
-    """Warn if this process has changed a setting of a library that the class uses. Executors have the default."""
+    """Warn if this process changed a setting of a library that the class uses, since replicas run with the default."""
     for setting, is_default in _SETTINGS.items():
         library, getter_name = setting.split(".")
-        getter = found_at(library, getter_name)
+        getter = found_at(library, getter_name)  # None if the library is not imported.
         is_changed = getter and not is_default(getter())
         if is_changed and library in required_packages(cls):
             text = (
@@ -149,11 +150,11 @@ def has_compared_libraries(connection: EnsembleConnection, cls: type) -> bool:
 
 
 def warn_of_libraries(connection: EnsembleConnection, cls: type) -> None:
-    """Warn, once for each class and run, if the members lack a library of the class or have another version of it."""
+    """Warn, once per class and ensemble start, if the members lack a library of the class or have another version."""
     if has_compared_libraries(connection, cls):
         return
     plan = connection.plan
-    differences = mismatched_libraries(plan, cls) if has_ray() else []
+    differences = mismatched_libraries(plan, cls) if has_ray() else []  # Local tests and forks cannot ask Ray.
     if differences:
         text = (
             f"{cls.__name__} runs in the environment of the ensemble {plan.name!r}, not in this job's: "

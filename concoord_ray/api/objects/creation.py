@@ -1,7 +1,9 @@
 """Create objects and families of a decorated class: ``.remote()``, ``.aio()``, ``.keyed()`` and ``.options()``.
 
 A *family* has one object per key, and may be sharded across ensembles. An unnamed object is reference counted. An
-object that may call Ray needs a *dispatcher*, the actor that submits its tasks (``api.outgoing_calls``).
+object that may call Ray needs a *dispatcher*, the actor that submits its tasks (``api.outgoing_calls``). ``texts`` are
+the constructor's arguments as strings, to compare with those of an existing object. ``About`` describes a class
+version.
 """
 
 from __future__ import annotations
@@ -73,13 +75,14 @@ class ReplicatedClass(Generic[P, H_co]):
     """
 
     def __init__(self, cls: type[Any], /, **options: Any) -> None:  # noqa: DOC101, DOC103
+        """Validate and store the options of ``@replicated`` or ``.options()``."""
+        # Options for a Ray actor's process are ignored with a warning. Groups would matter only if a method awaits.
         has_groups = bool(options.get("concurrency_groups")) and any_has(method_flags(cls), MethodFlag.SUSPENDS)
         warning = check_class_options(cls, options, Options.__annotations__, has_groups=has_groups)
         if warning and executing() is None:  # An executor that imports the module has no user to warn.
             warn_caller(warning, UserWarning)
         self._cls = cls
-        #: The options that were given.
-        self.chosen = options
+        self.chosen = options  # The options that were given.
         name = options.get("name")
         namespace = options.get("namespace")
         name_prefix(namespace)  # Checks the namespace, even if there is no name.
@@ -88,7 +91,7 @@ class ReplicatedClass(Generic[P, H_co]):
         if lifetime not in (None, "detached", "non_detached"):
             raise ConfigurationError(f'lifetime={lifetime!r}: give "detached" or "non_detached", or remove it.')
         self._idle_ttl_s = _checked_idle_ttl(options.get("idle_ttl"))
-        self._max_concurrency = concurrency_limit(cls, options) or 0
+        self._max_concurrency = concurrency_limit(cls, options) or 0  # 0 means no limit.
 
     def __repr__(self) -> str:
         return f"<replicated class {self._cls.__module__}.{self._cls.__qualname__}>"
@@ -206,15 +209,15 @@ class ReplicatedClass(Generic[P, H_co]):
 
         A creation at import time is also recorded, so that test fixtures can repeat it in each test's empty ensemble.
         """
-        self._refuse_in_method()
+        self._refuse_in_method()  # A replicated method cannot create objects.
         ensembles = ensembles_in(self.chosen.get("ensemble"))
-        # A sharded family starts its ensembles later, and only if no ensemble knows all of its shards.
+        # For a sharded family, ``create_spread_family`` starts the ensembles, and only if shards may be missing.
         connection = attach_or_init(ensembles[0]) if len(ensembles) == 1 else None
-        args, kwargs = resolve_refs(args, kwargs)
+        args, kwargs = resolve_refs(args, kwargs)  # Replaces ObjectRefs by their values, as Ray does.
         texts = self._argument_texts(args, kwargs)
         creation = self._build_command(args, kwargs, texts, is_family=is_family)
         if is_family:
-            check_ensemble_list(creation.name or "", ensembles)
+            check_ensemble_list(creation.name or "", ensembles)  # A family's list of ensembles must never change.
         if connection is None:
             handle = create_spread_family(creation, partial(self._create_in, creation=creation, texts=texts))
         else:
@@ -228,13 +231,14 @@ class ReplicatedClass(Generic[P, H_co]):
     def _create_in(self, connection: EnsembleConnection, creation: Create, texts: dict[str, str]) -> Handle[Any]:
         """Send the ``Create`` command to one ensemble, start a dispatcher if needed, and return the handle."""
         warn_of_libraries(connection, self._cls)
+        # Watch for the end of the calling Ray task, since the constructor may acquire a lock on that task's behalf.
         connection.client.tracker.tasks.watch_caller(creation.owner)
         try:
-            with advising_take_over(connection):
+            with advising_take_over(connection):  # Explains an ImportError from another cluster's replicas.
                 info: ObjectInfo = connection.client.call(_prepare_for(connection, creation))
         except RecursionError as error:
             # Unpickling a wrapper with a delegating ``__getattr__``, such as a tqdm bar, recurses forever.
-            if (explained := unloadable_variable(self._cls)) is None:
+            if (explained := unloadable_variable(self._cls)) is None:  # An error that names such a variable.
                 raise
             raise explained from error
         if self._may_call_ray(creation.args):
@@ -249,14 +253,17 @@ class ReplicatedClass(Generic[P, H_co]):
         self, connection: EnsembleConnection, creation: Create, info: ObjectInfo, texts: dict[str, str]
     ) -> Handle[Any]:
         """Return a handle for the reply ``info``. Warn if an existing object has other code or other arguments."""
+        # Compare like with like: older objects store a library's class by value, while newer objects import it.
         sent = class_to_send(self._cls, info.about.module)
         about = creation.about if sent is self._cls else encode_for_ensemble(sent).about
+        # Nor is it an edit if the object imports the same source that this process would send by value.
         if not imports_unchanged(info.about, self._cls):
             warn_of_edit(self._cls, about, info, connection.plan.name)
         warn_of_other_arguments(info, texts)
-        warn_of_other_limit(creation, info)
+        warn_of_other_limit(creation, info)  # ``max_concurrency``.
         counted_ref = None
         if info.name is None:  # An unnamed object is deleted once it is unreferenced.
+            # Pin a detached object until it is deleted. The flag ``RELEASES`` makes the call uncancellable.
             if self.chosen.get("lifetime") == "detached":
                 connection.client.call(Keep(OWN, Keeping.FOR_GOOD, (HandleRef(info.object_id),)), flags=RELEASES)
             else:
@@ -287,11 +294,12 @@ class ReplicatedClass(Generic[P, H_co]):
         if len(ensembles) > 1 and not is_family:
             raise ConfigurationError("Only a family spreads over several ensembles: write keyed(...), or name one.")
         described = encode_for_ensemble(self._cls)
-        used: list[Any] = []
+        used: list[Any] = []  # Receives the handles and ObjectRefs among the arguments.
+        # Arguments that a container merely ``stores`` become opaque bytes, which the replicas need not unpickle.
         encoded = sent_arguments(0, described.about.stores.get("__init__", ()), args, kwargs, used)
         for name in ensembles:
-            check_ensemble(used, name)
-            deposit_refs(used, name)
+            check_ensemble(used, name)  # Refuses handles of other ensembles.
+            deposit_refs(used, name)  # Makes the ensemble keep the refs' values alive.
         site = current_site()
         creation = Create(
             name=self._name,
@@ -301,22 +309,23 @@ class ReplicatedClass(Generic[P, H_co]):
             cls=described.encoded,
             methods=with_call_order(self._cls, described.methods, self.chosen),
             args=encoded,
-            owner=current_owner(),
+            owner=current_owner(),  # The calling thread or task.
             origin=f"{self._cls.__module__}.{self._cls.__qualname__}",
             given={} if self._name is None else with_default_texts(self._cls, texts or {}),
             about=described.about,
             is_family=is_family,
             uses_asyncio=described.uses_asyncio,
-            family_keys=family_keys(used, described.methods),
+            family_keys=family_keys(used, described.methods),  # Keys whose objects the constructor needs.
             idle_ttl_s=self._idle_ttl_s,
             max_concurrency=self._max_concurrency,
             ensembles=ensembles if len(ensembles) > 1 else (),
-            creator=Creator(
+            creator=Creator(  # Where the object's Ray tasks will run: this job, with its environment.
                 current_job(), site.file, site.line, local_environment() if self._may_call_ray(encoded) else None
             ),
             ends_with=current_process() if self._name and self.chosen.get("lifetime") == "non_detached" else None,
         )
         check_constructor_arguments(creation, args)
+        # ``addition`` names any keyword that ensembles of older releases lack, so that the client can refuse the call.
         return msgspec.structs.replace(creation, addition=addition_in(creation, "__init__", kwargs))
 
 

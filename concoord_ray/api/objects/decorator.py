@@ -94,14 +94,14 @@ class _Constructor(OnClass):
 
     def __get__(self, instance: Any, owner: type) -> Any:
         """Return the original ``__init__``, but raise TypeError where ``Counter()`` would silently be unreplicated."""
-        # A subclass's ``super().__init__()`` also ends up here. Only the instance's own class may refuse the call.
+        # This descriptor is ``__init__``, so ``super().__init__()`` gets here too. Only the instance's class refuses.
         is_construction = instance is not None and vars(type(instance)).get("__init__") is self
         if is_construction and not _may_construct(owner):
             raise TypeError(
                 f"{owner.__name__} is replicated: create one with {owner.__name__}.remote(...). For an ordinary local "
                 f"object, as in a unit test, call {owner.__name__}.__wrapped__(...)."
             )
-        init = self.of_class(instance, owner)
+        init = self.of_class(instance, owner)  # The ``__init__`` that this descriptor shadows.
         if isinstance(instance, owner) and _has_only_new(owner):
             # ``__new__`` has consumed the arguments. ``object.__init__`` would reject them, since we override it.
             return lambda *_, **__: None
@@ -121,15 +121,15 @@ def _may_construct(cls: type) -> bool:
     This is allowed in an executor (a replica's process for user code), through ``cls.__wrapped__(...)``, inside a
     method of any replicated class, and when an instance is being copied.
     """
-    if executing() is not None or _makes_copy(sys._getframe(2), cls):
+    if executing() is not None or _makes_copy(sys._getframe(2), cls):  # Frame 2 is the caller of ``cls(...)``.
         return True
     frame: FrameType | None = sys._getframe(2)
     while frame is not None:
-        receiver = _class_of_receiver(frame)
+        receiver = _class_of_receiver(frame)  # The class of the frame's ``self`` or ``cls``.
         is_in_replicated_method = _is_replicated(receiver) and _is_method(frame, receiver)
         # A static method has no receiver, so it is recognized only if it belongs to ``cls`` itself.
         if receiver is LocalClass or is_in_replicated_method or _is_method(frame, cls):
-            return True
+            return True  # ``LocalClass`` is the type of ``cls.__wrapped__``.
         frame = frame.f_back
     return False
 
@@ -276,30 +276,30 @@ def check_class(cls: type, determinism: Determinism, max_concurrency: int = 0) -
     A class method or static method such as ``find()`` may be meant to run in the client. If no other method uses it,
     its violations do not reject the class: only calls to it through a handle are refused.
     """
-    methods = with_queueing(method_flags(cls), max_concurrency)
+    methods = with_queueing(method_flags(cls), max_concurrency)  # Plain methods may wait under a limit.
     unused = unused_class_methods(cls, methods)
     refused = {name: reason for name in unused if (reason := _why_refused(cls, name, methods[name], determinism))}
     methods = {name: flags for name, flags in methods.items() if name not in refused}
-    # The user cannot rename a library's method ``name``, so allow it. A proxy can call it, and ``handle.name`` warns.
+    # ``handle.name`` shadows a method ``name``. Allow that in a library's class: the user cannot rename the method.
     is_name_of_library = "name" in methods and not is_users_base(cls, find_definition(cls.__mro__, "name")[0] or cls)
     check_names(cls, {name: flags for name, flags in methods.items() if name != "name" or not is_name_of_library})
-    check_methods(cls, methods, partial(is_users_base, cls))
+    check_methods(cls, methods, partial(is_users_base, cls))  # Refuses what only a Ray actor can have.
     _check_async(cls, determinism, skipped=_functions_of(cls, refused))
     check_determinism(cls, methods, determinism)
     set_refused_methods(cls, refused)
 
 
 def _why_refused(cls: type, name: str, flags: int, determinism: Determinism) -> str:
-    """Return why replicas cannot execute the method ``name``, or "" if they can."""
+    """Return why replicas cannot execute the class method or static method ``name``, or "" if they can."""
     try:
         check_names(cls, {name: flags})
         check_methods(cls, (name,), partial(is_users_base, cls))
     except ConfigurationError as error:
         return str(error)
-    if determinism != "refuse":
+    if determinism != "refuse":  # The user has opted out of refusals for nondeterminism.
         return ""
     reasons = [str(finding) for finding in findings(cls, {name: flags}) if finding.rule.is_certain]
-    if flags & MethodFlag.SUSPENDS:
+    if flags & MethodFlag.SUSPENDS:  # It awaits, so also check for awaits that replicas do not support.
         reasons += refusals(filter(goes_by_value, _functions_of(cls, (name,))), uses_asyncio=needs_asyncio(cls))
     return "\n".join(reasons)
 

@@ -80,18 +80,20 @@ def _force_delete_advice(handle: Handle[Any]) -> str:
 def _delete(handle: Handle[Any], *, force: bool, may_be_gone: bool) -> None:
     """Delete an object, or all shards of a family. With ``may_be_gone``, a missing object is not an error."""
     info = handle.concoord_info()
+    # Only a sharded family lists its ensembles. A copy that was recovered under another name is not among them.
     if info.is_family and handle.concoord_ensemble_name() in info.ensembles:
         _delete_shards(handle.concoord_look_up(), handle.concoord_ensemble_name(), force=force)
         return
-    if (object_id := current_object_id(handle)) is None:
+    if (object_id := current_object_id(handle)) is None:  # A family's key that has no object.
         return
     try:
         deletion = Delete(object_id, force, site=current_site())
-        # A deletion overtakes queued calls, so do not order it behind earlier calls that await their arguments either.
+        # With ``about``, the client orders the deletion behind earlier calls that wait for ObjectRef arguments. Omit it
+        # if the object queues calls in order, since a deletion overtakes that queue too.
         about = None if queues_in_order(info.methods) else info
         handle.concoord_connection().client.call(deletion, about=about)
     except NoSuchObject:
-        if not (info.key_text or may_be_gone):  # A key's object may have been deleted meanwhile.
+        if not (info.key_text or may_be_gone):  # ``key_text`` marks a family's key, whose object may go at any time.
             raise
 
 
@@ -102,7 +104,7 @@ def _delete_shards(family: ObjectInfo, handle_ensemble: str, *, force: bool) -> 
         """Run one phase on one shard: check it (dry run), close it (``keeps_name``), or else free its name."""
         with contextlib.suppress(NoSuchObject):  # It was never created there, or an earlier attempt has deleted it.
             connection, shard = ask(ensemble, Lookup(family.name or ""))
-            is_same_family = shard.ensembles == family.ensembles
+            is_same_family = shard.ensembles == family.ensembles  # Otherwise another family has the name there.
             # In the last phase, skip a shard that is not closed: it has been created since.
             if is_same_family and (is_trial or keeps_name or shard.is_closed):
                 deletion = Delete(shard.object_id, force, is_trial=is_trial, keeps_name=keeps_name, site=current_site())

@@ -56,10 +56,10 @@ def recreated(*, in_every_ensemble: bool) -> Iterator[None]:
     Unless ``in_every_ensemble`` is set, handles that were created with an explicit ``ensemble=`` are left alone.
     """
     with contextlib.ExitStack() as undo:
-        for remembered in _handles.copy().values():
-            handle = remembered.handle()
+        for remembered in _handles.copy().values():  # Copied: garbage collection may remove entries.
+            handle = remembered.handle()  # A weak reference.
             is_imported = sys.modules.get(remembered.module.__name__) is remembered.module
             if handle is not None and is_imported and (in_every_ensemble or not remembered.names_ensemble):
-                undo.callback(handle.concoord_become, handle.__copy__())
+                undo.callback(handle.concoord_become, handle.__copy__())  # Afterwards, point it back at its old object.
                 handle.concoord_become(remembered.create())
         yield

@@ -98,7 +98,7 @@ def _look_up(name: str, ensembles: tuple[str, ...]) -> Handle[Any]:
 
 def handle_of(target: Any, ensemble: str | None, namespace: str | None = None) -> Handle[Any]:
     """Resolve the name, id or handle that the user passed to ``delete``, ``upgrade`` or ``resume`` to a handle."""
-    if sandboxed_call() is not None:
+    if sandboxed_call() is not None:  # This code is running inside a replicated method.
         raise TypeError(
             "A replicated method cannot delete, upgrade or resume an object. Do that in a function with @ray.remote, "
             "and write 'await task.remote(handle)'."

@@ -44,13 +44,13 @@ def create_spread_family(creation: Create, create_in: Callable[[EnsembleConnecti
     """
     name = creation.name or ""
     if (complete_in := _find_complete(name, creation.ensembles)) is not None:
-        family = create_in(connection_to(complete_in))
+        family = create_in(connection_to(complete_in))  # This only looks the family up, or raises for another list.
     else:
         connections = [attach_or_init(ensemble) for ensemble in sorted(creation.ensembles)]
         connections.sort(key=partial(_is_name_missing, name))
         shards = [create_in(connection) for connection in connections]
         family = shards[0]
-        family.concoord_update(link_shards(family.concoord_info()))
+        family.concoord_update(link_shards(family.concoord_info()))  # Makes the family complete.
     if has_ray():
         _record_ensemble_list(name, creation.ensembles)
     return family
@@ -107,7 +107,7 @@ def check_ensemble_list(name: str, ensembles: tuple[str, ...]) -> None:
 
     An ensemble that has lost its state cannot detect this conflict, so the GCS records which other ensembles to ask.
     """
-    if not has_ray():
+    if not has_ray():  # A local test ensemble or a forked child has no GCS.
         return
     if not ray.is_initialized() and find_connection(ensembles[0]) is None:
         ray.init()  # This may connect to a cluster that already has the family.
@@ -115,7 +115,7 @@ def check_ensemble_list(name: str, ensembles: tuple[str, ...]) -> None:
         is_conflicting = not set(ensembles).isdisjoint(spread.ensembles) and set(ensembles) != set(spread.ensembles)
         if is_conflicting:
             _check_is_deleted(name, spread, ensembles)
-            gcs_entries.mark_spread(name, spread, is_spread=False)
+            gcs_entries.mark_spread(name, spread, is_spread=False)  # It was deleted, so drop the stale record.
 
 
 def _check_is_deleted(name: str, spread: gcs_entries.Spread, wanted: tuple[str, ...]) -> None:
@@ -125,12 +125,12 @@ def _check_is_deleted(name: str, spread: gcs_entries.Spread, wanted: tuple[str, 
     error.
     """
     running = [ensemble for ensemble in spread.ensembles if current_plan(ensemble)]
-    for ensemble in sorted(running, key=lambda ensemble: ensemble not in wanted):
+    for ensemble in sorted(running, key=lambda ensemble: ensemble not in wanted):  # Ensembles in both lists first.
         try:
             _, info = ask(ensemble, Lookup(name))
         except NoSuchObject:
             continue
-        if info.shards and list(info.ensembles) == spread.ensembles:
+        if info.shards and list(info.ensembles) == spread.ensembles:  # The complete old family still exists.
             raise other_ensembles_error(name, info.ensembles, wanted if len(wanted) > 1 else ())
     # An ensemble with storage or an archive may come back with its shard.
     stopped = [ensemble for ensemble in spread.durable if ensemble not in running]

@@ -249,24 +249,24 @@ def _shards_of(handle: Handle[Any]) -> Iterable[Handle[Any]]:
 
 
 def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Sequence[type]) -> tuple[Upgrade, bool]:
-    """Return the ``Upgrade`` command, whose ``object_id`` is set later, and whether the new class may call Ray."""
+    """Return the ``Upgrade`` command, without its ``object_id``, and whether the new class may submit Ray tasks."""
     cls = decorated.cls
-    stored_classes = _encode_by_id(classes)
+    stored_classes = _encode_by_id(classes)  # New versions of the classes of values in the object's state.
     package_hash.cache_clear()  # The package may have been updated since this process created an object.
     new_class = encode_for_ensemble(cls)
     command = Upgrade(
         object_id=0,
         class_name=cls.__name__,
         cls=new_class.encoded,
-        methods=with_call_order(cls, new_class.methods, decorated.options),
+        methods=with_call_order(cls, new_class.methods, decorated.options),  # Flags, with the options' call ordering.
         about=replace(new_class.about, place=with_package_hash(cls, new_class.about.place)),
         migrate=b"" if migrate is None else encode(migrate),
         classes=stored_classes,
         class_names=tuple(f"{stored.__module__}:{stored.__qualname__}" for stored in classes),
         site=current_site(),
         uses_asyncio=new_class.uses_asyncio,
-        constructed=constructed_attributes(cls),
-        migration_id=b"" if migrate is None else _version_of_migration(migrate),
+        constructed=constructed_attributes(cls),  # To refuse the upgrade if the object lacks any of these.
+        migration_id=b"" if migrate is None else _version_of_migration(migrate),  # Tells whether it has already run.
         max_concurrency=concurrency_limit(cls, decorated.options),
     )
     return command, new_class.may_call_ray
@@ -301,11 +301,11 @@ def _check_arguments(cls: Any, classes: tuple[Any, ...], migrate: Any) -> None:
     if inspect.iscoroutinefunction(migrate):  # Its call would only make a coroutine.
         raise ConfigurationError("migrate cannot be async. For work that waits, let it call asyncio.create_task.")
     if isinstance(migrate, FunctionType):
-        pin(migrate.__module__ or "")
+        pin(migrate.__module__ or "")  # Send its package by value, since the replicas may lack it.
         # The check accepts only classes, so wrap the function in a class.
         try:
             check_class(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
-        except NotDeterministic as error:
+        except NotDeterministic as error:  # Its advice is for classes, so adapt that to a function.
             advice = "move it to a method that migrate calls, and decorate the class"
             raise NotDeterministic(str(error).replace("decorate the class", advice)) from None
 
@@ -313,9 +313,10 @@ def _check_arguments(cls: Any, classes: tuple[Any, ...], migrate: Any) -> None:
 def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
     """Upgrade one object or shard, and update its handle's methods. Warn if the object keeps a later version."""
     info, cancelled, report = _send_upgrade(handle, command)
-    confirm_upgrade(handle.concoord_connection().client, info)
+    confirm_upgrade(handle.concoord_connection().client, info)  # Raises if a failover has rolled it back.
     handle.concoord_update(info)
-    if report.keeps_later:
+    if report.keeps_later:  # The object had this version earlier, as when old code restarts, so it was not applied.
+        # If the object's own class matches, the outdated version is that of a class in ``classes``.
         has_class = info.about.class_id == command.about.class_id
         earlier = " or ".join(command.class_names) if has_class else command.class_name
         text = (
@@ -336,9 +337,9 @@ def _warnings(info: ObjectInfo, cancelled: dict[str, int], report: UpgradeReport
             f"another Python, and is not known to have had that function. "
             f"To run it now, upgrade once with force=True (--force)."
         )
-    if cancelled:
+    if cancelled:  # Counts by location, such as "Class.method at file:line".
         locations = "; ".join(f"{count} in {place}" for place, count in cancelled.items())
-        method = locations.partition(" at ")[0].rpartition(" ")[2].rpartition(".")[2]
+        method = locations.partition(" at ")[0].rpartition(" ")[2].rpartition(".")[2]  # The first location's method.
         yield (
             f"The upgrade of {named(info)} has cancelled calls and tasks that could not go on: {locations}. Unless "
             f"migrate has started such a task again, do that in a method, or upgrade once more with force=True "
@@ -346,7 +347,7 @@ def _warnings(info: ObjectInfo, cancelled: dict[str, int], report: UpgradeReport
             f"def migrate(self):\n"
             f"    self.task = asyncio.create_task(self.{method}())"
         )
-    if report.older:
+    if report.older:  # Calls and background tasks that were suspended during the upgrade.
         text = f"After the upgrade of {named(info)}, these go on with older code: {'; '.join(map(str, report.older))}."
         if not all(tasks.is_call for tasks in report.older):
             text += " A task that never ends keeps that code, unless migrate cancels it and starts it anew."
@@ -356,7 +357,7 @@ def _warnings(info: ObjectInfo, cancelled: dict[str, int], report: UpgradeReport
 def _dry_run_shards(handle: Handle[Any], dry_run: Upgrade) -> UpgradeReport:
     """Dry-run an upgrade on an object, or on each shard of a family, and return the combined report."""
     reports = [_send_upgrade(shard, dry_run).report for shard in _shards_of(handle)]
-    return UpgradeReport(
+    return UpgradeReport(  # Versions may differ if an earlier upgrade reached only some shards.
         old_version=min(report.old_version for report in reports),
         new_version=max(report.new_version for report in reports),
         n_migrated=sum(report.n_migrated for report in reports),
@@ -375,16 +376,16 @@ def _upgrade_shards(family: SpreadHandle, command: Upgrade) -> None:
     """
     last = ""
     if command.force:
-        last = max(family.concoord_info().ensembles)
+        last = max(family.concoord_info().ensembles)  # Any shard will do, as long as every retry picks the same.
         last_shard = family.concoord_shards()[last]
         info = last_shard.concoord_look_up()
         ensemble_id, _ = last_shard.concoord_reference()
-        upgrade_id = f"{lineage_of(ensemble_id)} {info.object_id} {info.version}"
+        upgrade_id = f"{lineage_of(ensemble_id)} {info.object_id} {info.version}"  # A recovery keeps the lineage.
         command = replace(command, upgrade_id=upgrade_id.encode())
     if not command.skips_checks:
         _raise_any_refusal(family, replace(command, is_trial=True))
     family.concoord_in_each("upgrade", lambda shard: _upgrade_one(shard, command), last)
-    family.concoord_update(family.concoord_look_up())
+    family.concoord_update(family.concoord_look_up())  # Refresh the family handle's methods.
 
 
 def _raise_any_refusal(family: SpreadHandle, dry_run: Upgrade) -> None:
@@ -423,7 +424,7 @@ def _send_with_spares(handle: Handle[Any], command: Upgrade) -> Any:
     """
     client = handle.concoord_connection().client
     package = package_of(command.about.module)
-    stored = client.call(
+    stored = client.call(  # The names of the classes in the object's state, as "module:Class".
         Lookup("", command.object_id, stored_classes=True), readonly=True, about=handle.concoord_info()
     )
     spares = _encode_local_versions(place for place in stored if package_of(place) == package)
@@ -464,7 +465,8 @@ def confirm_upgrade(client: Client, info: ObjectInfo) -> None:
     try:
         client.call(EndWait(0))  # No call has the sequence number 0, so the command is a no-op.
         version = client.call(Lookup("", info.object_id), readonly=True).version
-    except (Overloaded, QuorumLost, SessionExpired) as error:  # These would imply that the upgrade has not run.
+    except (Overloaded, QuorumLost, SessionExpired) as error:
+        # Callers take these errors to mean that nothing was executed, but the upgrade has run.
         raise OutcomeUnknown(f"The upgrade was executed, but it could not be confirmed: {error}") from error
     if version < info.version:
         raise Quarantined(

@@ -5,9 +5,10 @@ they hold. So a cycle through a semaphore is no deadlock while another holder ca
 Holt's reduction of a resource graph ("Some Deadlock Properties of Computer Systems", 1972). A deadlock is a strongly
 connected component of stuck callers, excluding callers that merely wait behind it.
 
-The search runs twice. The *strict* pass omits every wait and hold that may end by itself, so its deadlocks are certain.
-The second pass includes everything, and its additional deadlocks come with a *caveat*: why they may resolve. The graph
-describes one log position, so no cycle is pieced together from waits that never coexisted.
+The search runs twice. The *strict* pass omits every wait and hold that may end by itself, as by a timeout or a ttl, so
+its deadlocks are certain. The second pass includes everything, and its additional deadlocks come with a *caveat*: why
+they may resolve. The graph describes one log position, so no cycle is pieced together from waits that never coexisted.
+Its nodes are callers (*owners*: a session and a thread or task), and primitives (int indices into ``contended``).
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def find_deadlocks(contended: Sequence[Contended]) -> tuple[Deadlock, ...]:
         waits = [waiting for use in objects for waiting in use.waiting]
         # A caller that starts several acquires of one lock with ``.remote()`` merely queues behind itself.
         is_queueing = len(set(map(_owner, waits))) == 1 and not any(waiting.is_blocked for waiting in waits)
-        if reported_callers.isdisjoint(cycle) and not is_queueing:
+        if reported_callers.isdisjoint(cycle) and not is_queueing:  # Skip cycles that overlap a certain deadlock.
             deadlocks.append(Deadlock(objects, _cycle_caveat(contended, cycle, waits)))
     return tuple(deadlocks)
 
@@ -102,7 +103,7 @@ def _stuck_graph(contended: Sequence[Contended], *, is_strict: bool) -> dict[_No
         for holder in primitive.holders:
             may_end_by_itself = is_strict and _hold_caveat(primitive, holder)
             if _owner(holder) in waiting_callers and not may_end_by_itself:
-                held[_owner(holder)].append(_Hold(index, holder.depth))
+                held[_owner(holder)].append(_Hold(index, holder.depth))  # ``depth`` counts permits or reentries.
             else:
                 released.append(_Hold(index, holder.depth))
     _reduce(needed, held, released)

@@ -2,7 +2,8 @@
 
 A drain marks the node in Ray's GCS, and then waits for the ensembles' reconciler actors to move the members, so it
 continues even if the requesting process dies. If no node is left, an ensemble with an *archive* in object storage
-*releases* it, so that a standby cluster (a *guest*) can take over. *Holders* are callers that hold locks or permits.
+*releases* it, so that a standby cluster (a *guest*) can take over. *Holders* are callers that hold locks or permits. A
+``Run`` is the GCS record of an ensemble's current members; its ``ownership`` is None unless there is an archive.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def find_node(text: str | None) -> str:
     if text is None:  # Avoid Ray's "current node", which is the head if the driver's machine has no node.
         text = socket.gethostname()
         matches = nodes_called(text)
-        if len(matches) > 1:
+        if len(matches) > 1:  # Several nodes share this host name, so choose by IP address.
             matches = nodes_called(str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
     else:
         matches = nodes_called(text)
@@ -66,14 +67,14 @@ def drain(node_id: str, timeout_s: float) -> None:
     """Move the members of all ensembles off a node, and return when the node can be removed safely.
 
     If an ensemble with an archive has no other node to move to, wait until it has released the archive. Unless another
-    cluster is ready to take over, it first waits up to ``timeout_s`` for its holders, which are logged.
+    cluster is ready to take over, the ensemble first waits up to ``timeout_s`` for its holders, which are logged.
 
     Raises CallTimeout after ``timeout_s``, or a little later if holders have used that time up. Safe to repeat.
     """
     until_s = time.monotonic() + timeout_s
     for name in gcs.plan_names():  # Raise before marking the node if another package version runs an ensemble.
         gcs.find_record(name)
-    for gone in gcs_entries.drained_nodes() - ray_nodes.alive_nodes().keys():
+    for gone in gcs_entries.drained_nodes() - ray_nodes.alive_nodes().keys():  # Clean up the marks of dead nodes.
         gcs_entries.mark_drained(gone, is_drained=False)
     gcs_entries.mark_drained(node_id, is_drained=True, timeout_s=timeout_s)
     for name in gcs.plan_names():
@@ -90,11 +91,11 @@ def _await_unneeded(name: str, node_id: str, until_s: float) -> None:
             break
         now_s = time.monotonic()
         if run.waits_for == Reason.HOLDERS:
-            holders = run.obstacle
+            holders = run.obstacle  # A text that lists the holders.
             if now_s >= next_log_s:
                 logger.warning("no other cluster is ready to take %r over, so the drain waits. %s", name, holders)
                 next_log_s = now_s + _HOLDERS_LOG_INTERVAL_S
-        if now_s > until_s + (_RELEASE_AFTER_HOLDERS_S if holders else 0.0):
+        if now_s > until_s + (_RELEASE_AFTER_HOLDERS_S if holders else 0.0):  # Holders may use up the whole timeout.
             raise CallTimeout(
                 f"The ensemble {name!r} still needs node {node_id[:8]}: {reason}. The drain continues; to cancel it: "
                 f"concoord drain --undo {node_id[:8]}"
@@ -107,13 +108,14 @@ def _await_unneeded(name: str, node_id: str, until_s: float) -> None:
 def _why_needed(run: Run, node_id: str) -> str:
     """Return why an ensemble's current run still needs a node, or "" if it does not."""
     plan = run.plan
-    if run.phase is Phase.ENDING:
+    if run.phase is Phase.ENDING:  # The members are being stopped anyway.
         return ""
+    # Wait while a release is in progress, or while the drains will end this cluster and it still has members.
     if run.ownership is not None and holds_up_drain(run.ownership, is_drained=is_cluster_shutting_down(plan.config)):
         if run.is_guest:
             return "its members could still take the archive over"
         return f"it has not handed its archive over yet{f' ({run.obstacle})' if run.obstacle else ''}"
-    if run.is_guest:
+    if run.is_guest:  # Another cluster's members serve the ensemble, so nothing depends on this node.
         return ""
     layout = gcs.find_layout(plan)
     reports = member_requests.describe(plan, layout.members(plan.config)).reports

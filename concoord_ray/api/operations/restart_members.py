@@ -14,7 +14,8 @@ The old members keep their data until the new members have a leader. If the new 
 are restarted as after a crash. But releasing the archive is final: the controller then retries until it has claimed it.
 
 The new run's reconciler actor executes steps 2 to 4, so they survive the death of the requesting process. If that actor
-dies, ``_finish_or_undo`` derives the remaining work from the two GCS records.
+dies, ``_finish_or_undo`` derives the remaining work from the two GCS records. A *registry* is a member that tells
+clients the members' addresses. A *quarantined* object is disabled after a fault, until the user resumes it.
 """
 
 from __future__ import annotations
@@ -136,9 +137,9 @@ def restart(
 
 @contextlib.contextmanager
 def _restart_lock(name: str, until_s: float) -> Iterator[None]:
-    """Hold a cluster-wide restart mutex. A concurrent restart would mistake our waiting members for abandoned ones."""
+    """Hold a cluster-wide restart mutex. A concurrent restart would remove our new members as abandoned."""
 
-    class Restarter:  # A local class is sent by value, to nodes of any release.
+    class Restarter:  # A local class is pickled by value, so the node may have any version of this package.
         """The lock is this actor's name. Ray gives a name to one process, and frees it if that process dies."""
 
     lock_class = ray.remote(Restarter).options(
@@ -160,12 +161,12 @@ def _restart_lock(name: str, until_s: float) -> Iterator[None]:
 
 def _restart(name: str, settings: dict[str, Any], until_s: float, *, new_secret: bool) -> Ensemble:
     """Record the new run as secondary, and wait until its reconciler has switched over. Clean up on failure."""
-    _finish_last_restart(name, until_s)
+    _finish_last_restart(name, until_s)  # An earlier restart may still be running, or have been interrupted.
     client = connection_to(name).client
-    gcs.check_is_owner(name, "restart()")
+    gcs.check_is_owner(name, "restart()")  # Refuse if the members are in another cluster.
     old = _serving_run(name)
     plan = _next_plan(old, settings, new_secret=new_secret)
-    await_leader_reply(client, old.plan.config.quorum_timeout_s)
+    await_leader_reply(client, old.plan.config.quorum_timeout_s)  # Fail early if there is no quorum.
     members.await_nodes(name, plan.config, Size(plan.config.acceptors, plan.config.replicas), until_s)
     if not gcs.replace_secondary(name, None, Run(plan)):
         raise ConfigurationError(f"Another process has just begun to restart {name!r}. Try again.")
@@ -177,8 +178,9 @@ def _restart(name: str, settings: dict[str, Any], until_s: float, *, new_secret:
         outcome = "has its old members" if gcs.is_running(old.plan) else "has changed: see concoord.status()"
         kind = QuorumLost if isinstance(cause, QuorumLost) else ConfigurationError
         raise kind(f"The restart of {name!r} has failed, and the ensemble {outcome}. {cause}") from error
-    if (run := gcs.find_run(plan)) is not None and run.way_back:
+    if (run := gcs.find_run(plan)) is not None and run.way_back:  # How to return to the previous package version.
         logger.warning("%s", run.way_back)
+    # Try to resume the objects that were quarantined for missing code, since the new members may have that code.
     retry_missing_code(connection_to(name, plan.ensemble, plan.clients_id).client)
     return Ensemble(plan)
 
@@ -198,11 +200,11 @@ def _next_plan(old: Run, settings: dict[str, Any], *, new_secret: bool) -> Plan:
     plan = old.plan
     before = old.plan.config
     run_id = run_plan.new_run_id()
-    # A resize changes the layout, and not the plan's config.
+    # A resize is recorded only in the layout (the members' placement), so take the target size from there.
     size = {} if old.layout is None else (old.layout.wanted or old.layout.size)._asdict()
     given = {setting: value for setting, value in settings.items() if value is not None}
     config = config_of(**(asdict(before) | size | given))
-    if is_older(RELEASE, old.release):
+    if is_older(RELEASE, old.release):  # ``RELEASE`` is this process's package version.
         raise OtherVersion(f"{plan.name!r} has release {old.release}, whose state {RELEASE} cannot read.")
     if config.archive != before.archive or config.max_frame_bytes < before.max_frame_bytes:
         raise ConfigurationError(
@@ -213,11 +215,11 @@ def _next_plan(old: Run, settings: dict[str, Any], *, new_secret: bool) -> Plan:
         plan,
         config=config,
         secret=run_plan.new_secret() if new_secret else plan.secret,
-        generation=next_generation(time.time(), (plan.generation,)),
+        generation=next_generation(time.time(), (plan.generation,)),  # Fencing tokens count up from it.
         run_id=run_id,
         data_name=f"{plan.ensemble}.{run_id}",  # The old members keep their directories until the new members serve.
-        replaced=(),
-        is_first=False,
+        replaced=(),  # Only a recovery replaces other ensembles.
+        is_first=False,  # The run does not start empty.
     )
 
 
@@ -254,19 +256,21 @@ def _switch(plan: Plan, old: Plan, timeout_s: float) -> None:
     try:
         _validate_state(_serving_run(plan.name, old.run_id).plan, plan, until_s)
         reports = members.await_members(plan, until_s)
-        for report in reports:
+        for report in reports:  # Probe each member's port now, while a failure causes no outage.
             if not is_member(report.address, report.member, plan.ensemble, _REPLY_TIMEOUT_S):
                 raise ConfigurationError(
                     f"The head node cannot connect to the new {report.member}, at {report.address}."
                 )
-        # Redirected clients bypass Ray, their only source of a new secret or frame limit, so neither may have changed.
+        # Old replicas can send clients straight to the new members. But clients get a new secret or frame limit only
+        # through Ray, so if either has changed, the successor lists no addresses.
         may_redirect = (old.secret, old.config.max_frame_bytes) == (plan.secret, plan.config.max_frame_bytes)
+        # A ``Successor`` normally names another cluster and its run. In a restart, the new run's id stands for both.
         successor = Successor(plan.run_id, plan.run_id, contacts(reports if may_redirect else ()))
         if plan.config.archive:
             _hand_over_archive(old, plan, successor, until_s)
         else:
             _hand_over_snapshot(old, plan, successor, until_s)
-    finally:
+    finally:  # Step 4, unless the secondary run is gone, or belongs to another restart.
         if (secondary := gcs.find_secondary(plan.name)) is not None and secondary.plan.run_id in (
             old.run_id,
             plan.run_id,
@@ -283,8 +287,9 @@ def _validate_state(old: Plan, plan: Plan, until_s: float) -> None:
     if not replicas:
         raise QuorumLost("No replica answers.")
     saved = _recent_state(old, replicas, until_s)
+    # Raise if a quarantined object has calls awaiting replay, which only the old package version can execute.
     check_retained_calls(saved, f"the ensemble {old.name!r}")
-    if reason := header(saved.snapshot).only_in_memory:
+    if reason := header(saved.snapshot).only_in_memory:  # The old members hold the only copy of some object.
         raise ConfigurationError(
             f"A restart would lose all data of an object, which no snapshot can keep: {reason.rstrip('.')}. Resume it, "
             f"and call a method that removes the cause, or that returns its data. Deleting it gives its data up."
@@ -314,22 +319,23 @@ def _recent_state(plan: Plan, replicas: list[MemberReport], until_s: float) -> S
 
 def _hand_over_archive(old: Plan, plan: Plan, successor: Successor, until_s: float) -> None:
     """Have the old run release its archive, and the new run claim it. All processes start before calls pause."""
-    archive_requests.await_writer(old, until_s, "")
+    archive_requests.await_writer(old, until_s, "")  # Fail early if the old leader cannot write the archive.
     named_actors.kill(plan.controller_name)  # Its replacement has the new members' package version and environment.
     _await(lambda: named_actors.find_actor(plan.controller_name) is None, until_s, "The old controller's end")
     controller = create_controller(plan)
-    ray.get(controller.wake.remote(), timeout=_left_s(until_s))
-    while (run := _serving_run(plan.name, old.run_id)).ownership is not None:
+    ray.get(controller.wake.remote(), timeout=_left_s(until_s))  # Wait until the new controller has started.
+    while (run := _serving_run(plan.name, old.run_id)).ownership is not None:  # Compare-and-swap: order the release.
         if gcs.change_ownership(run, ownership.record_before_step(run.ownership, Release(successor))):
             break
     controller.wake.remote()
     _await(lambda: _has_released(old), until_s, "The release")
-    last = archive_requests.chain_of(old).last()
+    last = archive_requests.chain_of(old).last()  # The archive's last manifest, which names the successor.
+    # The ownership record with which the new run starts: it claims the archive, directly after that manifest.
     claim = Begin(OwnershipState.CLAIMING, plan.ensemble, Secret.KEPT)
     if last is None or last.successor != successor or run.ownership is None:
         raise ConfigurationError("Another cluster has taken its archive meanwhile.")
     record = ownership.record_of_new_run(run.ownership, claim, run_info(plan.boot(Role.REPLICA, 0)), last)
-    _swap_runs(old, plan, lambda waiting: waiting.with_ownership(record))
+    _swap_runs(old, plan, lambda waiting: waiting.with_ownership(record))  # The controller acts on this record.
     controller.wake.remote()
     for member in _running_with_role(old, Role.REGISTRY):  # Their clients then look up the new members through Ray.
         named_actors.kill(old.actor_name(*member))
@@ -345,14 +351,15 @@ def _has_released(plan: Plan) -> bool:
 def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: float) -> None:
     """Stop the old run, and bootstrap the new run from a snapshot that includes every acknowledged call.
 
-    Once a read has succeeded, the serving replicas together have all earlier calls. If the same processes then stop
-    serving, they also have all later calls. A replica that restarts no longer finds a view, and so cannot serve.
+    Once the leader has answered a read, the serving replicas together have all earlier calls. If the same processes
+    then stop serving, they also have all later calls. After the swap, a replica that restarts finds no view, and so
+    cannot serve.
     """
     before = _describe(old, gcs.members_of(old))
     for report in before:
         if report.data_fault:  # If the restart fails, the old members must be able to restart from their data.
             raise ConfigurationError(f"{report.member} could not come back after a failure: {report.data_fault}.")
-    _await_leader(old, old.config.quorum_timeout_s)
+    _await_leader(old, old.config.quorum_timeout_s)  # The read that the docstring relies on.
     serving = {
         (Role.REPLICA, report.member.index): report.member for report in before if report.member.role is Role.REPLICA
     }
@@ -362,25 +369,26 @@ def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: fl
     after = _describe(old, serving)
     are_same_processes = {report.member for report in after} == set(serving.values())
     in_views = {(Role.REPLICA, index) for report in after if report.view for index in report.view.replicas}
-    if not (are_same_processes and in_views <= serving.keys()):
+    if not (are_same_processes and in_views <= serving.keys()):  # A replica that we missed may have later calls.
         raise ConfigurationError("A replica has failed meanwhile. Try again.")
     # Prefer the leader's state, which callers have seen: there may be no time left to repair a divergent follower.
     source = max(after, key=lambda report: (report.is_leader, report.applied_slot))
     snapshot_ref = replicas[Role.REPLICA, source.member.index].snapshot.remote(
-        max(report.applied_slot for report in after)
+        max(report.applied_slot for report in after)  # The snapshot must include this slot.
     )
-    member_requests.wait_for_all([snapshot_ref], _LAST_SLOT_S)
+    member_requests.wait_for_all([snapshot_ref], _LAST_SLOT_S)  # Let the leader commit its last state digests.
     _stop(old, Role.ACCEPTOR)  # Otherwise the old leader would expire the sessions, since it ignores their renewals.
     stopped = [(role, index) for role, index in named_actors.running_members(old) if role is not Role.REPLICA]
+    # A stopped member would soon exit with an error. If the bootstrap is slow, restart its process, which then idles.
     timer = threading.Timer(_STOPPED_S, _restart_processes, (old, stopped))
-    with claiming.callers_waiting(plan, 0), contextlib.ExitStack() as stack:
+    with claiming.callers_waiting(plan, 0), contextlib.ExitStack() as stack:  # Clients do not time out meanwhile.
         timer.start()
         stack.callback(timer.cancel)
         # Redirect the clients to the new replicas, where they wait until the snapshot is loaded.
         archive_requests.notify_replicas(old, "end_run", successor)
         _stop(old, Role.REGISTRY)
         saved = SavedState.of(ray.get(snapshot_ref, timeout=_left_s(until_s)))
-        if is_older(previous.release, RELEASE):
+        if is_older(previous.release, RELEASE):  # This restart upgrades the package.
             _save_rollback_snapshot(plan, saved)
         members.build(plan, until_s, saved)
 
@@ -417,13 +425,14 @@ def _finish_or_undo(secondary: Run) -> None:
     old run is restored, unless it has released an archive. Otherwise the old run is removed.
     """
     current = gcs.find_for_clients(secondary.plan)
+    # The ensemble was stopped or replaced, or the swap ended half-way, so that both records name the old run.
     if current is None or current.phase is Phase.ENDING or current.plan.run_id == secondary.plan.run_id:
         gcs.replace_secondary(secondary.plan.name, secondary, None)
-        members.sweep(secondary.plan.name)
+        members.sweep(secondary.plan.name)  # Kill the actors that belong to no recorded run.
         return
     winner = current
     loser = secondary
-    were_swapped = secondary.view is not None  # Only the old run has ever had a view.
+    were_swapped = secondary.view is not None  # A new run gets no view while it is secondary.
     # With an archive there is no rollback: the old run has released it.
     if were_swapped and current.view is None and current.ownership is None:
         _roll_back(secondary, current)
@@ -443,19 +452,20 @@ def _roll_back(previous: Run, failed: Run) -> None:
     def find_processes() -> set[tuple[str, int]]:
         return {(report.node_id, report.pid) for report in _describe(plan, running)}
 
-    with claiming.callers_waiting(failed.plan, 0):
-        stopped = find_processes()
+    with claiming.callers_waiting(failed.plan, 0):  # Keep the clients at the new replicas from timing out.
+        stopped = find_processes()  # These processes have stopped serving for good. Wait for as many new ones.
         _restart_processes(plan, running)
         with contextlib.suppress(CallTimeout):  # The ensemble may be able to run without the late members.
             _await(lambda: len(find_processes() - stopped) >= len(stopped), time.monotonic() + _CLEANUP_S / 2, "")
-    gcs.replace_run(failed, replace(previous, started=()))
-    member_requests.announce_view(plan, running)
+    gcs.replace_run(failed, replace(previous, started=()))  # The recorded addresses are stale now.
+    member_requests.announce_view(plan, running)  # The restarted members are waiting for a view.
 
 
 def _complete(previous: Run, current: Run) -> None:
     """Wait until the new run serves. Then restart the gateways if they need a new package, certificate or limit.
 
-    Gateways (per-node actors for ObjectRefs) outlive a run. After a new secret they stay until their clients leave.
+    Gateways (per-node actors for ObjectRefs) outlive a run. With a new secret, the new run gets other gateways, and the
+    old gateways stay until their clients leave. A gateway with any TLS certificate restarts, in case it was renewed.
     """
     old = previous.plan
     plan = current.plan

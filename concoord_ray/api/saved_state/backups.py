@@ -96,19 +96,19 @@ def _take_snapshot(name: str, until_s: float) -> tuple[bytes, str]:
 def _try_snapshot(name: str, until_s: float) -> tuple[bytes, str]:
     """Return a snapshot with all acknowledged calls, and the names of the objects that hold ObjectRefs."""
     connection = connection_to(name)
-    gcs.check_is_owner(name, "backup()")
+    gcs.check_is_owner(name, "backup()")  # Refuse if the members are in another cluster.
     before = status(name).leader
-    with_refs = read_summary(connection).with_refs  # After a read, the leader has applied all earlier calls.
+    with_refs = read_summary(connection).with_refs  # A linearizable read: the leader has all earlier calls.
     members = status(name)
     after = members.leader
-    # A leader that has died since the read may have applied calls that no other replica has applied yet.
+    # If the leader has changed since the read, the old leader may have applied calls that no survivor has applied yet.
     if before is None or after is None or (before.index, before.pid) != (after.index, after.pid):
         raise QuorumLost(f"There is no leader in the ensemble {name!r} at the moment. Try again a little later.")
     asked = replicas_to_ask(members)
     # A deposed leader may still report that it leads, and lack the latest slots. So the snapshot must include
     # the highest slot that any replica has applied.
     reached = max(replica.applied_slot or 0 for replica in asked)
-    plan = current_run(connection_to(name).plan).plan
+    plan = current_run(connection_to(name).plan).plan  # A connection's plan is stale after a restart.
     _, snapshot = snapshot_of_any(plan, [(replica.index, reached) for replica in asked], until_s)
     return snapshot, with_refs
 
@@ -116,7 +116,7 @@ def _try_snapshot(name: str, until_s: float) -> tuple[bytes, str]:
 def backup_writer(target: str | Path) -> Callable[[bytes], None]:
     """Return a function that writes a snapshot as a backup. Raises ConfigurationError if ``target`` is unusable.
 
-    The file is labelled with the snapshot's own format, so that the previous release can read its ensemble's backup.
+    The file is labelled with the snapshot's format version, so that an older release can read its ensemble's backup.
     """
     if not is_url(target):
         return partial(_write_file, checked_target(target))
@@ -124,11 +124,11 @@ def backup_writer(target: str | Path) -> Callable[[bytes], None]:
     if not key or str(target).endswith("/"):
         raise ConfigurationError(f"path={target!r}: add the name of the object to write, as in s3://team/monday.")
     bucket = Bucket(parent)
-    if bucket.directory is None:
+    if bucket.directory is None:  # A real object store, and not a file:// URL.
         return partial(_upload, bucket, key)
     with wrap_os_errors(bucket.directory):
         make_directory(bucket.directory)
-    return backup_writer(bucket.directory / key)  # ``obstore`` would let every user read the file.
+    return backup_writer(bucket.directory / key)  # As a plain path: ``obstore`` would let every user read the file.
 
 
 def _write_file(path: Path, snapshot: bytes) -> None:

@@ -1,8 +1,9 @@
 """Implement ``recover``: replace an ensemble by a new one that starts from surviving state, a backup or an archive.
 
 ``saved_state.recovery_state`` chooses the state. If stopping the old ensemble would destroy that state, it is first
-*rescued* to a local directory (``saved_state.rescue_directory``). An *archive* is a copy in object storage. A ``Plan``
-holds an ensemble's identity and settings, including the *generation* from which its fencing tokens count up.
+*rescued* to a local directory (``saved_state.rescue_directory``). An *archive* is a copy in object storage, which one
+*run* (a set of members, from start to stop) at a time *claims* for writing. A ``Plan`` holds a run's identity and
+settings, including the *generation* from which its fencing tokens count up. ``storage`` is a directory on each node.
 
 The ensemble's name in Ray's GCS passes directly from the old ensemble to the new one. Until the first view is decided,
 only the recovery can start the members, and callers of ``init`` wait. After an interruption the name stays taken, so
@@ -174,17 +175,19 @@ def _recover_from(
 ) -> Ensemble:
     """Replace the ``old`` ensemble, if any, by a new one that begins with ``state`` and the ``given`` settings.
 
-    Unless the user has named a source, the archive's state is used instead if it is more recent.
+    ``has_source`` means that the user chose the state, to roll back. Otherwise the archive's state is used instead if
+    it is more recent. ``is_healthy`` means that ``old`` still has a quorum, so that it can flush its archive first.
     """
     earlier_config = state.saved.config if old is None else old.config
     config = msgspec.structs.replace(earlier_config or config_of(), **given)
     await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
-    if config.storage and old is None and has_source:  # We would supersede whatever another cluster writes there.
-        await_release(config.storage, name, until_s)
+    if config.storage and old is None and has_source:  # Another cluster may still be writing there.
+        await_release(config.storage, name, until_s)  # Wait until no process has these directories locked.
     disks_generation, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
     if config.archive and not has_source:
         generation = disks_generation if old is None else old.generation
         state = archive_if_further(name, config.archive, state, generation, progress)
+    # Raise if the state has calls awaiting replay, which only an older package version can execute.
     check_retained_calls(state.saved, state.origin)
     loss = _describe_loss(old, state.saved) if old is not None and has_source else ""
 
@@ -193,10 +196,11 @@ def _recover_from(
     run = recovery_run(plan, old, until_s) if config.archive else Run(plan)
     if old is not None and is_healthy and old.config.archive:
         _archive_last_calls(name)
+    # After a rollback, objects could repeat their Ray calls. The type ``EarlierState`` holds them until ``resume``.
     saved = EarlierState(*msgspec.structs.astuple(state.saved)) if has_source else state.saved
     with naming_rescue_directory(plan):
         restored = _replace_ensemble(run, old, saved, until_s, progress)
-    adopt_calls(name)
+    adopt_calls(name)  # Start the dispatcher actors, which submit the objects' Ray calls.
 
     if old is None and not (config.storage or config.archive):  # A backup does not have the settings.
         logger.warning("%r was given no storage= or archive=, so its objects end with this cluster.", name)
@@ -214,19 +218,19 @@ def _new_plan(
 
     ``replaced`` lists the ensembles with data on the nodes' disks, and ``disks_generation`` is their top generation.
     """
-    # Fencing tokens count up from the generation, so it must exceed every token that an earlier run may have issued.
+    # Fencing tokens count up from the generation, so they must start above all that an earlier run may have issued.
     earlier = [0 if run is None else run.generation for run in (old, state.archived)]
     generation = next_generation(time.time(), (disks_generation, *earlier), _last_token(old, state.saved))
     rescued = rescue(old, state.saved) if old is not None and state.needs_rescue else state.rescued
     return Plan(
         name=name,
-        ensemble=recovered_id(state.saved.ensemble, secrets.token_hex(16)),
+        ensemble=recovered_id(state.saved.ensemble, secrets.token_hex(16)),  # A new id, with the old id's prefix.
         secret=run_plan.new_secret(),
         config=config,
         generation=generation,
         rescued=rescued,
         replaced=replaced,
-        is_first=False,
+        is_first=False,  # The ensemble does not start empty.
     )
 
 
@@ -241,26 +245,26 @@ def _archive_last_calls(name: str) -> None:
 def _replace_ensemble(run: Run, old: Plan | None, saved: SavedState, until_s: float, progress: OnProgress) -> Restored:
     """Stop the ``old`` ensemble, if any, start ``run`` from ``saved``, and wait until the new ensemble serves."""
     plan = run.plan
-    detach(plan.name, plan.ensemble)
+    detach(plan.name, plan.ensemble)  # Close this process's connection to the old ensemble.
     if old is not None:  # Record the rescue directory in the old plan too, in case this process dies half-way.
         destroy(msgspec.structs.replace(old, rescued=plan.rescued), run)
     record = gcs.find_record(plan.name)
-    is_ours = record.plan is not None and record.plan.run_id == plan.run_id
-    if not is_ours and not gcs.propose(run, record):
+    is_ours = record.plan is not None and record.plan.run_id == plan.run_id  # ``destroy`` passes the name to ``run``.
+    if not is_ours and not gcs.propose(run, record):  # A compare-and-swap on the name's record.
         raise ConfigurationError(
             f"Somebody else has just started or recovered an ensemble called {plan.name!r}. Look at it first."
         )
     if plan.config.archive:
-        watch_exit()
-        restored = Controller(plan, saved, progress).claim(until_s)
+        watch_exit()  # Flush the archive when this driver exits.
+        restored = Controller(plan, saved, progress).claim(until_s)  # Claim the archive here, where ``saved`` is.
     else:
         restored = build(plan, until_s, saved, progress)
-        if restored is not None and restored.has_quarantines:
+        if restored is not None and restored.has_quarantines:  # Resume objects disabled for missing code.
             retry_missing_code(connection_to(plan.name, plan.ensemble).client)
     if restored is None:
         raise ConfigurationError(f"The ensemble {plan.name!r} was stopped while it was being recovered.")
     if plan.config.archive:
-        wake_controller(plan)
+        wake_controller(plan)  # From now on, the controller actor manages the archive's ownership.
     client = connection_to(plan.name, plan.ensemble, plan.clients_id).client
     client.wait_until_open(max(1.0, until_s - time.monotonic()))
     return restored

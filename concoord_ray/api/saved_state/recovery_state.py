@@ -1,7 +1,8 @@
 """Choose the state that ``recover`` starts from: a given source, or the most advanced surviving state.
 
 State may survive in replicas' memory, on the nodes' disks (``storage``), in the *archive* in object storage, or in a
-*rescue directory*, where an interrupted recovery saved it before stopping the old ensemble.
+*rescue directory*, where an interrupted recovery saved it before stopping the old ensemble. A state ``needs_rescue`` if
+that stop would destroy it. A *generation* orders an ensemble's successive *runs* (sets of members).
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ def earlier_state(
                 f"The ensemble {name!r} is healthy: it has a majority and a leader. All that it has acknowledged "
                 f"since the state to recover would be lost. If that is what you want, add force=True (--force)."
             )
-        flush_if_recent(healthy, source, wall_ns)
+        flush_if_recent(healthy, source, wall_ns)  # The archive may not reach ``wall_ns`` yet.
     return _state_in(source, name, wall_ns, progress)
 
 
@@ -76,7 +77,7 @@ def state_on_disks(name: str, storage: str, *, force: bool) -> RecoveredState:
             f"There is no ensemble called {name!r} to recover: {disks}. Otherwise give source= (--source), a backup "
             f"or an archive."
         )
-    if on_disk.can_restart and not force:
+    if on_disk.can_restart and not force:  # Enough disks have survived for a normal start, which loses nothing.
         raise ConfigurationError(
             f"The ensemble {name!r} needs no recovery: {advise('init', name, storage=storage)} starts it with all "
             f"that it has acknowledged. force=True (--force) recovers it all the same, which may lose the last "
@@ -88,17 +89,17 @@ def state_on_disks(name: str, storage: str, *, force: bool) -> RecoveredState:
 def furthest_state(old: Plan, until_s: float) -> RecoveredState:
     """Return the most advanced state among replicas, disks and a rescue directory, or failing that the archive's."""
     best = _furthest_of_replicas(old, until_s)
-    if not (old.config.storage or old.rescued):
+    if not (old.config.storage or old.rescued):  # Without ``storage``, members keep snapshots and logs in temp files.
         known = SavedState(old.ensemble) if best is None else best.saved
         in_temp_dirs = find_in_temp_dirs(old, known)
         if in_temp_dirs.next_slot > known.next_slot:
             return RecoveredState(in_temp_dirs, "the members' temporary files", needs_rescue=True)
     if best is not None:
         return best
-    has_served = gcs.find_view(old) is not None
+    has_served = gcs.find_view(old) is not None  # A run without a first view has archived nothing.
     if old.config.archive and has_served:
         return _state_in(old.config.archive, old.name, None, ignore_progress)
-    if old.is_first or has_served:
+    if old.is_first or has_served:  # ``is_first``: the run started empty, and not from a recovery.
         reason = f"No replica of {old.name!r} is alive and has any state"
     else:
         reason = f"A recovery of the ensemble {old.name!r} from a backup has not finished"
@@ -135,7 +136,7 @@ def archive_if_further(
     run that wrote its last manifest has a generation of at least ``generation``, which is the generation of ``last``.
     """
     manifest = Chain(archive, name).last()
-    if manifest is None or manifest.next_slot == NO_STATE:
+    if manifest is None or manifest.next_slot == NO_STATE:  # The archive is empty.
         return last
     if manifest.owner.ensemble == last.saved.ensemble:
         is_further = manifest.next_slot > last.saved.next_slot
@@ -163,7 +164,9 @@ def _rescued_states(old: Plan) -> list[RecoveredState]:
             f"as source= (--source)."
         )
     saved = msgspec.structs.replace(
-        read_source(old.rescued.path, old.name, None, ignore_progress).saved, config=old.config
+        # The log must be replayed with its original settings, which a rescue directory does not store.
+        read_source(old.rescued.path, old.name, None, ignore_progress).saved,
+        config=old.config,
     )
     return [RecoveredState(saved, f"what an earlier recovery had kept in {old.rescued}", rescued=old.rescued)]
 
@@ -179,7 +182,7 @@ def _states_of_faulty_replicas(old: Plan, status: EnsembleStatus, until_s: float
             continue
         timeout_s = min(_FAULTY_REPLICA_TIMEOUT_S, max(1.0, until_s - time.monotonic()))
         try:
-            snapshot = member_requests.snapshot_of(old, replica.index, 0, timeout_s)
+            snapshot = member_requests.snapshot_of(old, replica.index, 0, timeout_s)  # 0: any applied slot will do.
         except (ConcoordError, ray.exceptions.RayError) as error:
             logger.warning("replica %d of %r, which has left, gives no state: %s", replica.index, old.name, error)
         else:

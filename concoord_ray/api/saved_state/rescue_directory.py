@@ -36,7 +36,7 @@ def rescue(old: Plan, saved: SavedState) -> Rescued:
         if storage is not None and storage.is_dir():
             make_directory(storage / old.name)
             directory = tempfile.mkdtemp(prefix="recovery-", dir=storage / old.name)
-        else:  # Also if this machine is not one of those with the data.
+        else:  # There is no ``storage``, or this machine does not have that directory.
             directory = tempfile.mkdtemp(prefix="concoord-recovery-")
     path = Path(directory, f"{Role.REPLICA}-rescued")  # ``source=`` recognizes a replica's directory by this prefix.
     make_directory(path)
@@ -44,7 +44,7 @@ def rescue(old: Plan, saved: SavedState) -> Rescued:
     slot = saved.first_slot
     if saved.snapshot:
         write_file(snapshot_path(path, slot), saved.snapshot, ensemble=old.ensemble, slot=slot)
-    log.append(Segment(saved.ensemble, slot, saved.values))
+    log.append(Segment(saved.ensemble, slot, saved.values))  # The log that follows the snapshot.
     log.sync()
     return Rescued(socket.gethostname(), str(path))
 

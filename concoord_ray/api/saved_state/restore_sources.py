@@ -84,9 +84,9 @@ def read_source(source: str | Path, name: str, wall_ns: int | None, progress: On
 
 
 def _read(source: str | Path, name: str, wall_ns: int | None, progress: OnProgress) -> SourceState:
-    """Detect whether ``source`` is an archive, a replica's directory or a backup, and load its state."""
+    """Load an archive's state at the Unix time ``wall_ns`` (None: the latest), or a replica directory's or backup's."""
     source = checked_source(source)
-    archive = _find_archive_or_backup(source, name) if isinstance(source, str) else None
+    archive = _find_archive_or_backup(source, name) if isinstance(source, str) else None  # A str is a URL here.
     if archive is not None:
         chain, last = archive
         saved = chain.state(last, progress) if wall_ns is None else state_at(chain, wall_ns, progress)
@@ -158,8 +158,9 @@ def default_source(name: str, archive: str) -> str:
 def flush_if_recent(plan: Plan, source: str | Path, wall_ns: int | None) -> None:
     """Flush the running ensemble's archive if it is the ``source`` and may not reach the time ``wall_ns`` yet.
 
-    A ``wall_ns`` of None means the latest state. The local clock may differ from the leader's, so it is trusted to skip
-    the flush only if the archive is late, in which case a flush might fail.
+    A ``wall_ns`` of None means the latest state. The local clock may differ from the leader's, so flushing is the safe
+    default. A flush might fail while the archive lags, though. Only then is the local clock trusted, and the flush
+    skipped if the archive already reaches ``wall_ns``.
     """
     archive = plan.config.archive
     if not archive or checked_source(source) not in (archive, f"{archive}/{plan.name}"):

@@ -144,14 +144,14 @@ def _restore_command(saved: SavedState, name: str, to: str, plan: Plan) -> Reins
 
     Raises an error, before anything has changed, if the object is missing, quarantined, or too large for one command.
     """
-    machine = open_snapshot(saved)
+    machine = open_snapshot(saved)  # A local copy of the state machine.
     then = f"In the state at slot {machine.next_slot} ({time_text(machine.state.clock.wall_ns)})"
     if (info := machine.objects.find(name)) is None:
         similar = get_close_matches(name, [other.name or "" for other in machine.objects.named()])
         advice = f"Did you mean {' or '.join(map(repr, similar))}? If not, choose" if similar else "Choose"
         raise NoSuchObject(f"{then} there is no object called {name!r}. {advice} a time at which it existed.")
     records = machine.state.keyed_objects.with_members(info.object_id)
-    for record in records[1:]:  # For a family, these are the objects of its keys.
+    for record in records[1:]:  # For a family, these are the objects of its keys. Each key must belong in this shard.
         _check_shard(info, record.info.key_text, plan.name)
     groups = dict.fromkeys(record.group for record in records)
     copied_ids = {object_id for group in groups for object_id in group.objects}
@@ -160,7 +160,7 @@ def _restore_command(saved: SavedState, name: str, to: str, plan: Plan) -> Reins
             raise Quarantined(f"{then}, {quarantine} Nothing was restored. Choose a time before that.")
     command = machine.export_for_restore(info, to, plan.ensemble)
     max_bytes = plan.config.max_payload_bytes
-    if len(command.group) > max_bytes:
+    if len(command.group) > max_bytes:  # ``group`` is the pickled state.
         raise FrameTooLarge(
             f"{name!r} has {len(command.group)} bytes, and at most {max_bytes} fit into a command. Nothing was "
             f"changed. Start a second ensemble with {advise('recover', 'other', source=...)}, and copy from there. "

@@ -18,14 +18,14 @@ _NAMESERVER_VARIABLE = "CONCOORD_NAMESERVER"
 def resolve(part: str) -> list[Address]:
     """Return the endpoint addresses for one "host:port" or domain. Raises OSError if a DNS lookup fails temporarily."""
     address = Address.parse(part, DEFAULT_PORT)
-    if part.endswith(f":{address.port}") or part == "localhost" or ip_version(address.host):
+    if part.endswith(f":{address.port}") or part == "localhost" or ip_version(address.host):  # These need no DNS.
         return [address]
     resolver = _resolver(part)
     services = _look_up(resolver, f"_concoord._tcp.{part}", "SRV")
     services.sort(key=lambda service: (service.priority, -service.weight))
     targets = [(service.target.to_text(omit_final_dot=True), service.port) for service in services]
     endpoints = []
-    for name, port in targets or [(part, DEFAULT_PORT)]:
+    for name, port in targets or [(part, DEFAULT_PORT)]:  # Without SRV records, use the domain's own addresses.
         hosts = [record.address for kind in ("A", "AAAA") for record in _look_up(resolver, name, kind)]
         endpoints += [Address(host, port) for host in hosts or [name]]  # Names without records may be in /etc/hosts.
     return endpoints
@@ -42,7 +42,7 @@ def _resolver(domain: str) -> Any:
         ) from error
     where = os.environ.get(_NAMESERVER_VARIABLE)
     if not where:
-        return resolver
+        return resolver  # The module has the same ``resolve`` as a ``Resolver``.
     address = Address.parse(where, _DNS_PORT)
     if not ip_version(address.host):
         raise ConfigurationError(f"{_NAMESERVER_VARIABLE}={where}: give the IP address of a nameserver, and its port.")

@@ -101,12 +101,12 @@ def write_bundle(kind: str, folder: Path, objects: Iterable[str] = ()) -> Path:
     ConfigurationError if such a class is not found.
     """
     version = metadata.version(_OURS)
-    if "+" in version:
+    if "+" in version:  # Only a bundle has a local version, which is added below.
         raise ConfigurationError("A bundle cannot create bundles: run this where concoord_ray is installed.")
     files = dict(_package_files())
     licences: dict[str, bytes] = {}
     for path, content in itertools.chain.from_iterable(map(_files_of, _dependencies(kind))):
-        if ".dist-info/" in path:
+        if ".dist-info/" in path:  # A wheel may have only one such directory, so the licences move into ours.
             licences[path] = content
         else:
             files[path] = content
@@ -114,7 +114,7 @@ def write_bundle(kind: str, folder: Path, objects: Iterable[str] = ()) -> Path:
         if files.setdefault(path, content) != content:
             raise ConfigurationError(f"{path} would be in the bundle twice, with different contents: rename one.")
     if kind == "server":
-        files["concoord"] = _COMMAND.encode()
+        files["concoord"] = _COMMAND.encode()  # The launcher script.
     digest = hashlib.sha256(b"".join(name.encode() + content for name, content in sorted(files.items()))).hexdigest()
     version = f"{version}+{kind}.{digest[:8]}"
     tag = _wheel_tag()
@@ -174,7 +174,7 @@ def _files_of_objects(objects: Iterable[str]) -> Iterator[tuple[str, bytes]]:
     """Yield the path and contents of each module that the user's classes need, and of each class's proxy."""
     for location in map(locate, objects):
         cls = load(location)
-        if location.top is not None:  # Of a built-in or installed class, only the proxy is included.
+        if location.top is not None:  # It is the user's source. Of an installed class, include only the proxy.
             top = location.module.partition(".")[0]
             if top in sys.stdlib_module_names:
                 raise ConfigurationError(
@@ -192,7 +192,7 @@ def _files_of_objects(objects: Iterable[str]) -> Iterator[tuple[str, bytes]]:
 
 def _modules(location: ClassLocation) -> Iterator[Path]:
     """Yield the file of a class's module, and the files under ``location.root`` that it imports, also indirectly."""
-    elsewhere = {"", _OURS, "concoord", *sys.stdlib_module_names}
+    elsewhere = {"", _OURS, "concoord", *sys.stdlib_module_names}  # Never searched for in the user's files.
     seen: set[str] = set()
     pending = [location.module]
     while pending:
@@ -201,17 +201,17 @@ def _modules(location: ClassLocation) -> Iterator[Path]:
             continue
         seen.add(module)
         package = module.rpartition(".")[0]
-        pending.append(package)
+        pending.append(package)  # Importing a module also runs its parent package.
         path = location.root.joinpath(*module.split("."))
         if (path / "__init__.py").is_file():
-            package = module
+            package = module  # The base of its relative imports.
             file = path / "__init__.py"
         elif path.with_suffix(".py").is_file():
             file = path.with_suffix(".py")
         else:
-            continue
+            continue  # It is installed elsewhere, or is an imported name rather than a module.
         yield file
-        with contextlib.suppress(ImportError, SyntaxError, ValueError):
+        with contextlib.suppress(ImportError, SyntaxError, ValueError):  # Include a broken file, but not its imports.
             pending += _imported(file, package)
 
 
@@ -233,7 +233,7 @@ def needed_by(*requirements: str) -> dict[str, metadata.Distribution]:
         asked = pending.pop()
         name = canonicalize_name(asked.name)
         distribution = next(iter(metadata.distributions(name=name)), None)
-        if distribution is None or (name in needed and not asked.extras):
+        if distribution is None or (name in needed and not asked.extras):  # Extras may add to a known distribution.
             continue
         needed[name] = distribution
         environments = [{"extra": extra} for extra in ("", *asked.extras)]

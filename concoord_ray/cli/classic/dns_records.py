@@ -7,7 +7,7 @@
     ip-192-0-2-1.locks.example    A, AAAA  192.0.2.1; SRV and NS records refer to that host by this name
 
 An *endpoint* is a fixed address at which a client fetches its connection details (a *ticket*), and the *view* is the
-ensemble's membership. Only this package's own nameserver publishes NS and SOA.
+ensemble's membership, numbered by an *epoch*. Only this package's own nameserver publishes NS and SOA.
 """
 
 from __future__ import annotations
@@ -74,7 +74,10 @@ def service_name(domain: dns.name.Name) -> dns.name.Name:
 def records_of(
     domain: dns.name.Name, directory: Directory, served: Iterable[Served], nameservers: Iterable[str] = ()
 ) -> Records:
-    """Return the domain's DNS records, except the SOA. ``nameservers`` are the IP addresses for the NS records."""
+    """Return the domain's DNS records, except the SOA.
+
+    ``directory`` describes the members, ``served`` lists the endpoints, and ``nameservers`` the IP addresses for NS.
+    """
     records: dict[tuple[dns.name.Name, RdataType], dns.rdataset.Rdataset] = {}
 
     def add(name: dns.name.Name, kind: RdataType, text: str) -> None:
@@ -94,6 +97,7 @@ def records_of(
     view = directory.newest_view()
     add(domain, RdataType.TXT, f'"{TXT_PREFIX} {"none" if view is None else view.epoch}"')
     for report in directory.members:
+        # Registries, the members that provide discovery, are never in a view. List other members only from the view.
         if report.member.role is Role.REGISTRY or (view is not None and view.has(report.member)):
             add(domain, RdataType.TXT, f'"{report.member.role} {report.member.index} {report.address}"')
     return records

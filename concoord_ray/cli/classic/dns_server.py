@@ -45,10 +45,10 @@ class NameServer(Publisher):
     def __init__(self, domain: dns.name.Name, host: str, port: int) -> None:
         """Start listening. Port 0 chooses a free port. Raises ConfigurationError if the address is not available."""
         self._domain = domain
-        self._published: Records = {}
-        self._records: Records = {}
-        self._serial = 0
-        self._stream = bind(host, port)
+        self._published: Records = {}  # The records that ``publish`` was last given.
+        self._records: Records = {}  # The same with the SOA record. Queries are answered from these.
+        self._serial = 0  # The SOA's serial number.
+        self._stream = bind(host, port)  # TCP. UDP must then get the same port.
         #: The listening address.
         self.address = Address(*self._stream.getsockname()[:2])
         try:
@@ -56,7 +56,7 @@ class NameServer(Publisher):
         except ConfigurationError:
             self._stream.close()
             raise
-        #: Connections, the oldest first.
+        #: The TCP connections by their handler tasks, the oldest first, which is the order of eviction.
         self._connections: dict[asyncio.Task[Any], asyncio.Transport] = {}
         self._thread = ServerThread(f"concoord-dns-{self.address.port}", self._serve)
 
@@ -80,6 +80,7 @@ class NameServer(Publisher):
     def answer(self, request: bytes, peer: object, *, is_datagram: bool) -> bytes:
         """Return the answer to a DNS message, or ``b""`` to send nothing. An answer over TCP begins with its length."""
         try:
+            # Signatures are not checked. A malformed query is parsed as far as possible, so that it can get a FORMERR.
             query = dns.message.from_wire(request[:_MAX_QUERY_BYTES], keyring=False, continue_on_error=True)
             response = dns.message.make_response(query, our_payload=_MAX_DATAGRAM_BYTES)
         except dns.exception.DNSException:  # The message has no header, or is itself an answer.
@@ -88,15 +89,16 @@ class NameServer(Publisher):
         logger.debug("%s gets\n%s", peer, response)
         if not is_datagram:
             return response.to_wire(max_size=_MAX_STREAM_BYTES, prepend_length=True, prefer_truncation=True)
+        # A UDP answer must fit the size that the client advertises by EDNS, or else the classic limit of 512 bytes.
         return response.to_wire(max_size=max(512, min(query.payload, _MAX_DATAGRAM_BYTES)), prefer_truncation=True)
 
     def _fill(self, response: dns.message.Message, query: dns.message.Message, *, is_datagram: bool) -> dns.rcode.Rcode:
         """Put the records for a query into a response, and return the response code."""
-        if not self._records:
+        if not self._records:  # Nothing has been published yet.
             return dns.rcode.SERVFAIL
         if query.opcode() != dns.opcode.QUERY:
             return dns.rcode.NOTIMP
-        if query.edns > 0:
+        if query.edns > 0:  # Only EDNS version 0 is supported.
             return dns.rcode.BADVERS
         if query.errors or len(query.question) != 1:
             return dns.rcode.FORMERR
@@ -108,7 +110,7 @@ class NameServer(Publisher):
             return dns.rcode.REFUSED
         response.flags |= dns.flags.AA
         if kind == RdataType.ANY and is_datagram:  # A large UDP answer would enable amplification attacks.
-            response.flags |= dns.flags.TC
+            response.flags |= dns.flags.TC  # "Truncated": the client retries over TCP.
             return dns.rcode.NOERROR
         return self._add_records(response, name, _TYPES if kind == RdataType.ANY else [kind])
 

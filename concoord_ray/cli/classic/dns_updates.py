@@ -53,7 +53,7 @@ class _RemoteZone(Publisher, ABC):
     def publish(self, records: Records) -> None:
         """Write the ``records`` that are missing or different on the nameserver, and delete obsolete records.
 
-        Raises ConfigurationError rather than overwrite a domain that has foreign records: no TXT with ``TXT_PREFIX``.
+        Raises ConfigurationError if the domain has records, but not our marker, a TXT that starts with ``TXT_PREFIX``.
         """
         current = self._read()
         texts = current.get((self._domain, RdataType.TXT), ())
@@ -106,7 +106,7 @@ class Master(_RemoteZone):
         look(self._domain, RdataType.A, RdataType.AAAA, RdataType.TXT)
         look(service_name(self._domain), RdataType.SRV)
         for service in records.get((service_name(self._domain), RdataType.SRV), ()):
-            if self._is_host(service.target):
+            if self._is_host(service.target):  # Only our own "ip-..." names: other targets must not be deleted.
                 look(service.target, RdataType.A, RdataType.AAAA)
         return records
 

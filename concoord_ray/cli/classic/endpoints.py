@@ -134,12 +134,12 @@ class Listing:
             try:
                 client = self._client()
                 info = _find_or_create(client)
-                if not _call(client, info, "has", *self._served):
+                if not _call(client, info, "has", *self._served):  # A read, so polling adds nothing to the log.
                     _call(client, info, "add", *self._served)
                 failures = 0
             except ConcoordError as error:
                 failures += 1
-                if failures == _WARN_AFTER_FAILURES:
+                if failures == _WARN_AFTER_FAILURES:  # Warn once, and not for a mere failover.
                     text = "%s:%d is not listed in its ensemble, trying again: %s"
                     logger.warning(text, self._served.host, self._served.port, error)
             self._is_closed.wait(_POLL_INTERVAL_S)
@@ -153,7 +153,7 @@ def find_endpoints(client: Client) -> list[Served]:
     try:
         served: list[Served] = _call(client, _find(client), "listed")
     except NoSuchObject:  # Nothing was ever listed.
-        if client.is_gone:
+        if client.is_gone:  # The whole ensemble was shut down or replaced, which raises the same error.
             raise
         return []
     return served
@@ -169,20 +169,20 @@ def _find_or_create(client: Client) -> ObjectInfo:
     try:
         return _find(client)
     except NoSuchObject:
-        if client.is_gone:
+        if client.is_gone:  # The whole ensemble was shut down or replaced, which raises the same error.
             raise
-    encoded = encode_class(Endpoints)
+    encoded = encode_class(Endpoints)  # Build the command by hand, since this process may have no Ray.
     class_id = hashlib.blake2b(encoded, digest_size=16).digest()
     creation = Create(
         name=NAME,
-        get_if_exists=True,
+        get_if_exists=True,  # Other processes may be creating it at the same time.
         class_id=class_id,
         class_name=Endpoints.__name__,
         cls=encoded,
         methods=method_flags(Endpoints),
         args=encode_arguments((), {}),
-        owner=_OWNER,
-        origin=f"{Endpoints.__module__}.{Endpoints.__qualname__}",
+        owner=_OWNER,  # The caller's name within its session.
+        origin=f"{Endpoints.__module__}.{Endpoints.__qualname__}",  # An existing object must be of this class.
         about=About(class_id),
     )
     info: ObjectInfo = client.call(creation, timeout_s=_CALL_TIMEOUT_S)

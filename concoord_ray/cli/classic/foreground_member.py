@@ -77,7 +77,7 @@ _POLL_INTERVAL_S = 0.5
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    """Add both subcommands."""
+    """Add both subcommands. ``anywhere`` is the parent parser with ``--address``, which selects the Ray cluster."""
     replica = subparsers.add_parser(
         "replica",
         parents=[anywhere],
@@ -149,8 +149,8 @@ def run(role: Role, options: argparse.Namespace) -> int:
     if options.boot is None and options.objectname is None:
         raise ConfigurationError("Say which object: -o module.Class, or which ensemble to join: -b HOST:PORT")
     logging.basicConfig(format=_LOG_FORMAT)
-    options.token = known_token(options.token)
-    os.environ.pop(TOKEN_VARIABLE, None)  # A Ray that is started here must not inherit the token.
+    options.token = known_token(options.token)  # From ``-t``, the environment, or the user's token file.
+    os.environ.pop(TOKEN_VARIABLE, None)  # If we start Ray, its workers must not inherit this secret.
     with warnings.catch_warnings():
         warnings.showwarning = lambda message, *_: say(f"Warning: {message}")  # Omit the file name and line number.
         try:
@@ -174,7 +174,7 @@ def _run(role: Role, options: argparse.Namespace) -> int:
         _check_object(options, ticket)
         _check_storage(options, ticket.boot.name, ticket.boot.config)
     signals = EndSignals()
-    tickets = _Tickets(options)
+    tickets = _Tickets(options)  # Binds the port. Clients wait there until ``tickets.serve``.
     with contextlib.closing(tickets.endpoint):
         if ticket is None:
             connect_or_start(options.address)
@@ -183,10 +183,10 @@ def _run(role: Role, options: argparse.Namespace) -> int:
         ray_nodes.check_is_in_cluster()
         signals.catch()  # Again, since Ray has installed its own signal handlers.
         plan = _start_ensemble(options) if ticket is None else _find_ensemble(ticket)
-        with _membership(plan, role, may_add=ticket is not None) as terminal:
+        with _membership(plan, role, may_add=ticket is not None) as terminal:  # Only ``-b`` may add a member.
             log = _MemberLog(terminal, options)
             try:
-                log.show()  # Before any call is served, so that -d shows them all.
+                log.show()  # This sets the member's log level. Do so before any call, so that -d shows all calls.
             except (ValueError, ray.exceptions.RayError) as error:
                 say(f"The log of {role} {terminal.index} is shown once it answers ({type(error).__name__}).")
             if cls is not None:
@@ -195,7 +195,7 @@ def _run(role: Role, options: argparse.Namespace) -> int:
             with _watch(terminal, tickets, log, signals):
                 member = f"A spare {role}" if terminal.is_standing_by else f"{role} {terminal.index}"
                 reason = signals.wait(f"{member} of {plan.name} is ready, at {tickets.address}. Ctrl-C leaves.")
-    if reason:
+    if reason:  # It is empty after a signal. Otherwise the ensemble has no member left for this terminal.
         raise ConcoordError(reason)
     return 0
 
@@ -206,7 +206,7 @@ def _run(role: Role, options: argparse.Namespace) -> int:
 def _load_replicated(name: str) -> Any:
     """Load a class and make it replicated. Raises ConfigurationError if its constructor needs arguments."""
     cls = load_class(name)
-    check_name(name)
+    check_name(name)  # It also becomes the name of the ensemble and of the object.
     try:
         read_signature(cls).bind()
     except TypeError as error:
@@ -216,10 +216,10 @@ def _load_replicated(name: str) -> Any:
         ) from error
     except ValueError:  # Without a signature, the constructor itself reports wrong arguments.
         pass
-    if getattr(objects, cls.__name__, None) is cls:
+    if getattr(objects, cls.__name__, None) is cls:  # A built-in class, such as Lock, has a replicated version already.
         return getattr(shipped, cls.__name__)
     try:
-        return cls if hasattr(cls, "__wrapped__") else replicated(cls)
+        return cls if hasattr(cls, "__wrapped__") else replicated(cls)  # It may be decorated already.
     except NotDeterministic as error:
         raise ConfigurationError(" ".join(str(error).splitlines())) from error
 
@@ -277,7 +277,7 @@ def _create_object(cls: Any, name: str) -> None:
 
 @contextlib.contextmanager
 def _membership(plan: Plan, role: Role, *, may_add: bool) -> Iterator[Terminal]:
-    """Join the ensemble for the duration of the block, and leave it even after an error."""
+    """Run a member during the block: take over one that has no terminal, or if ``may_add``, add one. Always leave."""
     terminal = Terminal(plan, role)
     if not terminal.join(_JOIN_TIMEOUT_S, may_add=may_add):
         raise ConfigurationError(
@@ -291,7 +291,7 @@ def _membership(plan: Plan, role: Role, *, may_add: bool) -> Iterator[Terminal]:
 
 
 def _leave(terminal: Terminal) -> None:
-    """Leave the ensemble, and print what has happened to it. A failure is printed, not raised."""
+    """Leave the ensemble, and print what became of the member and the ensemble. A failure is printed, not raised."""
     name = terminal.plan.name
     member = f"{terminal.role} {terminal.index}"
     try:
@@ -317,6 +317,7 @@ class _Tickets:
 
     def __init__(self, options: argparse.Namespace) -> None:
         """Listen on the port ``-p``, or else on the first free port. Raises ConfigurationError."""
+        # The connection and object that tickets describe. Until ``serve`` sets them, clients are told to retry.
         self._served: tuple[EnsembleConnection, ObjectInfo | None] | None = None
         ports = range(options.first_port, options.first_port + _PORTS) if options.port is None else [options.port]
         for port in ports:
@@ -328,7 +329,7 @@ class _Tickets:
                 if not is_busy or port == ports[-1]:
                     raise
         self.address = Address(*self.endpoint.address)
-        self.object_name = ""
+        self.object_name = ""  # The object that proxies call by default. ``serve`` sets it.
 
     def serve(self, name: str, object_name: str) -> None:
         """Look up the ensemble ``name`` and its object ``object_name``, and serve ``Ticket``s for them from now on."""
@@ -379,9 +380,9 @@ class _MemberLog:
         """
         plan = self._terminal.plan
         ordinal = self._terminal.index
-        if ordinal is None:
+        if ordinal is None:  # The terminal stands by, and has no member.
             return
-        member = self._terminal.role, gcs.find_layout(plan).newest[ordinal]
+        member = self._terminal.role, gcs.find_layout(plan).newest[ordinal]  # Moving to another node changes the index.
         if self._daemon:
             member_requests.send_log(plan, member, self._daemon, self._level)
         excerpt = member_requests.read_log(plan, member, self._position, self._level)
@@ -392,9 +393,9 @@ class _MemberLog:
 
 @contextlib.contextmanager
 def _watch(terminal: Terminal, tickets: _Tickets, log: _MemberLog, signals: EndSignals) -> Iterator[None]:
-    """During the block, print the member's log in the background, and list this terminal's address in ``Endpoints``.
+    """During the block, print the member's log in the background, and list this terminal's address for DNS discovery.
 
-    After a restart, recovery or resize, the terminal takes over another member if needed, and renews its ``tickets``.
+    After a restart, recovery or resize, the terminal takes over another member if needed, and updates its ``tickets``.
     If no member is left for the terminal, ``signals.end`` makes the command exit.
     """
     name = terminal.plan.name
@@ -439,12 +440,12 @@ def _follow_member(terminal: Terminal, tickets: _Tickets, log: _MemberLog) -> bo
     """Track changes of this terminal's member, and print them and its new log lines. False means no member is left."""
     name = terminal.plan.name
     previous_index = terminal.index
-    if not terminal.follow(_LEAVE_TIMEOUT_S):
+    if not terminal.follow(_LEAVE_TIMEOUT_S):  # It takes over another member if its own was removed.
         return False
     if terminal.is_standing_by:
         if previous_index is not None:
             say(f"{name} has moved to another cluster. Proxies still find it through this terminal.")
-        tickets.renew()
+        tickets.renew()  # A recovery or a deletion may have replaced the ensemble or object that tickets describe.
     elif terminal.index is not None:
         if terminal.index != previous_index:
             was_standing_by = previous_index is None

@@ -182,14 +182,14 @@ class Endpoint(Handler):
         """Start listening. Port 0 chooses a free port.
 
         ``make_ticket`` is called on the endpoint's thread for each client, so it must be quick. While it raises a
-        ConcoordError, clients retry; a client that gives up reports that error's text. ``token`` is as for
-        ``known_token``.
+        ConcoordError, clients retry, and report that error if they time out. ``token`` is the security token.
 
         Raises ConfigurationError if the address is not available, or if the token or the TLS settings are unusable.
         """
         self._make_ticket = make_ticket
         self._key = known_token(token).key
         tls = load_tls_contexts()
+        # The listener runs the handshake, and then passes each authenticated request to ``self.received``.
         self._listener = Listener(_identity(), self._key, _MAX_FRAME_BYTES, self, tls=tls.listening if tls else None)
         self._socket = bind(host, port)
         self.address: tuple[str, int] = Address(*self._socket.getsockname()[:2])
@@ -211,7 +211,7 @@ class Endpoint(Handler):
 
     @override
     def received(self, connection: Connection, payloads: list[Payload]) -> None:
-        """Answer a client's request with an encrypted reply, and close the connection."""
+        """Reply with the encrypted ticket, or why there is none, and close. The client's nonce prevents replays."""
         try:
             client_nonce = _decode_ask(payloads[0] if isinstance(payloads[0], bytes) else b"").nonce
         except ValueError as error:  # msgspec's errors are ValueErrors.
@@ -274,7 +274,7 @@ def fetch_ticket(
                 reason = f"{part}: {error}"
                 continue
             for address in addresses:
-                left_s = max(until_s - time.monotonic(), backoff_s)
+                left_s = max(until_s - time.monotonic(), backoff_s)  # Even after the deadline, try each address.
                 try:
                     return _fetch(address, token, min(left_s, _ATTEMPT_S))
                 except (OSError, _NotReady) as error:
@@ -297,7 +297,7 @@ def fetch_ticket(
 def _fetch(address: Address, token: Token, timeout_s: float) -> Ticket:
     """Make one attempt to fetch and decrypt a ``Ticket`` from ``address``. Raises ``_NotReady`` if it has none yet."""
     key = token.key
-    client_nonce = secrets.token_bytes(_NONCE_BYTES)
+    client_nonce = secrets.token_bytes(_NONCE_BYTES)  # The reply authenticates it, which prevents replays.
     contexts = load_tls_contexts()
     handshake = ConnectorHandshake(_identity(), key)
     tls = contexts.dialing if contexts else None
@@ -306,7 +306,7 @@ def _fetch(address: Address, token: Token, timeout_s: float) -> Ticket:
             connection.send(_encode(_Ask(client_nonce)))
             sealed = _decode_sealed(connection.receive()[0])
     except (ssl.SSLError, ConnectionResetError, BrokenPipeError):
-        check_tls(address)
+        check_tls(address)  # These errors may mean that the TLS settings differ. If so, raise a clearer error.
         raise
     except Unauthorized:
         raise Unauthorized(

@@ -34,16 +34,19 @@ class LogReceiver:
     """
 
     def __init__(self, host: str, port: int, handle: Callable[[logging.LogRecord], None]) -> None:
-        """Start listening. Port 0 chooses a free port. Raises ConfigurationError if that fails."""
+        """Start a server thread, which passes each received log record to ``handle``. Port 0 chooses a free port.
+
+        Raises ConfigurationError if the address is not available.
+        """
         self._handle = handle
         contexts = load_tls_contexts()
         self.tls = contexts.listening if contexts else None
         self._socket = bind(host, port)
         #: The listening address.
         self.address = Address(*self._socket.getsockname()[:2])
-        self._senders: dict[_LogSource, None] = {}
-        self._n_junk = 0
-        self._is_report_recent = False
+        self._senders: dict[_LogSource, None] = {}  # The open connections, oldest first, for eviction.
+        self._n_junk = 0  # Invalid inputs since they were last reported.
+        self._is_report_recent = False  # While True, reports of invalid input are deferred, as a rate limit.
         self._loop = asyncio.new_event_loop()
         self._thread = ServerThread(f"concoord-logs-{self.address.port}", self._serve, self._loop)
 
@@ -147,19 +150,19 @@ class _LogSource(asyncio.Protocol):
         """Split the stream into lines for the receiver. Reject an unexpected TLS handshake, and drop overlong lines."""
         if not self.has_sent_line and data.startswith(TLS_HELLO):
             self._receiver.record_invalid(f"{self._peer} uses TLS, and this process does not. {_SAME_TLS}")
-            self._transport.write(NO_TLS)
+            self._transport.write(NO_TLS)  # Lets the client tell a port without TLS from a dead server.
             self._transport.close()
             return
         *lines, self._buffer = (self._buffer + data).split(b"\n")
         if lines and self._is_skipping:
-            lines[0] = b""  # Reported already, when it became too long.
+            lines[0] = b""  # The tail of an overlong line, which was reported already.
             self._is_skipping = False
         for line in lines:
             if line.strip():
-                self.has_sent_line |= self._receiver.handle_line(line, self._peer)
+                self.has_sent_line |= self._receiver.handle_line(line, self._peer)  # True for a valid log line.
         if len(self._buffer) > _MAX_LINE_BYTES:
             if not self._is_skipping:
-                self._receiver.handle_line(self._buffer[:_MAX_LINE_BYTES] + b"...", self._peer)
+                self._receiver.handle_line(self._buffer[:_MAX_LINE_BYTES] + b"...", self._peer)  # Reported as invalid.
             self._buffer = b""
             self._is_skipping = True
 

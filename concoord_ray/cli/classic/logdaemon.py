@@ -49,7 +49,7 @@ def add_parser(subparsers: Any, _: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Receive and print log messages until Ctrl-C, or until standard output is closed."""
-    ended: Future[None] = Future()
+    ended: Future[None] = Future()  # ``_Console`` sets an exception here if it cannot write to standard output.
     handlers: list[logging.Handler] = [_Console(ended)]
     if options.file:
         handlers.append(_open_file(options.file, options.file_mb, options.files))
@@ -64,7 +64,7 @@ def run(options: argparse.Namespace) -> int:
     print(f"Logs are received at {receiver.address}. Ctrl-C ends this.", file=sys.stderr, flush=True)
     try:
         sleep_until(ended.done)
-        ended.result()
+        ended.result()  # Raises that exception.
     finally:
         receiver.close()
     return 0

@@ -112,17 +112,19 @@ def run(options: argparse.Namespace) -> int:
         publisher = Master(domain, options.master, options.key and read_key(options.key))
     else:
         publisher = Route53(domain, options.master)
+    # A ticket holds a client's connection details. Here it only shows that the ensemble is up, and names its object.
     ticket = fetch_ticket(
         options.boot, token=options.token, timeout_s=_FIND_TIMEOUT_S, starting_timeout_s=_START_TIMEOUT_S
     )
     if options.objectname and ticket.object_name and options.objectname != ticket.object_name:
         raise ConfigurationError(f"The ensemble at {options.boot} has {ticket.object_name}, not {options.objectname}.")
+    # This sets up the process's logging.
     ProcessLog(f"nameserver of {domain}", level="DEBUG" if options.debug else "INFO", log_to=options.logger)
     watch = EnsembleWatch(domain, options.boot, options.token, publisher, address)
     location = address or options.master or "Route 53"
     print(f"{options.domainname} is served at {location}. Ctrl-C ends this.", flush=True)
     try:
-        watch.follow(threading.Event())
+        watch.follow(threading.Event())  # The event is never set, so this polls until Ctrl-C.
     finally:
         watch.close()
     return 0
@@ -141,18 +143,19 @@ class EnsembleWatch:
     ) -> None:
         """Publish the records for the first time. Raises ConcoordError if that fails.
 
-        ``where`` and ``token`` are as for ``proxy.connect``. ``nameserver`` is the address of this process's own
-        nameserver, if it has one. That address is added to the NS records. It is also listed in ``Endpoints``, so that
-        the domain's other nameservers add it to their NS records.
+        ``where`` is an endpoint's address, and ``token`` the security token. ``nameserver`` is the address of this
+        process's own nameserver, if it has one. That address is added to the NS records. It is also listed in
+        ``Endpoints``, so that the domain's other nameservers add it to their NS records.
         """
         self._domain = domain
         self._where = where
         self._token = token
         self._publisher = publisher
         self._connection = connect(where, token=token)
-        self._served: list[Served] = []
+        self._served: list[Served] = []  # The endpoints last seen, which are fallbacks for reconnecting.
         self._published: Records = {}
-        self._published_at_s = 0.0
+        self._published_at_s = 0.0  # Unchanged records are republished now and then, to undo external edits.
+        # The IP address for our NS record. A wildcard such as 0.0.0.0 is replaced by an address that clients can dial.
         self._local_host = None if nameserver is None else self._dialable(nameserver.host)
         self._publish()
         self._listing: Listing | None = None
@@ -190,14 +193,14 @@ class EnsembleWatch:
         """Query the ensemble, reconnecting if needed, and return its current DNS records. Raises ConcoordError."""
         try:
             listed = find_endpoints(self._connection.client)
-        except ConcoordError:  # Another ensemble may have replaced it.
+        except ConcoordError:  # A recovery may have replaced the ensemble. Try all known endpoints.
             addresses = [self._where, *(str(Address(entry.host, entry.port)) for entry in self._served)]
             self._connection = connect(",".join(addresses), token=self._token, timeout_s=_CONNECT_TIMEOUT_S)
             listed = find_endpoints(self._connection.client)
-        # A link-local address, "fe80::1%eth0", is valid on one machine only.
+        # Entries with a domain are nameservers. A link-local address, "fe80::1%eth0", is valid on one machine only.
         self._served = [entry for entry in listed if not entry.domain and "%" not in entry.host]
         nameservers: set[str] = set()
-        if self._local_host is not None:
+        if self._local_host is not None:  # Only our own nameserver publishes NS records.
             nameservers = {self._local_host, *(entry.host for entry in listed if entry.domain == str(self._domain))}
         return records_of(self._domain, self._connection.client.directory, self._served, sorted(nameservers))
 

@@ -30,7 +30,7 @@ def users_token() -> str:
     """
     path = token_file()
     otherwise = "or set CONCOORD_TOKEN to a long random string, the same for all terminals and proxies"
-    if not path.is_absolute():
+    if not path.is_absolute():  # "~" could not be expanded.
         raise ConfigurationError(f"This user has no home directory for a security token. Set HOME, {otherwise}.")
     try:
         if not path.exists():
@@ -60,7 +60,7 @@ def create_token(path: Path) -> None:
         new.write(secrets.token_hex(32))
         new.flush()
         os.fsync(new.fileno())
-        if os.geteuid() == 0:  # Under sudo, the home directory may be another user's.
+        if os.geteuid() == 0:  # Under sudo, give the file and its folder to the home directory's owner.
             home = path.parents[1].stat()
             os.chown(path.parent, home.st_uid, home.st_gid, follow_symlinks=False)
             os.fchown(new.fileno(), home.st_uid, home.st_gid)

@@ -93,7 +93,7 @@ class Proxy(HandleBase, Reference):
     _concoord_object = ""
 
     def __init__(self, where: str, *, token: str | Token | None = None, timeout: float | None = None) -> None:
-        """Connect to the ensemble, as ``connect`` does. ``timeout``, in seconds, limits only connecting, not calls."""
+        """Connect, as ``proxy_session.connect`` does. ``timeout``, in seconds, limits only connecting, not calls."""
         super().__init__()
         token = known_token(token)
         self._concoord_endpoint = where, token, timeout
@@ -133,17 +133,17 @@ class Proxy(HandleBase, Reference):
     def concoord_call_once(self, idempotency_key: str, method: str, /, *args: Any, **kwargs: Any) -> Any:
         """Call the object's ``method`` with an idempotency key, and wait for its result. A retry is safe.
 
-        This is a proxy's form of ``handle.method.options(idempotency_key=...)(...)``, with the same rules and errors.
+        A repeated key returns the first call's outcome, as with ``handle.method.options(idempotency_key=...)(...)``.
         """
 
         def call(target: _ProxiedObject, client: Client) -> Any:
             flags = int(target.flags.get(method, MethodFlag.PLAIN))
-            check_key(idempotency_key, method, flags)
+            check_key(idempotency_key, method, flags)  # Some kinds of method accept no key.
             command = target.command(client, method, args, kwargs)
-            key = call_key(idempotency_key, target.info, method, args, kwargs)
+            key = call_key(idempotency_key, target.info, method, args, kwargs)  # With a hash of the arguments.
             return client.call(replace(command, key=key), flags=flags)
 
-        return self._concoord_ask(call)
+        return self._concoord_ask(call)  # Runs ``call``, and again if the ensemble has been replaced.
 
     def _concoord_call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Call a method and wait for its result. Raises what the method raised."""
@@ -180,16 +180,16 @@ class Proxy(HandleBase, Reference):
         where, token, timeout = self._concoord_endpoint
         until_s = deadline_of(timeout)
         connection, ticket = open_session(where, token, until_s)
-        name = self._concoord_object or ticket.object_name
+        name = self._concoord_object or ticket.object_name  # A name that the proxy's class sets takes precedence.
         info = ticket.object
-        while info is None or (name and name != info.name):
+        while info is None or (name and name != info.name):  # The ticket has no object, or another one.
             try:
                 info = _find_object(connection.client, name)
             except NoSuchObject:
                 if time.monotonic() > until_s:
                     raise
                 time.sleep(_POLL_INTERVAL_S)
-        pin(info.about.module)
+        pin(info.about.module)  # As handles do: pickle arguments from the class's own package by value.
         return _ProxiedObject(connection, info, {method: MethodFlag(flags) for method, flags in info.methods.items()})
 
     def _concoord_show(self, method: str) -> str:
@@ -197,7 +197,7 @@ class Proxy(HandleBase, Reference):
 
         def show(target: _ProxiedObject, client: Client) -> str:
             command = target.command(client, method, (), {})
-            # A memory address is valid only inside one executor.
+            # Strip memory addresses (" at 0x..."), which mean nothing outside the replica's process.
             return ADDRESS.sub("", client.call(command, readonly=True, timeout_s=_SHOW_S))
 
         if not hasattr(self, "_concoord_target"):  # The proxy's constructor has not finished.
@@ -294,11 +294,11 @@ def leaves(method: Callable[P, T]) -> Callable[P, T]:
         error = args[1]  # The arguments are the exception's type, the exception, and its traceback.
         try:
             encode(error)
-        except Exception:  # Pickling a user's exception may raise anything.
+        except Exception:  # An exception that cannot be pickled is replaced by its text. Pickling may raise anything.
             error = RuntimeError(f"{type(error).__name__}: {text_of(error)}")
         return proxy._concoord_call("__exit__", (None if error is None else type(error), error, None), {})
 
-    return _method(method, leave)
+    return _method(method, leave)  # ``method`` is the generated stub, which supplies only the name and docstring.
 
 
 def submits(method: Callable[P, T]) -> Callable[P, T]:

@@ -88,7 +88,8 @@ class ProxySession:
     def _is_current(self) -> bool:
         """Refresh the members' addresses from the known endpoints. Return False if the ensemble has been replaced.
 
-        It counts as replaced if only other ensembles reply. The client calls this while it cannot find a leader.
+        It counts as replaced if some endpoints reply, but none with this ensemble's id and secret. The client calls
+        this while it cannot find a leader.
         """
         other = ""
         for where, token in list(self.endpoints):
@@ -98,7 +99,7 @@ class ProxySession:
                     self._client.learn(ticket.directory)
                     return True
                 other = ticket.boot.ensemble
-        self._client.tracker.replaced_by(other)
+        self._client.tracker.replaced_by(other)  # If that ensemble is a recovery of ours, errors will say so.
         return not other
 
 
@@ -137,14 +138,14 @@ def open_session(where: str, token: Token, until_s: float) -> tuple[ProxySession
         from concoord_ray.on_ray.ray_private.worker import is_worker  # noqa: PLC0415
 
         if is_worker():
-            name_callers_by(TASKS)
+            name_callers_by(TASKS)  # A grant's holder is then the task, and not the whole process.
     with _lock:
         session = _sessions.get(_session_key(ticket))
-        if session is None or session.client.is_gone:
+        if session is None or session.client.is_gone:  # Its ensemble was shut down or replaced.
             session = ProxySession(ticket)
-            _inherit_from_earlier_sessions(session)
+            _inherit_from_earlier_sessions(session)  # So that it reports locks that were lost with a predecessor.
             _sessions[_session_key(ticket)] = session
-    session.found_at(where, token, ticket)
+    session.found_at(where, token, ticket)  # Remember the endpoint, to ask it again if no replica is reachable.
     session.client.wait_until_open(max(_MIN_LEADER_WAIT_S, until_s - time.monotonic()))
     return session, ticket
 

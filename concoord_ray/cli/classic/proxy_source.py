@@ -1,7 +1,8 @@
 """Generate the source code of a *proxy*: a client stub with a replicated class's methods, for programs without Ray.
 
 A generated method has only a signature and a docstring. A decorator from ``classic.proxy`` (``calls``, ``submits``,
-``enters``, ``leaves`` or ``constructs``) replaces its body with the remote call.
+``enters``, ``leaves`` or ``constructs``) replaces its body with the remote call. ``submits`` returns a Future, and
+``enters`` returns the proxy if the method returns ``self``. ``names.use`` adds an import, and returns its local name.
 """
 
 from __future__ import annotations
@@ -56,6 +57,7 @@ def proxy_source(cls: type, name: str, *, futures: bool = False) -> str:
     parts = [_docstring(inspect.cleandoc(cls.__doc__ or "") or f"A proxy of ``{name}``.")]
     if cls.__init__ is not object.__init__:  # type: ignore[misc]  # It is only compared.
         again = "Run the constructor of the object again, for everybody: see ``Proxy``."
+        # The proxy's own ``__init__`` connects, so the class's constructor becomes the method ``__concoordinit__``.
         parts.append(_ProxyMethod(cls, "__init__", names).text(_CONSTRUCTOR, "constructs", "None", again))
     parts += (_method_source(cls, method, flags, names, futures=futures) for method in methods)
     docstring = _docstring(
@@ -71,8 +73,8 @@ def proxy_source(cls: type, name: str, *, futures: bool = False) -> str:
 def _methods_to_write(cls: type, methods: Mapping[str, int]) -> Iterator[str]:
     """Yield the names of the methods to generate, in order of definition, with inherited methods last.
 
-    If the class has ``acquire`` and ``release``, its ``__enter__`` and ``__exit__`` are left out: ``with proxy`` then
-    acquires and releases, as ``with handle`` does. The same holds for an ``__enter__`` that runs in the caller.
+    If the class has ``acquire`` and ``release``, or its ``__enter__`` runs in the client (``IN_CALLER``), then
+    ``__enter__`` and ``__exit__`` are left out: the base class ``Proxy`` implements ``with``, as handles do.
     """
     is_lock = "acquire" in methods and "release" in methods
     has_custom_enter = "__enter__" in methods and not methods["__enter__"] & MethodFlag.IN_CALLER
@@ -94,7 +96,7 @@ def _method_source(cls: type, name: str, flags: Mapping[str, int], names: _Proxy
         return method.text(name, "enters", result)
     if flags[name] & MethodFlag.PROPERTY:
         return f"@{names.use('builtins', 'property')}\n{method.text(name, 'calls', result)}"
-    if futures and not flags[name] & MethodFlag.IN_CALLER and name not in OPERATORS:
+    if futures and not flags[name] & MethodFlag.IN_CALLER and name not in OPERATORS:  # IN_CALLER: runs in the client.
         return method.text(name, "submits", f"{names.use('concurrent.futures', 'Future')}[{result}]")
     return method.text(name, "calls", result)
 
@@ -130,7 +132,7 @@ class _ProxyImports:
         plain: dict[str, list[str]] = {}
         for module, name in keys:
             local = self._imported[module, name]
-            if local != name:
+            if local != name:  # The name clashes with another in the proxy, such as a method's, so it has an alias.
                 lines.append((module, f"from {module} import {name} as {local}"))
             elif module != "builtins":
                 plain.setdefault(module, []).append(name)
@@ -149,15 +151,16 @@ class _ProxyMethod:
 
     def __init__(self, cls: type, name: str, names: _ProxyImports) -> None:
         """Read the docstring, signature and annotations of the method ``name``, to copy them into the proxy."""
-        method = getter_of(getattr(cls, name))
+        method = getter_of(getattr(cls, name))  # For a property, its getter.
         self._cls = cls
         self._names = names
         # An operator without a docstring would inherit Python's, such as "Return self==value."
         inherits_pythons_doc = name in OPERATORS and not method.__doc__
         self._doc = "" if inherits_pythons_doc else inspect.getdoc(method) or ""
+        # Without ``self``. None makes the proxy accept any arguments: ``leaves`` needs no particular signature.
         self._signature = None if name == "__exit__" else callers_signature(cls, name)
         annotations = annotations_of(inspect.unwrap(method)) if callable(method) else {}
-        #: As source code, by parameter.
+        #: The annotations as source code, by parameter name.
         self._annotations = {
             parameter: annotation.strip("'\"") if isinstance(annotation, str) else inspect.formatannotation(annotation)
             for parameter, annotation in annotations.items()
@@ -199,7 +202,7 @@ class _ProxyMethod:
             unknown = self._names.use("typing", "Any")
             yield from ("self", f"*args: {unknown}", f"**kwargs: {unknown}")
             return
-        yield "_self" if "self" in self._signature.parameters else "self"
+        yield "_self" if "self" in self._signature.parameters else "self"  # A parameter may have taken that name.
         previous = None
         for parameter in self._signature.parameters.values():
             kind = parameter.kind
@@ -233,11 +236,11 @@ def literal(value: Any) -> str | None:
     if value is None or kind in (bool, int):
         return repr(value)
     if kind is float:
-        return repr(value).replace("e+", "e") if math.isfinite(value) else None
+        return repr(value).replace("e+", "e") if math.isfinite(value) else None  # Formatters write 1e30, not 1e+30.
     if kind is str:
         return _quoted(value)
     if kind is bytes:
-        return None if b"'" in value or b'"' in value else f'b"{repr(value)[2:-1]}"'
+        return None if b"'" in value or b'"' in value else f'b"{repr(value)[2:-1]}"'  # Avoid escaping quotes.
     if kind in (tuple, list):
         return _sequence_literal(value)
     if kind is dict:
@@ -278,7 +281,7 @@ def _docstring(text: str) -> str:
     if text.startswith('"'):
         escaped = f" {escaped}"
     if "\n" in escaped:
-        escaped += "\n"
+        escaped += "\n"  # A multi-line docstring has its closing quotes on their own line.
     elif escaped.endswith('"'):
         escaped += " "
     return f'"""{escaped}"""'

@@ -72,13 +72,13 @@ def run(options: argparse.Namespace) -> int:
     cls = user_classes.load(location)
     try:
         methods = method_flags(cls)
-        nondeterministic = findings(cls, methods) if location.top is not None else []
+        nondeterministic = findings(cls, methods) if location.top is not None else []  # Only for the user's own source.
         text = proxy_source(cls, location.name, futures=options.proxytype >= 2)
     except Exception as error:  # Inspecting a user's class may raise anything.
         raise ConfigurationError(
             f"{location.name} cannot be inspected: {type(error).__name__}: {text_of(error)}."
         ) from error
-    check_names(cls, methods)
+    check_names(cls, methods)  # Refuse method names that a handle's attributes would shadow.
     for finding in nondeterministic:
         say(f"warning: {finding}", always=finding.rule.is_certain)
     command = f"concoord object -o {location.name} -p {options.proxytype}"
@@ -90,7 +90,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _write(file: Path, origin: str, text: str, *, force: bool) -> None:
-    """Write a proxy's file atomically. Without ``force``, refuse to replace a file that was edited."""
+    """Atomically write the ``origin`` comment, a checksum and ``text``. Only ``force`` replaces an edited file."""
     file = file.resolve()  # Replace the target of a symbolic link, not the link.
     try:
         if file.exists() and not force and not _is_unedited(file.read_text(encoding="utf-8", errors="replace")):

@@ -474,10 +474,11 @@ class MeshMembership:
         return True, group.epoch
 
     def notify_failure(self, gname: Hashable, epoch: int, failednode: Hashable) -> tuple[list[Hashable], int]:
-        """Report that a member seemed dead in ``epoch``. Return the current members and epoch.
+        """Vote that ``failednode`` is dead. Return the members of the application's group ``gname``, and its epoch.
 
-        Each process's report counts once. Reports of another epoch are ignored. Raises KeyError if the group is in that
-        epoch and has no such member.
+        The node is removed once half as many processes as the group has members have voted, each counting once. The
+        epoch counts the group's changes, so a vote for another ``epoch`` is stale, and is ignored. Otherwise, raises
+        KeyError if the group has no such member.
         """
         group = self._groups[gname]
         if group.epoch == epoch:

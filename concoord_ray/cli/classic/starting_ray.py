@@ -54,7 +54,7 @@ def start_ray() -> str:
     """
     if os.environ.setdefault("RAY_AUTH_MODE", "token").lower() == "token":
         _provide_rays_token()
-    port = _free_port(_RAY_PORT) or _free_port(0)
+    port = _free_port(_RAY_PORT) or _free_port(0)  # Ray's default port if it is free, else any.
     exit_code, output_text = _run_ray(
         "start", "--head", f"--port={port}", "--include-dashboard=false", "--disable-usage-stats"
     )
@@ -77,7 +77,7 @@ def _provide_rays_token() -> None:
             create_token(path)
         elif path.stat().st_mode & 0o077:
             path.chmod(0o600)
-    except (OSError, RuntimeError) as error:
+    except (OSError, RuntimeError) as error:  # ``Path.home`` raises RuntimeError if there is no home.
         raise ConfigurationError(f"Ray's token cannot be written: {error}. Fix that, or set RAY_AUTH_TOKEN.") from error
 
 
@@ -97,7 +97,7 @@ def _run_ray(*arguments: str) -> tuple[int, str]:
         # A separate POSIX session protects Ray from Ctrl-C, and from the terminal's hangup.
         done = subprocess.run(
             [command, *arguments],
-            env={**os.environ, "RAY_TMPDIR": str(_ray_directory())},
+            env={**os.environ, "RAY_TMPDIR": str(_ray_directory())},  # Ray's default directory is world-writable.
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,

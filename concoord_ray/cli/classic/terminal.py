@@ -9,7 +9,8 @@ The members are Ray actors, so a terminal only changes their number:
   that loses its member takes over the leaving terminal's member.
 
 Each terminal holds a lock for its member, and the *membership lock* serializes joins and leaves. These locks are named
-placement groups, which Ray removes when their creator dies.
+placement groups, which Ray removes when their creator dies. While the ensemble runs in another cluster, a terminal
+*stands by*, without a member. A ``Plan`` identifies one *run* of the ensemble, from a start to the next shutdown.
 """
 
 from __future__ import annotations
@@ -97,14 +98,14 @@ class Terminal:
         """
         until_s = time.monotonic() + timeout_s
         with self._lock:
-            self._release()
+            self._release()  # Release the member's lock first, so that of terminals that leave together, one is last.
             if self.is_standing_by:
                 self.is_standing_by = False
                 return LeaveOutcome.GONE
             with _membership_lock(self.plan, until_s):
-                if not gcs.is_active(self.plan):
+                if not gcs.is_active(self.plan):  # The ensemble was stopped or replaced already.
                     return LeaveOutcome.GONE
-                if not any(name.startswith(_MEMBER) for name in _held_locks(self.plan)):
+                if not any(name.startswith(_MEMBER) for name in _held_locks(self.plan)):  # No other terminal is left.
                     shutdown(self.plan.name)
                     return LeaveOutcome.STOPPED
                 if self.count == 1:
@@ -115,22 +116,22 @@ class Terminal:
     def follow(self, timeout_s: float) -> bool:
         """Take over another member if this terminal's member was removed, or the ensemble was replaced by a recovery.
 
-        This is called periodically. The terminal stands by, without a member, while the ensemble runs in another
-        cluster. Returns False if no member is left for this terminal.
+        This is called periodically. Returns False if no member is left for this terminal, which should then exit. Only
+        a terminal that stood by may add a member: any other would undo the resize that has removed its member.
         """
         until_s = time.monotonic() + timeout_s
         while True:
             record = gcs.find_record(self.plan.name)
-            if record.plan is None:
+            if record.plan is None:  # The ensemble no longer exists.
                 return False
-            is_elsewhere = record.run is not None and record.run.is_guest
+            is_elsewhere = record.run is not None and record.run.is_guest  # A guest's members are in another cluster.
             if record.phase is Phase.RUNNING or is_elsewhere:
                 break
             if time.monotonic() > until_s:  # The ensemble is still starting or stopping. The next call checks again.
                 return True
             time.sleep(_POLL_INTERVAL_S)
         with self._lock:
-            has_left = self.index is None and not self.is_standing_by
+            has_left = self.index is None and not self.is_standing_by  # ``leave`` has run meanwhile.
             is_same_run = record.plan.run_id == self.plan.run_id
             keeps_member = is_same_run and self.index is not None and self.index < self.count
             if has_left or keeps_member:
@@ -147,7 +148,7 @@ class Terminal:
         Returns False if every member has a terminal and ``may_add`` is False. A failed addition is rolled back.
         """
         with _membership_lock(self.plan, until_s):
-            count = self.count
+            count = self.count  # The current number of members of this role.
             taken = _held_locks(self.plan)
             index = next((index for index in range(count) if self._lock_name(index) not in taken), count)
             if index == count and not may_add:
@@ -156,7 +157,7 @@ class Terminal:
             self.index = index
             try:
                 if not self._is_in_view():
-                    self._resize(max(count, index + 1), until_s)
+                    self._resize(max(count, index + 1), until_s)  # Even at the same size, this waits for the member.
             except BaseException:
                 self._release()
                 if index == count:

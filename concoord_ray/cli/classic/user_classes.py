@@ -2,7 +2,9 @@
 
 The search order is: the current directory, the directories in ``PYTHONPATH``, the built-in classes, installed packages.
 Built-in classes are also found by the original ConCoord's names (``semaphore.Semaphore``,
-``concoord.object.rlock.RLock``). A class's *proxy* is the client stub that ``concoord object`` generates for it.
+``concoord.object.rlock.RLock``). A class's *proxy* is the client stub that ``concoord object`` generates for it. A
+``ClassLocation``'s ``top`` is the spec of the user's top-level package or module; None for a built-in or installed
+class.
 
 Every problem with a name or a module is raised as a ConfigurationError of one line.
 """
@@ -60,11 +62,11 @@ class ClassLocation(NamedTuple):
 
         The name is ``<module>proxy``, or ``<module><class>proxy`` if the proxy of another class has taken that name.
         """
-        module = self.module.rpartition(".")[2] if self.top is None else self.module
+        module = self.module.rpartition(".")[2] if self.top is None else self.module  # No user package: no prefix.
         existing = ""
         with contextlib.suppress(OSError):  # No proxy exists yet. Other errors show when the proxy is written.
             existing = (self.folder / f"{module.rpartition('.')[2]}proxy.py").read_text("utf-8", "replace")
-        written = re.match(r"# Written by: concoord object -o [\w.]+\.(\w+) ", existing)
+        written = re.match(r"# Written by: concoord object -o [\w.]+\.(\w+) ", existing)  # The header names the class.
         is_others = written is not None and written[1] != self.class_name
         return f"{module}{self.class_name.lower() if is_others else ''}proxy"
 
@@ -108,7 +110,7 @@ def locate(name: str) -> ClassLocation:
     module = ".".join(parts[:-1])
     class_name = parts[-1]
     invalidate_caches()  # The module may have been written just now.
-    if parts[0] != _OURS:
+    if parts[0] != _OURS:  # This package's own modules never count as the user's.
         for folder in ("", *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))):
             top = PathFinder.find_spec(parts[0], [folder])
             user_spec = top and _find_submodule(top, parts[1:-1], name)
@@ -158,7 +160,7 @@ def _look_up(location: ClassLocation) -> tuple[ModuleType, Any]:
             import_module(real or location.module) if location.top is None else _import(location.module, location.top)
         )
         attribute = getattr(module, location.class_name, None)
-    except KeyboardInterrupt:
+    except KeyboardInterrupt:  # Ctrl-C is not an error of the module.
         raise
     except BaseException as error:  # User code may raise anything, also SystemExit.
         raise ConfigurationError(
@@ -187,9 +189,12 @@ def _source(spec: ModuleSpec) -> Path | None:
 
 
 def _import(name: str, top: ModuleSpec) -> ModuleType:
-    """Import a user's own module, without replacing a loaded or standard-library module of the same name."""
+    """Import a user's own module, without replacing a loaded or standard-library module of the same name.
+
+    ``folder`` becomes the directory that contains ``top``, which is a module, a package or a namespace package.
+    """
     folder = str(Path(top.origin or next(iter(top.submodule_search_locations or ()))).parent)
-    if top.submodule_search_locations is not None and top.origin is not None:
+    if top.submodule_search_locations is not None and top.origin is not None:  # ``origin`` is its ``__init__.py``.
         folder = str(Path(folder).parent)
     if folder not in sys.path:
         sys.path.append(folder)  # For its sibling modules. Append, so that no standard module is shadowed.
@@ -197,11 +202,11 @@ def _import(name: str, top: ModuleSpec) -> ModuleType:
         import_module(top.name)  # Load the standard module first, so that it keeps its name.
     loaded = sys.modules.get(top.name)
     if loaded is None:
-        _execute(top, sys.modules)
+        _execute(top, sys.modules)  # Load exactly this file: a search of ``sys.path`` could find another.
         return import_module(name)
-    if getattr(loaded.__spec__, "origin", None) == top.origin:
+    if getattr(loaded.__spec__, "origin", None) == top.origin:  # The loaded module is the user's own.
         return import_module(name)
-    if name != top.name:
+    if name != top.name:  # The name is taken, and a submodule needs its package in ``sys.modules``.
         raise ImportError(f"another package is called {top.name!r}, and is loaded already; rename this one")
     return _execute(top, {})  # A user's ``queue.py``, for example, runs without an entry in ``sys.modules``.
 
@@ -242,6 +247,7 @@ def _builtin_module(module: str, class_name: str) -> str | None:
         return None
     inner = module.removeprefix(f"{_OURS}.").removeprefix("concoord.").removeprefix("objects.").removeprefix("object.")
     defining_module: str = getattr(package, class_name).__module__
+    # ConCoord had a module for each class, so the lowercase name of any class in the defining module is accepted too.
     neighbours = (name.lower() for name in package.__all__ if getattr(package, name).__module__ == defining_module)
     return defining_module if inner in (_OURS, "concoord", defining_module.rpartition(".")[2], *neighbours) else None
 

@@ -83,12 +83,12 @@ class ActorLife(OutboxCall):
             self.arguments = self.code = b""
             self.refs = []
         elif result.kind is ResultKind.VALUE:
-            self.n_fruitless_losses = 0  # The creation did not kill the dispatcher, so it is not a poison call.
+            self.n_fruitless_losses = 0  # Clear the count of dispatcher deaths: this creation evidently causes none.
             outbox = self.outbox
             if outbox.actors is None:
                 outbox.actors = {}
-            outbox.actors[_rays_handle(result)._actor_id] = self
-            if len(outbox.actors) > 2 * (_MAX_STALE_IDS + len(outbox)):
+            outbox.actors[_rays_handle(result)._actor_id] = self  # To recognize Ray's handle if a caller passes it in.
+            if len(outbox.actors) > 2 * (_MAX_STALE_IDS + len(outbox)):  # Ids of ended or recreated actors pile up.
                 _evict_stale_ids(outbox.actors)
 
 
@@ -167,9 +167,12 @@ def _handle_for(life: ActorLife) -> CreatedActor:
 def create_actor(
     outbox: CallOutbox, cls: RemoteClass, parts: tuple[Any, Any, Any], objects: Callable[[], Objects], max_bytes: int
 ) -> CreatedActor:
-    """Add the call that creates an actor, and return the handle. The other arguments are as in ``CallOutbox.call``."""
-    _, _, options = parts
-    chosen = cls.sharing | options
+    """Add the call that creates an actor to the outbox, and return the actor's handle.
+
+    ``objects`` returns the replicated objects to pickle as handles, and ``max_bytes`` limits the pickled arguments.
+    """
+    _, _, options = parts  # (args, kwargs, options)
+    chosen = cls.sharing | options  # ``sharing`` has the two options below, as given to the class's ``@ray.remote``.
     if chosen.get("lifetime") == "detached" or chosen.get("get_if_exists"):
         raise TypeError(
             f"A replicated method cannot create {cls.name} with lifetime='detached' or get_if_exists=True, since its "
@@ -178,7 +181,7 @@ def create_actor(
     life = outbox.add_call(cls, parts, objects, max_bytes, n_results=2, kind=ActorLife)
     assert isinstance(life, ActorLife)
     for ref in life.results:
-        ref.is_passed_on = True  # As in Ray, the actor's calls raise its errors.
+        ref.is_passed_on = True  # Do not report a failure as unread: as in Ray, calls of the actor raise it.
     return _handle_for(life)
 
 

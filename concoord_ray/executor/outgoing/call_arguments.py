@@ -37,8 +37,9 @@ def sent_arguments(
 ) -> bytes:
     """Encode the arguments for a method with these flags, and append any handles among them to ``used``.
 
-    Values that a container merely stores (``stored``) become opaque bytes that replicas need not unpickle, and a work
-    queue's deliveries are reduced to their receipts. ``objects`` is as for ``values.encode``.
+    The parameters in ``stored``, such as a queue's item, become opaque bytes that replicas need not unpickle. With
+    ``_BY_RECEIPT`` a work queue's delivery is sent as its receipt, which identifies it without its item. ``objects``
+    returns the replicated objects, such as a calling ``self``, that are to be pickled as their handles.
     """
     if stored and not PLAIN_TYPES.issuperset(map(type, (*args, *kwargs.values()))):
         from concoord_ray.runtime.pickling.values.opaque_values import make_arguments_opaque  # noqa: PLC0415
@@ -68,13 +69,12 @@ def call_key(
     kwargs: dict[str, Any],
     local: Mapping[int, Any] | None = None,
 ) -> CallKey:
-    """Return the ``CallKey`` for a call of an object's method.
+    """Return an idempotency key with the fingerprint of the call's arguments, by which a retry is recognized.
 
     The fingerprint is the same whether an argument is given by position or by name. It is also the same whether a
     default value of one of the ``PLAIN_TYPES`` is passed or left out.
 
-    ``local`` contains the calling object, if the caller is a replicated object, as in ``values.Objects``.
-
+    If the caller is a replicated object, ``local`` contains it, so that ``self`` as an argument counts as its handle.
     Raises IdempotencyError if the arguments have no fingerprint.
     """
     # Slow to import.
@@ -89,6 +89,7 @@ def call_key(
                 name: value for name, value in bound.items() if not _is_default(value, signature.parameters[name])
             }
     try:
+        # ``str.__str__`` reduces a subclass of str, such as an enum, to its plain value.
         return CallKey(str.__str__(key), fingerprint(arguments, functools.partial(_stand_in_for, local or {})))
     except NoFingerprint as error:
         raise IdempotencyError(
@@ -117,13 +118,14 @@ def _stand_in_for(local: Mapping[int, Any], value: Any) -> list[Any] | None:
     """Return a process-independent substitute for a handle or a class in a fingerprint, or None for any other value.
 
     A handle becomes its object's id, without the ensemble's id, which changes in a recovery. So does the calling object
-    (``local``). A class becomes its name, to which ``fingerprint`` adds the module.
+    (in ``local``, by identity), which is sent as its handle. A class becomes its name. But each value's class is hashed
+    too, and a handle's class depends on where it is held, so all such classes become "handle".
     """
     if isinstance(value, type):
         is_local = any(info.class_name == value.__name__ for _, info in local.values())
         return ["handle" if is_local or issubclass(value, Reference) or is_actor_handle(value) else value.__name__]
     if is_actor_handle(type(value)) or is_ref_of_ray(type(value)):
-        return [repr(value)]
+        return [repr(value)]  # It contains Ray's id.
     if identity(value) in local:
         _, info = local[identity(value)]
         return [info.target]

@@ -2,7 +2,10 @@
 
 A handle stores only an object id, or the key of an object in a **family** (a collection with one object per key). It
 looks up everything else in the object table, so it never goes stale in a snapshot. Its calls go into the ``mailbox`` of
-the running object, and from there through the log. A **block** acquires a **grant**, such as a lock, and releases it.
+the running object, and from there through the log. A **block** (``async with``) acquires a **grant**, such as a lock,
+and releases it. A **task** is an asyncio task of the calling object, named by ``caller.owner``. A call whose ref
+``ends_with_await`` is cancelled when its await is. ``inner`` marks an error as that of a nested call
+(``inner_errors``).
 
 If a callee is deleted, or an upgrade has removed its method, the call is still made, and is refused when it executes.
 With an immediate error, a loop that catches errors would never yield, and would block every call of the ensemble.
@@ -127,8 +130,8 @@ class StoredHandle(Reference, AlwaysPicklable):
                 f"{no_method(info, name)}\nIf you meant an attribute: a handle has no attributes of its object. Give "
                 f"the class a method that returns the value, and write 'await handle.method.remote()'."
             )
-        declared = info.about.in_caller.get(name)
-        if isinstance(declared, BlockCalls):
+        declared = info.about.in_caller.get(name)  # Set for a method that the caller implements with several calls.
+        if isinstance(declared, BlockCalls):  # Such as ``lock.holding``. The others, such as ``watch``, get the stub.
             return partial(block_with, StoredBlock(self, declared), name)
         return StoredMethod(self, name) if declared is None else _OnlyInProcesses(name)
 
@@ -299,8 +302,8 @@ class StoredMethod(AlwaysPicklable):  # noqa: PLW1641  # The dataclass makes the
     def __call__(self, *args: Any, **kwargs: Any) -> StoredHandle | StoredBlock:
         """Reject a direct, blocking call, with advice to use ``.remote()``.
 
-        A deleted object may have been a family or have had such a block, so those uses return a handle or a block,
-        whose call then fails through the log.
+        If the object is deleted, its class is unknown, so ``family[key]`` and block methods such as ``holding()`` also
+        arrive here. They return a handle or a block, whose call then fails through the log.
         """
         if self.handle.concoord_callable() is None:
             if self.name == "__getitem__":
@@ -367,25 +370,27 @@ class StoredMethod(AlwaysPicklable):  # noqa: PLW1641  # The dataclass makes the
     ) -> CallRef:
         """Encode the call, append it to its caller's mailbox, and return its ref.
 
-        ``is_direct`` is False for ``.remote()``, which has Ray's errors. ``block`` and ``releases`` are given for a
-        block's acquire and release; any other release is paired with the task's latest acquire.
+        ``is_direct`` is False for ``.remote()``, whose errors are wrapped as Ray's are. A block's acquire and release
+        pass its id in ``block``, and the release passes its acquire in ``releases``. Any other release is paired with
+        the task's latest acquire, so that it can be refused if that grant has been revoked.
         """
         mailbox = caller.mailbox
         info = self.handle.concoord_callable()
         flags = self._flags_in(info)
-        if flags >= FURTHER_REF and not is_direct:
+        if flags >= FURTHER_REF and not is_direct:  # The high bits of the flags count the method's extra results.
             raise TypeError(f"{self.name} has num_returns. In a method, write 'await handle.{self.name}.aio(...)'.")
-        args = tuple(map(_resolved, args))
+        args = tuple(map(_resolved, args))  # As in Ray, top-level refs are replaced by their values.
         kwargs = {name: _resolved(argument) for name, argument in kwargs.items()}
         command = self._command(caller, info, args, kwargs, block or _block_around(caller, self.handle))
         if flags & _RELEASES and block is None:
             releases = mailbox.pop_acquire(self.handle, caller.owner)
         label = self.name if info is None else f"{info.class_name}.{self.name}"
         call = mailbox.call(self.handle, label, command, flags, releases)
-        current().effects.sender().record_call(mailbox.object_id, command, (args, kwargs))
+        current().effects.sender().record_call(mailbox.object_id, command, (args, kwargs))  # For divergence checks.
         if info is not None and flags & _ACQUIRES and block is None and not kwargs.get("detach"):
-            call.expects_release = _is_like_lock(info)
+            call.expects_release = _is_like_lock(info)  # If it succeeds, the mailbox records it for that pairing.
         call.ref.is_direct = is_direct
+        # Cancelling the await of an acquire always cancels it, or its grant would leak. A release must go through.
         call.ref.ends_with_await = bool(is_direct or flags & _ACQUIRES) and not flags & _RELEASES
         if self.timeout_s is not None:
             mailbox.limit_time(call, self.timeout_s)
@@ -402,11 +407,14 @@ class StoredMethod(AlwaysPicklable):  # noqa: PLW1641  # The dataclass makes the
         kwargs: dict[str, Any],
         block: BlockId | None,
     ) -> Call:
-        """Build the ``Call`` command for the log. The calling object is passed as its handle, if it is an argument."""
+        """Build the ``Call`` command for the log. The calling object is passed as its handle, if it is an argument.
+
+        ``info`` describes the callee, and ``block`` identifies the block that makes or encloses the call, if any.
+        """
         object_id, key_text = self.handle.concoord_key()
         if info is None:  # The object is deleted, so the call will be refused, and needs no arguments.
             return Call(object_id, self.name, caller.owner, b"", site=caller.site)
-        used: list[Reference] = []
+        used: list[Reference] = []  # Receives the handles among the arguments.
         get_self = partial(current().effects.sender().self_as_handle, caller.mailbox.object_id)
         encoded = sent_arguments(
             self._flags_in(info), info.about.stores.get(self.name, ()), args, kwargs, used, get_self
@@ -418,6 +426,7 @@ class StoredMethod(AlwaysPicklable):  # noqa: PLW1641  # The dataclass makes the
             args=encoded,
             key=None if self.key is None else call_key(self.key, info, self.name, args, kwargs, get_self()),
             site=caller.site,
+            # The keys of families whose objects the call needs: the callee's, and those of locks among the arguments.
             family_keys=family_keys(used, info.methods, ((object_id, key_text),) if key_text else ()),
             block=block,
             was_read=True,  # A read-only method must run as a read, although it goes through the log.
@@ -440,15 +449,15 @@ async def _call(send: Any) -> Any:
 
 async def _wait_with_lock(send: Any) -> Any:
     """Await a condition's ``wait``. If cancelled, reacquire the lock before raising, as ``asyncio.Condition`` does."""
-    ref = send()
-    ref.ends_with_await = False
+    ref = send()  # Makes the ``wait`` call, which returns only once it holds the lock again.
+    ref.ends_with_await = False  # Cancelling the await must not abandon the call before then.
     cancellation = None
     while ref.outcome is None:
         try:
             await ref
         except Exception:
             raise
-        except BaseException as error:
+        except BaseException as error:  # A cancellation. End the wait as if it had timed out, and await the lock.
             cancellation = error
             ref.source.send_cancel(ref, timed_out=True, regains_lock=True)
     if cancellation is not None:
@@ -524,11 +533,11 @@ class _Entered(AlwaysPicklable):
 async def _enter(block: StoredBlock, manager: object, caller: _Caller) -> Any:
     """Enter an ``async with`` block: acquire its grant, and push it on the task's stack for ``leave_block``."""
     mailbox = caller.mailbox
-    acquire = Acquire(mailbox.era, mailbox.last_seq + 1)
-    is_exact = block_calls.is_exact(block.calls, block.kwargs)
+    acquire = Acquire(mailbox.era, mailbox.last_seq + 1)  # The mailbox's epoch, and the seq that the call will get.
+    is_exact = block_calls.is_exact(block.calls, block.kwargs)  # Whether the release may free only this very grant.
     block_id = BlockId(caller.owner, acquire.seq, is_exact=is_exact, job=NO_JOB, is_named=True)
-    entered = _Entered(block, manager, block_id, acquire)
-    del acquire, block_id  # Otherwise the await would pickle these locals in a dry run.
+    entered = _Entered(block, manager, block_id, acquire)  # ``manager`` is the value in the ``async with`` statement.
+    del acquire, block_id  # An await test-pickles the locals, for snapshots. That is slow, and skips ``entered``.
     method = StoredMethod(block.handle, block.calls.enter)
     entered.grant = await method.send(caller, block.args, block.kwargs, block=entered.id)
     if not block_calls.is_grant(block.calls, entered.grant):
@@ -548,9 +557,9 @@ def _block_around(caller: _Caller, handle: StoredHandle) -> BlockId | None:
 
 
 def _pop_entered(caller: _Caller, handle: StoredHandle, manager: object) -> _Entered:
-    """Pop the innermost entered block of ``manager``. Prefer the running task's: an exit stack may exit another's."""
-    by_owner = caller.mailbox.blocks.get(handle, {})
-    for owner in chain((caller.owner,), by_owner):
+    """Pop the innermost block that was entered by ``async with manager``, a statement over the object ``handle``."""
+    by_owner = caller.mailbox.blocks.get(handle, {})  # Each task's stack of entered blocks.
+    for owner in chain((caller.owner,), by_owner):  # This task first. An ``AsyncExitStack`` may exit another's block.
         stack: list[_Entered] = by_owner.get(owner, [])
         for entered in reversed(stack):
             if entered.manager == manager:
@@ -566,11 +575,11 @@ def _pop_entered(caller: _Caller, handle: StoredHandle, manager: object) -> _Ent
 def leave_block(handle: StoredHandle, manager: object, error: BaseException | None) -> Awaitable[None]:
     """Exit an ``async with`` block. The release is sent before the first await, so no cancellation can prevent it."""
     caller = _running_caller(is_blocked=True)
-    entered = _pop_entered(caller, handle, manager)
+    entered = _pop_entered(caller, handle, manager)  # ``manager`` is the value in the ``async with`` statement.
     block = entered.block
-    caller.owner = entered.id.holder
+    caller.owner = entered.id.holder  # Release as the task that entered the block, which may be another task.
     release = None
-    if block.calls.leave:
+    if block.calls.leave:  # The release method's name. It is empty if the grant is consumed, as by a rate limiter.
         named = block_calls.release_arguments(block.calls, block.kwargs, entered.grant, error)
         method = StoredMethod(handle, block.calls.leave)
         release = method.send(caller, block.args, named, block=entered.id, releases=entered.acquire)
@@ -587,11 +596,12 @@ async def _await_release(
             await release
     except Exception as failure:
         block = entered.block
-        if isinstance(failure, NoSuchObject) and block.others:  # One deleted lock fails them all, so release each.
+        if isinstance(failure, NoSuchObject) and block.others:
+            # One deleted lock fails the combined release of a ``MultiLock``, so release each lock that still exists.
             for lock in filter(StoredHandle.concoord_info, (block.handle, *block.others)):
                 StoredMethod(lock, "release").send(caller, (), {"token": entered.grant})
         if error is None:
-            raise _as_lost(block.handle, failure) from None
+            raise _as_lost(block.handle, failure) from None  # GrantLost, if the failure shows that the grant had ended.
         block_calls.note_failed_release(error, block.handle, failure)
 
 

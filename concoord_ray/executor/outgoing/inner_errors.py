@@ -42,16 +42,16 @@ def mark_denials(error: BaseException) -> BaseException:
 
 def for_caller(error: BaseException, method: str) -> BaseException:
     """Return the error for the caller if ``error`` escapes from ``method``: an inner denial becomes OutcomeUnknown."""
-    raised = unwrapped(error)
+    raised = unwrapped(error)  # Look inside a RayTaskError. The descriptors below bypass a user's overrides.
     reported: BaseException
-    if is_group(raised):
+    if is_group(raised):  # An ExceptionGroup.
         members = GROUP.exceptions.__get__(raised)
         replaced = [for_caller(member, method) for member in members]
         if all(new is old for new, old in zip(replaced, members, strict=True)):
             return error
         reported = GROUP(GROUP.message.__get__(raised), replaced)
-    elif issubclass(type(raised), tuple(errors.LOST_BY.values())):  # Its second base class describes the inner release.
-        reported = GrantLost(*raised.args)
+    elif issubclass(type(raised), tuple(errors.LOST_BY.values())):  # A GrantLost that is also, say, a NoSuchObject.
+        reported = GrantLost(*raised.args)  # Drop that second class, which the caller would apply to its own call.
         reported.__cause__ = error
     elif "is_inner" in vars(BaseException)["__dict__"].__get__(raised):
         reported = OutcomeUnknown(
@@ -62,5 +62,5 @@ def for_caller(error: BaseException, method: str) -> BaseException:
         reported.__cause__ = error
     else:
         return error
-    # Replicas compare errors by the class that follows the last frame, and a snapshot drops the frames of the cause.
+    # Keep the frames: replicas compare the traceback's text after the last frame, and snapshots drop a cause's frames.
     return reported.with_traceback(vars(BaseException)["__traceback__"].__get__(error))

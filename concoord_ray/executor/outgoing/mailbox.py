@@ -117,18 +117,19 @@ class CallRef(Ref):
     def error(self) -> BaseException:
         """Return the exception to raise: unwrapped if ``is_direct``, otherwise in the form that ``ray.get`` raises."""
         assert self.outcome is not None
-        if self.outcome.kind is ResultKind.RAISED:
+        if self.outcome.kind is ResultKind.RAISED:  # The called method has raised. ``is_direct`` is set by ``.aio()``.
             call = current()
             error = load_exception(self.outcome.payload, partial(call.effects.load_result, call.object_id, self.id))
-        else:
+        else:  # The call was refused or cancelled.
             error = super().error()
             if type(error) is CallCancelled and not self.is_direct:
                 cancelled: BaseException = errors_of_ray().TaskCancelledError(None, str(error))
-                return inner(cancelled)
+                return inner(cancelled)  # Marked, so that it is not mistaken for a cancellation of the outer call.
         if self.is_direct:
             return error
-        combined = task_error(self.name, self.outcome.text, error)
+        combined = task_error(self.name, self.outcome.text, error)  # A RayTaskError that also has the error's class.
         # Some classes cannot be subclassed, such as pydantic's ValidationError. An ``except`` must still catch them.
+        # Only a StopIteration always stays wrapped, since it cannot be set on a future.
         return combined if isinstance(combined, type(error)) or isinstance(error, StopIteration) else error
 
     @override
@@ -207,19 +208,19 @@ class Mailbox(AlwaysPicklable):
     """The open calls of one object, in the order in which they were made."""
 
     def __init__(self, object_id: int) -> None:
-        #: In a copy this remains the id of the original, until ``reset``.
+        #: The id of the mailbox's object. In a copy of that object it remains the original's id, until ``reset``.
         self.object_id = object_id
-        self.last_seq = 0
-        #: The mailbox's epoch, which each ``reset`` increments. The name is saved in snapshots.
+        self.last_seq = 0  # If this disagrees with the session in the log, as after a rollback, the mailbox is reset.
+        #: The mailbox's epoch. Each ``reset`` increments it, and abandons all grants. The name is saved in snapshots.
         self.era = 0
-        self.calls: dict[int, OpenCall] = {}
+        self.calls: dict[int, OpenCall] = {}  # By seq.
         #: The calls that have failed, and whose errors no code has read; by the ids of their refs.
         self.unread: dict[str, OpenCall] = {}
         #: The entered ``async with`` blocks: by their handle, then by their task, the innermost last.
         self.blocks: dict[Any, dict[str, list[Any]]] = {}
         #: The handle and the task of each acquire outside of a block that is not released yet.
         self._acquires: dict[Acquire, tuple[Any, str]] = {}
-        self._used_bytes = 0
+        self._used_bytes = 0  # The size of the open calls, which quotas limit.
 
     @property
     def used_bytes(self) -> int:
@@ -231,7 +232,8 @@ class Mailbox(AlwaysPicklable):
     def call(self, handle: Any, label: str, command: Call, flags: int, releases: Acquire | None) -> OpenCall:
         """Admit a call against the quotas, send it, and track it as open. Raises Overloaded or FrameTooLarge unsent.
 
-        For a release, ``releases`` identifies the acquire whose grant it ends.
+        A release names its acquire (``releases``) in ``after``, so that it is refused if that grant has been revoked.
+        Seq 0 always counts as revoked, and stands for an acquire from an earlier epoch (``era``) of the mailbox.
         """
         call_bytes = _charged_bytes(command)
         # A release is never refused: the open calls may be waiting for it.
@@ -242,7 +244,7 @@ class Mailbox(AlwaysPicklable):
             )
             raise inner(Overloaded(text))
         sender = current().effects.sender()
-        # Nor is an object's only call, if small. So a flood does not affect objects that await one call at a time.
+        # The quotas that objects share also exempt an object's only call, if small, so others' floods do not block it.
         if (self.calls or call_bytes > _MIN_CHARGE_BYTES) and not flags & _RELEASES:
             sender.check_quota(self.object_id, label, self._used_bytes, call_bytes)
         after: tuple[int, ...] = ()
@@ -315,19 +317,19 @@ class Mailbox(AlwaysPicklable):
         return seq not in self.calls or self.calls[seq].cancel_seq <= executed_seq
 
     def receive(self, answer: Deliver) -> bool:
-        """Deliver a reply to its open call. Return False if the call stays open, as a ``Cancel`` raced the reply."""
+        """Deliver a reply to its open call. Return False if a later ``Cancel`` may still change the reply."""
         call = self.calls.get(answer.seq)
         if call is None:  # A duplicate ``Deliver``.
             return True
-        call.ref.cancel_if_given_up()  # The callback that does this may have been deferred.
+        call.ref.cancel_if_given_up()  # If all awaits were cancelled, cancel now: their callback may not have run yet.
         if answer.outcome is Outcome.REFUSED and call.acquires and call.ref.outcome is None:
             error = _refusal(answer.payload)
-            if isinstance(error, (ResultTooLarge, OutcomeUnknown)):  # Undo the acquire: its result will never arrive.
+            if isinstance(error, (ResultTooLarge, OutcomeUnknown)):  # It may have acquired without a result: undo it.
                 self.abandon(call.ref, error)
-        if not self.accepts(answer.seq, answer.executed_seq):
+        if not self.accepts(answer.seq, answer.executed_seq):  # The call stays open, for the reply after the cancel.
             return False
         if call.expects_release and answer.outcome is Outcome.PLAIN and decode_plain(answer.payload):
-            self._record_acquire(call)
+            self._record_acquire(call)  # A lock was acquired outside of a block. Its release will name this call.
         self._finish(call, _result_of(answer))
         return True
 
@@ -340,11 +342,11 @@ class Mailbox(AlwaysPicklable):
         """Close a call and settle its ref. Retain an error that no code awaits or expects, so it can be reported."""
         ref = call.ref
         del self.calls[ref.seq]
-        self._used_bytes -= call.room_bytes
+        self._used_bytes -= call.room_bytes  # The call's charge against the quotas.
         if call.timeout is not None:
             current().effects.cancel_alarm(call.timeout)
-        if ref.outcome is None:
-            is_handled = ref.is_awaited or call.is_meant_to_fail
+        if ref.outcome is None:  # An abandoned call's ref has failed already.
+            is_handled = ref.is_awaited or call.is_meant_to_fail  # The latter: the object has cancelled the call.
             ref.settle(result)
             if ref.has_failed and not is_handled:
                 self.unread[ref.id] = call

@@ -3,7 +3,9 @@
 The outbox is replicated state, and never calls Ray itself. The **dispatcher** of the object's Ray job, an actor whose
 successive instances are numbered by **term**, fetches a **request** (``Order``) for each call, acknowledges it, submits
 the call, and reports the results. If a dispatcher is lost, its unfinished calls are resubmitted in the next term. When
-the object moves to another job, its existing calls are **left** with the previous job's dispatcher.
+the object moves to another job, its existing calls are **left** with the previous job's dispatcher. A request has a
+**revision**, which increases when the call is cancelled or a value is wanted. A call without a ``target`` only fetches
+a value from Ray's object store. An error that no code has read is **unread**, and is eventually reported.
 """
 
 from __future__ import annotations
@@ -104,10 +106,11 @@ class OutboxCall(StoresTimes):
                 arguments=self.arguments,
                 refs=[ref.to_send() if type(ref) is Ref else ref.concoord_to_send() for ref in self.refs],
                 awaited=[ref.is_awaited for ref in self.results],
-                is_repeat=self.is_repeat,
-                n_losses=self.n_losses,
+                is_repeat=self.is_repeat,  # An earlier dispatcher may have submitted the call.
+                n_losses=self.n_losses,  # How many dispatchers were lost while they had the call.
+                # Consecutive losses without progress: a poison call's sign.
                 n_fruitless_losses=self.n_fruitless_losses,
-                copies=self.copies or {},
+                copies=self.copies or {},  # If objects were copied: the copies that replace handles in the arguments.
             )
         fetch = {index: ref.outcome for index, ref in self.fetching.items() if ref.outcome is not None}
         return Order(object_id, self.id, self.revision, submission, fetch, self.cancel)
@@ -181,15 +184,15 @@ class CallOutbox(Primitive):
 
     def __init__(self, object_id: int) -> None:
         self.object_id = object_id
-        self._calls: dict[str, OutboxCall] = {}
+        self._calls: dict[str, OutboxCall] = {}  # The unfinished calls by id, in the order in which they were made.
         #: The calls whose current request the dispatcher of the object's job has not acknowledged.
         self._unconfirmed: dict[str, OutboxCall] = {}
         #: The errors that no code has read, by the id of their ref; each with the name of its task.
         self._unread: dict[str, tuple[str, RefResult]] = {}
-        self._n_made = 0
-        #: The ensemble, this object's id there, and the term of the dispatcher that was last sent requests.
+        self._n_made = 0  # The number of calls so far, which is part of each call's id.
+        #: The ensemble, this object's id there, and the term, when requests were last sent. A change requeues them.
         self._served_by = "", 0, 0
-        #: The format string for each result's key, with a placeholder for the ref's id.
+        #: The format of the key under which the dispatcher holds a result: job, ensemble, and a field for the ref's id.
         self._key_format = ""
 
     def __len__(self) -> int:
@@ -201,7 +204,10 @@ class CallOutbox(Primitive):
     # For the object's code.
 
     def call(self, target: Any, parts: tuple[Any, Any, Any], objects: Callable[[], Objects], max_bytes: int) -> Any:
-        """Add a call of a task or an actor's method. ``parts`` is (args, kwargs, options). Return its ref or refs."""
+        """Add a call of a task or an actor's method, and return its ref, a list of refs, or None, as Ray does.
+
+        ``parts`` is (args, kwargs, options). ``objects`` and ``max_bytes`` govern the pickling of the arguments.
+        """
         is_task = type(target) is RemoteTask
         _, _, options = parts
         n_results = options.get("num_returns")
@@ -212,7 +218,8 @@ class CallOutbox(Primitive):
                 f"A replicated method cannot call {target.name} with num_returns={n_results!r}, as for a streaming "
                 f"generator. Return a list, or make one call for each item."
             )
-        call = self.add_call(target, parts, objects, max_bytes, n_results=max(1, n_results))
+        call = self.add_call(target, parts, objects, max_bytes, n_results=max(1, n_results))  # A result ends the call.
+        # Record the async method call that is running, so that its cancellation propagates to this Ray call.
         starter = current().effects.tasks_of(self.object_id).running_starter()
         for ref in call.results:
             ref.starter = starter
@@ -232,11 +239,12 @@ class CallOutbox(Primitive):
     ) -> OutboxCall:
         """Pickle the arguments, and append a task call, actor call or actor creation for the dispatcher to submit.
 
-        Refs among the arguments pass their errors on to the new call, so those errors are not reported as unread.
-        Raises FrameTooLarge or Overloaded.
+        ``parts`` is (args, kwargs, options), and ``objects`` returns the replicated objects to pickle as handles. Refs
+        among the arguments pass their errors on to the new call, so those errors are not reported as unread. Raises
+        FrameTooLarge or Overloaded.
         """
-        is_task = isinstance(target, RemoteTask)
-        refs: list[Any] = []
+        is_task = isinstance(target, RemoteTask)  # An actor's class, which is called to create it, counts as a task.
+        refs: list[Any] = []  # The pickler appends the refs and created actors that are among the arguments.
         arguments = encode(parts, refs, objects, _ArgumentPickler)
         if len(arguments) > max_bytes:
             text = (
@@ -255,7 +263,7 @@ class CallOutbox(Primitive):
                 if ref.source is not None:
                     ref.source.mark_read(ref)
         if not is_task and isinstance(target.actor, OwnedHandle):
-            refs.append(target.actor)
+            refs.append(target.actor)  # An actor that a method has created lives only while its handle is referenced.
         return call
 
     def fetch(self, ref: Ref) -> Ref:
@@ -280,10 +288,11 @@ class CallOutbox(Primitive):
         effects = current().effects
         self._n_made += 1
         if not self._n_made % MADE_PER_TIMEOUT:
-            MARKER.extend()
+            MARKER.extend()  # Restart the method's timeout: creating so many calls is slow, but is not a hang.
         # The time makes the id unique even if the object is rolled back to an earlier state.
         call_id = f"{self.object_id:x}_{effects.time_ns:x}_{self._n_made:x}"
         results = [Ref(f"{call_id}.{index}", name, self) for index in range(n_results)]
+        # The call records the user's source line, for error reports. At least four frames are this package's.
         call = self._calls[call_id] = kind(call_id, name, results, effects.time_ns, *calling_line(depth=4))
         for left in self._left.values():
             if actor_id in left.actors:
@@ -332,20 +341,21 @@ class CallOutbox(Primitive):
         The previous job's dispatcher may already be running those calls, and a call has one dispatcher at a time.
         """
         self.object_id = object_id
-        last_job = RefKey.parse(self._key_format or key_format).job
+        last_job = RefKey.parse(self._key_format or key_format).job  # The format of result keys contains the job.
         self._key_format = key_format
         job, ensemble, _ = RefKey.parse(key_format)
         if job == last_job:
             return
         last_ensemble, last_id, last_term = self._served_by
-        is_same_object = (last_ensemble, last_id) == (ensemble, object_id)
+        is_same_object = (last_ensemble, last_id) == (ensemble, object_id)  # False in a copy or after a recovery.
         calls = {call.id: call for call in self._calls.values() if self.previous_job_of(call.id) is None}
         if calls:
+            # Later calls of these actors must use the same dispatcher, to stay in order. Term 0 means no dispatcher.
             actors = dict.fromkeys(filter(None, (call.actor_id for call in calls.values())))
             left = _LeftCalls(last_term if is_same_object else 0, calls, self._unconfirmed, actors)
-            self._left = {**self._left, last_job: left}
+            self._left = {**self._left, last_job: left}  # Copy, since the empty default is shared.
         self._unconfirmed = {}
-        self._served_by = "", 0, 0
+        self._served_by = "", 0, 0  # No dispatcher of the new job has served this object yet.
 
     def previous_job_of(self, ref_id: str) -> str | None:
         """Return the previous job with which a ref's call was left, or None."""
@@ -395,10 +405,11 @@ class CallOutbox(Primitive):
     def _requeue_lost(self, calls: dict[str, OutboxCall], *, is_orderly: bool) -> None:
         """Reset calls for resubmission by the next dispatcher, and count a loss for each unless ``is_orderly``.
 
-        Consecutive losses without progress identify a poison call, which may be what kills the dispatchers.
+        An orderly end is a dispatcher's clean shutdown. Consecutive losses without progress (``n_fruitless_losses``)
+        identify a poison call, which may be what kills the dispatchers.
         """
         for call in calls.values():
-            if call.is_offered and call.target is not None:
+            if call.is_offered and call.target is not None:  # It was sent to the dispatcher, and so may have run.
                 call.is_repeat = True
                 call.n_losses += not is_orderly
                 # If a call at least as old has finished, this call may merely be queued, so reset its count. Only
@@ -406,10 +417,10 @@ class CallOutbox(Primitive):
                 if self._finished_ns is not None and self._finished_ns <= call.made_ns:
                     call.n_fruitless_losses = 0
                 call.n_fruitless_losses += not is_orderly
-                call.fetching = {}
+                call.fetching = {}  # The lost dispatcher held those values.
                 call.on_resubmit()
             call.is_offered = call.is_received = False
-        self._finished_ns = None
+        self._finished_ns = None  # The creation time of the oldest call that has finished since the last loss.
 
     def next_calls(self, limit: int, previous_job: str | None = None) -> list[OutboxCall]:
         """Return the first calls with unacknowledged requests, for the object's job or for a previous job."""
@@ -433,11 +444,11 @@ class CallOutbox(Primitive):
         """
         _, _, current_term = self._served_by  # A replay of retained calls may have set a later term.
         for call_id, revision in completions.received:
-            job = self.previous_job_of(call_id)
+            job = self.previous_job_of(call_id)  # Only the term that now has the call can acknowledge it.
             is_of_term = term == (current_term if job is None else self._left[job].term)
             if is_of_term and (call := self._calls.get(call_id)) is not None:
                 call.is_offered = call.is_received = True
-                if revision == call.revision:
+                if revision == call.revision:  # Otherwise the request has changed since, and must be sent again.
                     self._unconfirmed_of(job).pop(call_id, None)
         for call_id, index, result in completions.results:
             if (call := self._calls.get(call_id)) is not None:
@@ -446,7 +457,7 @@ class CallOutbox(Primitive):
         errors = []
         for ref_id in (*islice(self._unread, n_too_many), *completions.dropped):
             error = self._unread.pop(ref_id, None)
-            if error is not None and not completions.dropped.get(ref_id):
+            if error is not None and not completions.dropped.get(ref_id):  # True if it was passed to another process.
                 ref = Ref(ref_id)
                 ref.name, ref.outcome = error
                 errors.append(ref)
@@ -471,7 +482,7 @@ class CallOutbox(Primitive):
         is_handled = ref.is_awaited or ref.is_passed_on or call.expects_failure or call.target is None
         ref.settle(result)
         call.on_result(index, result)
-        if ref.has_failed and not is_handled:
+        if ref.has_failed and not is_handled:  # A ref that ``is_passed_on`` fails the call that has received it.
             self._unread[ref.id] = f"{call.label} at {call.file}:{call.line}", result
         if all(other.outcome is not None for other in reversed(call.results)):
             self._remove(call)

@@ -85,16 +85,16 @@ class Ref(ReplicatedRef):
         #: The task or method whose result this is, and the outbox of the call. A ref from a caller has neither.
         self.name = name
         self.source = source
-        #: The number of the async call that made this ref's call, and whose cancellation propagates to it; or else 0.
+        #: The task number of the async method that made this ref's call, whose cancellation propagates to it; or 0.
         self.starter = 0
         #: None while the call is unfinished.
         self.outcome: RefResult | None = None
         #: Whether the ref was passed to another outgoing call, which then inherits any error.
         self.is_passed_on = False
-        #: The futures of the awaits, and the one that ``asyncio.wait`` looks at.
+        #: One future for each pending await; and the single future that stands for this ref in ``asyncio.wait``.
         self._waiting: list[Any] = []
         self._shared: Any = None
-        #: The object that holds the ref. It is only for reports, and may differ between replicas.
+        #: The id of the replicated object that holds the ref. It is only for reports, and may differ between replicas.
         call = executing()
         self.holder_id = 0 if call is None else call.object_id
 
@@ -152,8 +152,8 @@ class Ref(ReplicatedRef):
         while self._waiting and self._waiting[-1].done():  # Prune, since a loop may time out on one ref for days.
             self._waiting.pop()
         self._waiting.append(future)
-        if self.starter:
-            future.ref = self
+        if self.starter:  # An async method made the ref's call.
+            future.ref = self  # If that method's caller cancels, this link lets the future cancel the ref's call too.
         return future
 
     #: ``Tasks.create_task`` looks for the second name, so that ``gather`` needs no task for each ref.
@@ -268,12 +268,12 @@ class Ref(ReplicatedRef):
         """Return the ref's error. If a caller's cancellation may have caused it, append advice to shield the ref."""
         raised: Any = unwrapped(error)
         if (
-            self.starter
-            and type(raised).__name__ == "TaskCancelledError"
+            self.starter  # An async method made the ref's call, so its caller's cancellation can reach that call.
+            and type(raised).__name__ == "TaskCancelledError"  # By name, since Ray may not be imported.
             and type(raised).__module__ == "ray.exceptions"
         ):
             raised.error_message = f"{raised.error_message or ''} {_SHIELD_IT}".lstrip()
-            if raised is not error:
+            if raised is not error:  # ``error`` is a RayTaskError around ``raised``, with a text of its own.
                 error.traceback_str += f"\n{_SHIELD_IT}"
         return error
 
@@ -294,14 +294,14 @@ class Ref(ReplicatedRef):
         call = current()
         try:
             return call.effects.load_result(call.object_id, self.id, self.outcome.payload)
-        except FatalResult as fatal:
+        except FatalResult as fatal:  # The log records that unpickling this result has crashed or hung the replicas.
             unreadable = self._unreadable(f"that {fatal}")
             # Replace the result, or each later await would crash or hang the executors again.
             self.outcome = RefResult(ResultKind.FAILED, encode(unreadable), str(unreadable))
         except BaseException as error:  # User code may raise anything, and a library may be missing.
-            if is_out_of_memory(error):
+            if is_out_of_memory(error):  # This is local to one replica, so it must not become the result.
                 raise
-            unreadable = self._unreadable(ADDRESS.sub("", summary_of(error)))
+            unreadable = self._unreadable(ADDRESS.sub("", summary_of(error)))  # Addresses differ between replicas.
         raise unreadable
 
     def _unreadable(self, reason: str) -> UnreadableValue:

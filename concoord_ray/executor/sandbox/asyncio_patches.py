@@ -85,7 +85,7 @@ def asyncio_class_patches(asyncio: Any) -> Iterator[Patch]:
 def without_running_loop() -> Iterator[None]:
     """Hide the replicated event loop while a method imports a module, which may run or patch a loop."""
     native: Any = sys.modules.get("_asyncio")
-    if not hasattr(native, "_set_running_loop"):
+    if not hasattr(native, "_set_running_loop"):  # asyncio is not (fully) imported, so no loop is running.
         yield
         return
     loop = native._get_running_loop()

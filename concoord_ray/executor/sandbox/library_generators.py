@@ -59,9 +59,10 @@ def _seed_torch(generator: Any, seed: bytes) -> None:
     generator is in the format of PyTorch's checkpoints: a header of 24 bytes, and then 624 words of 8 bytes each.
     """
     state = generator.manual_seed(int.from_bytes(seed[:8], "little")).get_state()
-    if state.numel() == _TORCH_STATE_BYTES:
+    if state.numel() == _TORCH_STATE_BYTES:  # With any other layout, ``manual_seed`` has to suffice.
         words = shake_128(seed).digest(624 * 4)
         memory = (ctypes.c_char * _TORCH_STATE_BYTES).from_address(state.data_ptr())
+        # In units of 4 bytes: skip the header, and fill the low half of each word. The Twister uses only 32 bits.
         memoryview(memory).cast("B").cast("I")[6 : 6 + 2 * 624 : 2] = memoryview(words).cast("I")
         generator.set_state(state)
 

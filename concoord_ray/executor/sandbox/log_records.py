@@ -79,13 +79,14 @@ def _has_explicit_level(logger: logging.Logger) -> bool:
 def _call_handlers(logger: logging.Logger, record: logging.LogRecord) -> None:
     """Replace ``Logger.callHandlers``: use the running object's handlers, and honour its caller's LoggingConfig."""
     call = sandboxed_call()
-    if call is None:
+    if call is None:  # This is not replicated code.
         _real_call_handlers(logger, record)
         return
     loggers = list(_propagation(logger))
     handlers = [handler for reached in loggers for handler in _handlers_of(reached, call.object_id)]
-    job_level = call.effects.log_level(call)
-    # A LoggingConfig also replaces the handler that importing Ray has added to Ray's logger.
+    job_level = call.effects.log_level(call)  # 0 if the caller's job has no LoggingConfig.
+    # In an actor, a LoggingConfig's handler is on the root logger and on Ray's. It replaces the handler that importing
+    # Ray has added, and makes ``basicConfig`` (whose handlers have ``_IS_BASIC``) do nothing.
     if job_level and loggers[-1].name in ("root", "ray"):
         replaced = logging.getLogger("ray").handlers
         handlers = [handler for handler in handlers if handler not in replaced and not hasattr(handler, _IS_BASIC)]

@@ -55,27 +55,27 @@ class Sandbox:
         self._lock = threading.RLock()
         #: The thread that is inside, or 0.
         self._thread = 0
-        #: How often that thread has entered.
+        #: How often that thread has entered without leaving: the sandbox is reentrant.
         self._depth = 0
         self._patches: list[Patch] = []
         #: The functions that have no patch yet. One stays here for as long as a test has put a mock in its place.
         self._unpatched_functions = {**CLOCK_FUNCTIONS, **RANDOM_FUNCTIONS}
         #: The libraries that have no patches yet, since they have not been imported.
         self._unpatched_libraries = _LIBRARY_PATCHES.copy()
-        #: The ``id`` of each of the ``bound_clocks`` that has a patch.
+        #: The ``id`` of each patched clock method that was bound early, as in ``default_factory=datetime.now``.
         self._patched_clocks: set[int] = set()
-        #: The size and the last module of ``sys.modules`` at the last search for bound methods and for generators. The
-        #: size alone would miss a module that has replaced another.
+        #: The size and the last module of ``sys.modules`` at the last search for such methods and for libraries' random
+        #: generators. The size alone would miss a module that has replaced another.
         self._modules: tuple[int, object] = 0, None
-        self._generators = LibraryGenerators()
+        self._generators = LibraryGenerators()  # Shared random generators, such as NumPy's, to seed for each call.
         #: The modules that the import in progress has loaded so far.
         self._imported: list[str] = []
 
     def __enter__(self) -> None:
         """Apply the patches. They affect only this thread, and only while it runs replicated code."""
-        self._lock.acquire()
+        self._lock.acquire()  # Held until ``__exit__``: the patches are global, so one thread at a time may be inside.
         try:
-            if not self._depth:
+            if not self._depth:  # Only the outermost entry patches.
                 self._prepare()
                 for patch in self._patches:
                     patch.apply()
@@ -111,20 +111,20 @@ class Sandbox:
     def _prepare(self) -> None:
         """Create the missing patches. This runs on each entry, since mocks may have ended and modules been imported."""
         if not self._patches:
-            check_effects()
+            check_effects()  # A self-test that patching works in this interpreter.
             importing = Assignment(_IMPORTER, "_find_and_load", self._wrap_import(_IMPORTER._find_and_load))
             self._patches = [*clock_patches(), *random_patches(), *lock_patches(), *logging_patches(), importing]
-            # As an error, this warning of Python 3.12 and 3.13 would make snapshots fail.
+            # Under ``-W error``, this warning of Python 3.12 and 3.13 would make snapshots of iterators fail.
             self._patches.append(IgnoredWarning("Pickle, copy, and deepcopy support will be removed from itertools"))
         for module, name in list(self._unpatched_functions):
             function = getattr(module, name)
             is_mocked = type(function) is not BuiltinFunctionType or function.__name__ != name
-            if not is_mocked:
+            if not is_mocked:  # Only a builtin can be redirected. A test's mock is left until a later entry.
                 self._patches.append(Redirect(function, self._unpatched_functions.pop((module, name))))
-                if module is random:
+                if module is random:  # Make ``random.choice`` and the like draw through the redirected function.
                     self._patches.append(redirect_drawing(function))
         modules = len(sys.modules), _last_module()
-        if modules != self._modules:
+        if modules != self._modules:  # Something was imported since the last entry, and may need patches.
             self._modules = modules
             self._adopt_outside_imports()
 
@@ -164,7 +164,7 @@ class Sandbox:
             if name in sys.modules or not self.has_this_thread:
                 return load(name, *args)
             is_outermost = bool(Inside.thread)  # It is 0 during an import, so nested imports skip the setup.
-            states = self._begin_import() if is_outermost else None
+            states = self._begin_import() if is_outermost else None  # The saved states of the random generators.
             try:
                 with without_running_loop():
                     module = load(name, *args)
@@ -185,16 +185,17 @@ class Sandbox:
         return states
 
     def _end_import(self, states: dict[str, Any]) -> None:
-        """Re-enter the sandbox, undo the import's draws, and seed new generators as if they had always existed."""
+        """Re-enter the sandbox after an import, and undo its random draws by restoring the generators' ``states``."""
         Inside.thread = self._thread
         imported = self._imported
         self._imported = []
         self._generators.set_states(states)
         self._patch_new_libraries()
-        generators = list(well_known())
+        generators = list(well_known())  # The global generators of ``random``, NumPy and PyTorch.
         for module in imported:
-            generators += register_shared(module)
-        new_locations = self._generators.add(generators)
+            generators += register_shared(module)  # The generators among the module's globals.
+        new_locations = self._generators.add(generators)  # The names of those that were not known yet.
+        # A replica that imported the module earlier has seeded these at the start of this call, so do the same.
         if new_locations and (call := sandboxed_call()) is not None:
             self._generators.seed(draws_of(call), new_locations)
 

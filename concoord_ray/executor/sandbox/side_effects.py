@@ -53,13 +53,13 @@ def _safe_text(name: Any) -> str:
 
 def _describe_open(path: Any, _mode: Any, flags: int) -> str:
     """Describe an ``open`` audit event for the warning, or return "" if the access is harmless."""
-    is_open_already = type(path) is int
-    name = _safe_text(path)
+    is_open_already = type(path) is int  # A file descriptor.
+    name = _safe_text(path)  # ``_UNKNOWN`` if converting the path would run user code.
     if is_open_already or _SYSTEM_PATH.search(name):
         return ""
     if flags & (os.O_WRONLY | os.O_RDWR):
         return f"writes the file {name}"
-    # This comes first, since ``is_installed`` reads files itself.
+    # Skip reads of source lines and package metadata. Do it first: ``_is_users_file`` reads files, and would recurse.
     if any(str(frame.f_globals.get("__name__")).startswith(_HARMLESS_READERS) for frame in _frames_of_call()):
         return ""
     return f"{_READS} {name}" if name == _UNKNOWN or _is_users_file(Path(os.fsdecode(path))) else ""
@@ -124,7 +124,7 @@ def warn_of_side_effects(machine: StateMachine) -> None:
     def hook(event: str, arguments: tuple[Any, ...]) -> None:
         # Python calls this for every ``id()`` too, so the other events must cost as little as possible.
         if event in _EVENTS and (call := sandboxed_call()) is not None:
-            with contextlib.suppress(RecursionError):  # It would change the result on some replicas only.
+            with contextlib.suppress(RecursionError):  # Only some replicas warn, so a warning must not fail the method.
                 _warn_once(machine, call, _EVENTS[event](*arguments), warned)
 
     sys.addaudithook(hook)
@@ -141,10 +141,10 @@ def warn_of_side_effects(machine: StateMachine) -> None:
 def _warn_once(machine: StateMachine, call: CallContext, action: str, warned: set[tuple[bytes, str, str]]) -> None:
     """Add a warning about ``action`` to the call's output, once per (class, method, advice), tracked in ``warned``."""
     record = machine.objects.record(call.object_id)
-    # A read runs on one replica, and is never replayed.
+    # An empty ``action`` is harmless. A read-only call runs on one replica, and is never replayed.
     if not action or record is None or isinstance(call.effects, ReadOnlyEffects):
         return
-    method = MARKER.position().method
+    method = MARKER.position().method  # The running user code, which may be a timer or a constructor.
     is_readonly = record.info.methods.get(call.method, 0) & MethodFlag.READONLY  # A read may go through the log.
     advice = "Do it in a Ray task, or in the caller"
     if action.startswith(_READS):
@@ -157,7 +157,7 @@ def _warn_once(machine: StateMachine, call: CallContext, action: str, warned: se
     if is_readonly or (record.code.id, method, advice) in warned:
         return
     frames = list(_frames_of_call())
-    if any(str(frame.f_globals.get("__name__")).partition(".")[0] in _HARMLESS for frame in frames):
+    if any(str(frame.f_globals.get("__name__")).partition(".")[0] in _HARMLESS for frame in frames):  # Such as logging.
         return
     warned.add((record.code.id, method, advice))
     lines = (f" at {frame.f_code.co_filename}:{frame.f_lineno}" for frame in frames if has_source(frame.f_code))
@@ -185,7 +185,7 @@ def torch_save_patches(torch: Any) -> Iterator[Patch]:
 
     @wraps(real)
     def announced(self: Any, target: Any, /, *args: Any, **kwargs: Any) -> None:
-        if type(target) is str:
+        if type(target) is str:  # Otherwise it is a buffer, or a file whose ``open`` was audited already.
             sys.audit("open", target, "wb", os.O_WRONLY)
         real(self, target, *args, **kwargs)
 

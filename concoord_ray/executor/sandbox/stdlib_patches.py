@@ -66,14 +66,15 @@ class Redirect:
         """
         fields = _Fields.from_address(id(function) + object.__basicsize__)
         has_known_size = BuiltinFunctionType.__basicsize__ == object.__basicsize__ + ctypes.sizeof(fields)
-        # ``__self__`` would hide the class of a static method, such as ``torch.empty``.
+        # Find the object that the function is bound to. ``__self__`` is None for a static method like ``torch.empty``.
         bound_to = next((part for part in gc.get_referents(function) if id(part) == fields[_SELF]), None)
         if not has_known_size or bound_to is None:
             raise RuntimeError(f"{function!r} cannot be replaced in this Python. Use a release build of CPython.")
         name, _, _, docstring = _Definition.from_address(fields[_DEFINITION])
+        # The patched function is ``PyObject_Call(self, args, kwargs)``, and its ``self`` is the callable ``stand_in``.
         definition = _Definition(name, _CALL, _ANY_ARGUMENTS, docstring)
-        real = _new_function(fields[_DEFINITION], bound_to, function.__module__)
-        stand_in = _stand_in(bound_to, replacement.__get__(real))
+        real = _new_function(fields[_DEFINITION], bound_to, function.__module__)  # An unpatched copy.
+        stand_in = _stand_in(bound_to, replacement.__get__(real))  # This binds ``real`` as the first argument.
         # Leak these objects: another thread may still be inside the replacement after ``undo``.
         _leak((function, definition))
         _leak(stand_in)
@@ -152,16 +153,16 @@ def check_effects() -> None:
     class Patched:
         answer = "real"
 
-    function = "real".strip
+    function = "real".strip  # A throwaway builtin function, which returns "real".
     redirect = Redirect(function, lambda _real: "patched")
     assignment = Assignment(Patched, "answer", "patched")
 
-    def answers() -> set[str]:
+    def answers() -> set[str]:  # The repetition makes the adaptive interpreter specialize these lookups.
         return {answer for _ in range(_WARM_RUNS) for answer in (function(), Patched.answer, Patched().answer)}
 
     for expected, step in ("real", redirect.undo), ("patched", redirect.apply), ("real", redirect.undo):
         step()
-        assignment._write(expected)
+        assignment._write(expected)  # Write to the class's dict directly, as is done for a class written in C.
         if answers() != {expected}:
             raise RuntimeError("Clocks cannot be replaced in this Python. Use a release build of CPython.")
 

@@ -20,7 +20,7 @@ _real_acquire = Lock.acquire
 def acquire(lock: Any, /, blocking: bool = True, timeout: float = -1) -> bool:
     """Replace ``Lock.acquire``: where a replicated method would deadlock, raise, or return False given a timeout."""
     if blocking and lock.locked():
-        call, package = calling_code()
+        call, package = calling_code()  # ``call`` is None outside replicated code. ``package`` is "" for user code.
         # If a library is the caller and other threads exist, one of them may be about to release the lock.
         if call is not None and (not package or threading.active_count() == 1):
             if timeout >= 0:  # Waiting would only end in this result.

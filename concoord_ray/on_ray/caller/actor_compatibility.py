@@ -112,9 +112,9 @@ def check_options(where: str, options: Mapping[str, Any], extra: Iterable[str] =
     for name, value in options.items():
         if name in _ALWAYS_ACCEPTED or name in extra or (name == "num_returns" and _is_count(value)):
             continue
-        if name not in _ADVICE:
+        if name not in _ADVICE:  # It lists Ray's unsupported options, each with what to write instead.
             raise TypeError(f"{where} has no option {name!r}. Its options are Ray's, and {', '.join(sorted(extra))}.")
-        if _has_effect(name, value):
+        if _has_effect(name, value):  # An option that is empty or has its default is harmless.
             refused.append(f"{where} cannot have {name}={value!r}: {_ADVICE[name]}.")
     if refused:
         raise ConfigurationError("\n".join(refused))
@@ -130,9 +130,9 @@ def _has_effect(option: str, value: Any) -> bool:
 def check_class_options(cls: type, options: Mapping[str, Any], extra: Iterable[str], *, has_groups: bool) -> str:
     """Validate a class's Ray options like ``check_options``, but ignore those that configure an actor's process.
 
-    Return a warning about the ignored options, or "" if this process has already warned about them for this class.
-    ``has_groups`` means that the class has both ``concurrency_groups`` and methods that await, so that ignoring the
-    groups matters.
+    Replicated objects share the replicas' processes. Return a warning about the ignored options that this process has
+    not yet warned about for this class, or "". ``has_groups`` means that the class has both ``concurrency_groups`` and
+    methods that await, so that ignoring the groups matters.
     """
     check_options(cls.__name__, {name: value for name, value in options.items() if name not in _PROCESS_OPTIONS}, extra)
     ignored = [name for name, value in options.items() if name in _PROCESS_OPTIONS and _has_effect(name, value)]
@@ -181,7 +181,7 @@ def _has_async_methods(cls: type) -> bool:
 def check_methods(cls: type, methods: Iterable[str], is_user_defined: Callable[[Any], bool]) -> None:
     """Raise ConfigurationError if a class has methods that only a Ray actor can have.
 
-    ``is_user_defined`` returns whether a class is the user's, as opposed to a library's.
+    ``is_user_defined`` returns whether a class is the user's, not a library's. ``__iter__`` may be any generator.
     """
     if inspect.iscoroutinefunction(find_definition(cls.__mro__, "__init__")[1]):
         raise ConfigurationError(f"{cls.__name__}.__init__ cannot be async. Write def __init__(...).")

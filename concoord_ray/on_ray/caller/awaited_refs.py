@@ -95,9 +95,9 @@ class AwaitedResult:
         self.call = call
         #: A placeholder call that is never sent. The ref resolves to its outcome, so completing it publishes a result.
         self.published = PendingCall(call.command)
-        #: Decided as False if an await was cancelled first.
+        #: Whether the result may be published. A ``_Decision`` is write-once; a cancelled await proposes False.
         self._is_published = _Decision()
-        #: Whether an await consumes the result. Decided as False if ``ray.cancel`` or a Ray error came first.
+        #: Whether an await consumes the result. False if ``ray.cancel`` or a Ray error resolved the ref before that.
         self._is_consumed = _Decision()
         #: One wake-up callback for each task that awaits the ref.
         self._wakers: list[Callable[[PendingCall], None]] = []
@@ -136,11 +136,11 @@ class AwaitedResult:
         loop = asyncio.get_running_loop()
         ended = loop.create_future()
         wake = partial(waker_of(loop).wake, ended)
-        self._wakers.append(wake)  # Before reading ``outcome``, for the same reason as in ``subscribe``.
+        self._wakers.append(wake)  # Before reading ``outcome``, or a reply on another thread could be missed.
         try:
             if call.outcome is None:
                 yield from ended.__await__()
-            elif self._is_new:
+            elif self._is_new:  # ``.remote()`` has only just returned this ref.
                 # ``.remote()`` may have blocked the loop. Yield once, so that a pending cancellation is delivered while
                 # the grant can still be undone.
                 yield
@@ -157,10 +157,10 @@ class AwaitedResult:
         self._wakers.remove(wake)
         if not is_result(call.outcome) or not call.flags & ACQUIRES:
             return is_result(call.outcome)
-        if not self._is_published.propose(answer=True):
+        if not self._is_published.propose(answer=True):  # The first proposal wins, and is returned.
             return False
         self._retry_publish()
-        return self._is_consumed.propose(answer=True)
+        return self._is_consumed.propose(answer=True)  # False if a Ray error has resolved the ref meanwhile.
 
     def share(self) -> bool:
         """Commit to publishing, since a reader is about to see the result. Return False if already cancelled."""
@@ -177,12 +177,12 @@ class AwaitedResult:
 
         if not self.call.flags & ACQUIRES:
             return False
-        if not self._is_published.propose(answer=False):
+        if not self._is_published.propose(answer=False):  # The first proposal wins, so this means not published.
             self._client.cancel(self.call)
             error = encode_exception(ray.exceptions.TaskCancelledError(None, _CANCELLED))
             self._client.on_loop(self.published.end, Reply(0, 0, Outcome.RAISED, error))
             return True
-        if is_result(self.call.outcome) and not self._is_consumed.is_made:
+        if is_result(self.call.outcome) and not self._is_consumed.is_made:  # No await got the grant: it may leak.
             logger.warning(_TOO_LATE_TO_UNDO, self._method)
         return False
 
@@ -375,9 +375,9 @@ class GrantRef(AwaitedRef):
         result = AwaitedResult(client, call)
         super().__init__(taskless_refs.empty(), result)
         self._taskless_refs = taskless_refs
-        self._status_reply = status_reply = taskless_refs.status_reply_with(value)
+        self._status_reply = status_reply = taskless_refs.status_reply_with(value)  # The value in Ray's wire format.
         key = self.binary()
-        answer_count = client.tracker.answer_count
+        answer_count = client.tracker.answer_count  # The number of replies that this process has received.
         may_be_relied_on = False
 
         def dropped() -> None:
@@ -386,9 +386,9 @@ class GrantRef(AwaitedRef):
             may_be_relied_on = client.tracker.answer_count != answer_count
 
         def publish(published: PendingCall) -> None:
-            if published.outcome is not call.outcome or call.is_received:
+            if published.outcome is not call.outcome or call.is_received:  # Cancelled, or already delivered.
                 return
-            with taskless_refs.in_use() as is_open:
+            with taskless_refs.in_use() as is_open:  # False once ``ray.shutdown`` has begun.
                 if is_open and taskless_refs.is_referenced(key):  # Also by a task that has the ref as an argument.
                     taskless_refs.fill(key, status_reply)
                     call.is_received = True

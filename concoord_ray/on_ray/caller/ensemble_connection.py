@@ -14,7 +14,8 @@ opens new connections, with new sessions, to the addresses that its parent knew.
 the ensembles of all its handles just before the fork. Direct calls work in the child, and ``.remote()`` is refused. For
 spawned children, see ``spawned_children``.
 
-A process that uses Ray Client tunnels its connections through a **relay** actor in the cluster (``relay``).
+A process that uses Ray Client tunnels its connections through a **relay** actor in the cluster (``relay``). Inside
+``testing.local()``, in-process **stand-ins** replace all ensembles on Ray.
 """
 
 from __future__ import annotations
@@ -119,6 +120,8 @@ class EnsembleConnection:
         """Create and start the ensemble's client, which tries the ``known`` member addresses first.
 
         ``inherited_node_id`` is given only in a forked child, which cannot use Ray, and so has no discovery or gateway.
+        The client closes when ``is_wanted`` returns False. While it finds no leader, it asks ``is_current`` whether the
+        ensemble still runs under this name.
         """
         self.plan = plan
         #: Returns whether this process is still the Ray worker that has made this connection.
@@ -126,14 +129,14 @@ class EnsembleConnection:
         if (relay := find_relay()) is not None:
             self.relay = relay
             self._is_connected = lambda: relay.is_connected
-        boot = plan.boot(Role.CLIENT, 0)
+        boot = plan.boot(Role.CLIENT, 0)  # The ensemble's id, secret and settings, as a client needs them.
         self._is_inherited = bool(inherited_node_id)
-        name_callers()
+        name_callers()  # In a worker, identify callers by their Ray task, so that grants end with the task.
         discovery = None if self._is_inherited else _ConnectionDiscovery(boot, connection_id, known)
         description = _describe_process(plan)
         node_id = inherited_node_id or _node_id()
         self.node_id = node_id
-        self._known = known
+        self._known = known  # The addresses to use until the client has a directory of its own.
         # After ray.shutdown nobody can release what this process holds, so the session ends with the connection to Ray.
         self.client = Client(
             boot,
@@ -145,21 +148,22 @@ class EnsembleConnection:
             is_current=(lambda: True) if self._is_inherited else lambda: self._is_current(connection_id),
         )
         if self._is_inherited:
-            self.client.tracker.advice = _IN_CHILD
+            self.client.tracker.advice = _IN_CHILD  # Errors then say that a forked child cannot find a moved ensemble.
         self.client.tracker.messenger.peers.tunnel = None if relay is None else relay.connect
-        logs = job_logs(connection_id)
+        logs = job_logs(connection_id)  # What methods print is routed like an actor's output.
         self.client.send_output_to(logs.write, logs.level)
         self.client.learn(known)
         self.client.start()
-        if known.members and not self._is_inherited:  # The client connects meanwhile.
+        if known.members and not self._is_inherited:  # Ask the GCS for the gateway while the client connects.
             self.client.learn(gcs.find_gateway(plan, gateway_index(node_id)))
         #: The names of the methods whose result, in a driver's ``.remote()`` call, was large or contained handles.
         #: Later refs of these methods come from the gateway.
         self.needs_gateway: set[str] = set()
-        self.loop_budget = LoopBudget()
+        self.loop_budget = LoopBudget()  # Decides whether ``.remote()`` may briefly block an event loop.
         #: The gateway that this process last used, and its actor handle. One assignment sets both, for other threads.
         self._gateway: tuple[Member | None, Any] = None, None
-        if not self._is_inherited and not is_worker():  # A worker may be idle again before a gateway has started.
+        # A driver starts the gateway in advance. A worker does not, since it may be idle again before that is done.
+        if not self._is_inherited and not is_worker():
             self._start_gateway()
 
     @property
@@ -212,6 +216,7 @@ class EnsembleConnection:
         gateway = self.client.tracker.gateway
         began_s = ask_at_s = time.monotonic()
         sleeper = Sleeper()
+        # The client's own event loop must not wait here, since it is what connects to the gateway.
         while (member := gateway.member) is None and not (client.is_on_loop or client.is_closed):
             now_s = time.monotonic()
             if now_s > began_s + _GATEWAY_TIMEOUT_S:
@@ -222,13 +227,13 @@ class EnsembleConnection:
                 )
             if now_s >= ask_at_s:
                 ask_at_s = now_s + _ASK_AGAIN_S
-                client.on_loop(gateway.use)
+                client.on_loop(gateway.use)  # Make the client connect to the gateway.
                 self._start_gateway()
             sleeper.sleep(_POLL_S)
         if client.is_closed:  # The client may have disconnected from the gateway before this call got its ref.
             raise client.tracker.closed_error(may_have_run=True)
         last_member, actor = self._gateway
-        if member is None or member != last_member:
+        if member is None or member != last_member:  # The cached handle may be of an earlier gateway.
             actor = self._find_or_start_gateway()
             self._gateway = member, actor
         return actor
@@ -317,7 +322,7 @@ def find_relay() -> Relay | None:
     would otherwise start a new Ray instance on this machine, with a separate ensemble in which every lock is free.
     """
     global _relay  # noqa: PLW0603
-    if _relay is not None and _relay.is_lost and ray_connection_id() in (b"", _relay.connection_id):
+    if _relay is not None and _relay.is_lost and ray_connection_id() in (b"", _relay.connection_id):  # Not reconnected.
         raise ConfigurationError(
             "Ray Client has lost its connection to the cluster, so all that this process held is released. Call "
             "ray.shutdown() and ray.init('ray://...'); then handles work again."
@@ -397,7 +402,7 @@ def find_connection(name: str, ensemble: str | None = None, clients_id: str | No
     if known is not None and known.is_usable() and _serves(known, ensemble, clients_id):
         return known
     find_relay()  # It raises if Ray Client has lost its connection.
-    connection_id = ray_connection_id() or _join_parent()
+    connection_id = ray_connection_id() or _join_parent()  # A spawned child joins its parent's cluster.
     if not connection_id:
         return None
     with _lock:
@@ -414,34 +419,35 @@ def _join_parent() -> bytes:
 def _attach(name: str, ensemble: str | None, clients_id: str | None, connection_id: bytes) -> EnsembleConnection | None:
     """Look up an ensemble by name, and reuse or replace the cached connection. Return None if there is no ensemble.
 
-    A replacement inherits the old client's session loss, so that its first call reports it. Requires ``_lock``.
+    ``ensemble`` and ``clients_id`` are the ids that the caller expects, or None for any. A replacement learns which
+    ensemble and session the old client used, so that its first call can report their loss. Requires ``_lock``.
     """
     known = _connections.get(name)
     is_usable = known is not None and known.is_usable()
     if known is not None and is_usable and _serves(known, ensemble, clients_id):
         return known  # Another thread has attached while this one waited for the lock.
-    info = _inherited.get(name) or _look_up(name)
+    info = _inherited.get(name) or _look_up(name)  # A forked child uses what its parent knew.
     if info is None:
         return None
     plan = info.plan
-    if known is not None and is_usable and plan.shares_clients(known.plan):
+    if known is not None and is_usable and plan.shares_clients(known.plan):  # Our session is valid in that run.
         known.plan = plan
-        known.adopt(ensemble)  # The caller's ids are out of date.
+        known.adopt(ensemble)  # From now on, also serve the old handles of this lineage.
         return known
     if known is not None and is_usable:
-        known.client.on_loop(known.client.tracker.gone, plan.ensemble)
+        known.client.on_loop(known.client.tracker.gone, plan.ensemble)  # It is replaced: fail its calls.
     elif known is not None:
         known.client.close()
     connection = EnsembleConnection(plan, connection_id, info.directory, info.inherited_node_id)
     if known is not None:
         old = known.client.tracker
         # If this process closed the old client itself, it ended the session deliberately, so no loss is reported.
-        left_session = old.left_session if is_usable or old.is_gone else OWN
+        left_session = old.left_session if is_usable or old.is_gone else OWN  # ``OWN`` means no lost session.
         connection.client.tracker.inherit_loss(old.last_used, left_session)
-    connection.stopped_here = _stopped_here.pop(name, "")
+    connection.stopped_here = _stopped_here.pop(name, "")  # The id of an ensemble that this process stopped, if any.
     connection.adopt(ensemble)
     _connections[name] = connection
-    last_saved_in[name] = plan.saved_in
+    last_saved_in[name] = plan.saved_in  # Its storage and archive, for advice on restarting it.
     return connection
 
 
@@ -496,17 +502,20 @@ def _node_id() -> str:
 
 
 def connection_to(name: str, ensemble: str | None = None, clients_id: str | None = None) -> EnsembleConnection:
-    """Like ``find_connection``, with a fast path for calls, but raise an explanatory error if there is no ensemble."""
+    """Return the connection to the ensemble called ``name``, opened if needed, or raise an error that says why not.
+
+    ``ensemble`` (its id) and ``clients_id`` (shared by runs that serve the same clients) validate a cached connection.
+    """
     known = _connections.get(name)
     if (
         known is not None
-        and (known.plan.ensemble == ensemble or ensemble in known.relatives)
+        and (known.plan.ensemble == ensemble or ensemble in known.relatives)  # Ids of the same lineage.
         and clients_id is None
         and not _stand_ins
         and known.is_usable()
     ):
-        return known  # Every call takes this path.
-    if ensemble is None:
+        return known  # The fast path, which nearly every call takes.
+    if ensemble is None:  # No handle is involved, so this may be a script's first call, before ``ray.init``.
         _join_default_cluster(name)
     if (connection := find_connection(name, ensemble, clients_id)) is not None:
         return connection
@@ -531,7 +540,7 @@ def _join_default_cluster(name: str) -> None:
 
 def explain_missing(name: str) -> ConcoordError:
     """Return the error that says why this process finds no ensemble with this name."""
-    saved_in = last_saved_in.get(name, {})  # An ``init`` without these would start an empty ensemble.
+    saved_in = last_saved_in.get(name, {})  # The storage and archive, without which ``init`` starts empty.
     if not ray.is_initialized():
         return ConfigurationError(
             f"This process is not connected to Ray. To start the ensemble, call {advise('init', name, **saved_in)}. "
@@ -539,7 +548,7 @@ def explain_missing(name: str) -> ConcoordError:
         )
     if gcs.find_record(name).is_ending:
         known = _connections.get(name)
-        if known is not None and known.client.tracker.is_recovered:
+        if known is not None and known.client.tracker.is_recovered:  # A recovery is stopping it: say so precisely.
             return known.client.tracker.closed_error(may_have_run=False)
         return ConfigurationError(
             f"The ensemble {name!r} is being stopped. If that is for a recovery, call again in a moment. After a "
@@ -562,7 +571,8 @@ def ask(
 ) -> tuple[EnsembleConnection, Any]:
     """Send a command to the ensemble called ``name``. Return the ``EnsembleConnection`` that was used, and the result.
 
-    If the ensemble that this process was attached to is gone, the command goes to the ensemble that has the name now.
+    ``about`` describes the target object. If the ensemble is gone (stopped or replaced), its client fails an unexecuted
+    command with NoSuchObject or QuorumLost. The command is then retried on the ensemble that has the name now.
     """
     while True:
         connection = connection_to(name)
@@ -572,7 +582,7 @@ def ask(
             if connection.client.is_gone and not _stand_ins:
                 continue
             if isinstance(error, NoSuchObject):
-                raise UnknownName(str(error)) from None
+                raise UnknownName(str(error)) from None  # A NoSuchObject that is also a ValueError.
             raise
 
 
@@ -595,6 +605,7 @@ def detach(name: str, following: str = "") -> None:
     """
     with _lock:
         known = _connections.pop(name, None)
+        # Remember the last ensemble that this process used, so that a later use of an old handle reports the loss.
         if known is not None and known.client.tracker.last_used:
             _stopped_here[name] = known.client.tracker.last_used
     if known is not None:
@@ -611,7 +622,8 @@ def _detach_all() -> None:
 
 def _attach_for_child() -> None:
     """Before a fork, find the members of every ensemble that the child may call, since the child cannot ask Ray."""
-    runs_program = sys._getframe(1).f_globals.get("__name__") == "subprocess"  # A ``preexec_fn`` triggers this hook.
+    # ``subprocess`` triggers this hook if it has a ``preexec_fn``, but its child only runs another program.
+    runs_program = sys._getframe(1).f_globals.get("__name__") == "subprocess"
     if runs_program or _stand_ins or is_forked() or not ray_connection_id():
         return
     for name in ensembles_with_handles.copy():
@@ -628,11 +640,11 @@ def _reset_in_child() -> None:
     global _lock  # noqa: PLW0603  # Another thread may have held it at the fork.
     _lock = threading.RLock()
     for name, connection in _connections.items():
-        if connection.relay is None:
+        if connection.relay is None:  # A relay is reached through Ray, which the child cannot use.
             plan = Plan.of(connection.client.tracker.messenger.boot)
             _inherited[name] = _ConnectionInfo(plan, connection.directory, connection.node_id)
-        _parents.append(connection)
-        for descriptor in connection.client.descriptors():
+        _parents.append(connection)  # Keep it referenced, so that it is never finalized in the child.
+        for descriptor in connection.client.descriptors():  # These copies would keep a dead parent's sockets open.
             with contextlib.suppress(OSError):
                 os.close(descriptor)
     _connections.clear()

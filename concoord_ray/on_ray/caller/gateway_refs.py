@@ -21,7 +21,7 @@ from concoord_ray.errors import CallCancelled, NoSuchObject
 from concoord_ray.on_ray.ray_private.ref_counts import on_drop
 from concoord_ray.roles.messaging.wire import WITH_RECEIPT
 
-#: Ray does not print the error of a dropped ref if the actor was killed, or the call was cancelled.
+#: Ray does not print an unread error if its actor was killed, or its call was cancelled. These are our equivalents.
 _NOT_PRINTED = (NoSuchObject, CallCancelled)
 
 #: The refs of calls that continue after this process has closed its session. Ray would print each ref's error when it
@@ -49,7 +49,7 @@ def new_ref(
     process's session has closed. Ray is then kept from printing the ref's error.
     """
     ref, receipt = gateway.collect.options(name=WITH_RECEIPT, num_returns=2).remote()
-    held = []
+    held = []  # The ref, until it resolves, so that its error can be marked as read. Not if a drop must be detected.
     if dropped is None:
         held.append(ref)
     else:
@@ -63,7 +63,7 @@ def new_ref(
             if held and isinstance(error, _NOT_PRINTED):
                 held[0].future()  # Mark the error as read.
             elif outlives_session():
-                _retained_refs.extend(held)
+                _retained_refs.extend(held)  # Ray prints an unread error only when its ref is freed.
             held.clear()
             ended(error)
 

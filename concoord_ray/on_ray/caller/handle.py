@@ -7,7 +7,8 @@ pickled as names and ids, and uses the connection of the process that it is unpi
 ``Method`` makes the calls, and ``Handle`` returns a ``Method`` for each attribute. A **family** has one object for each
 key (``_FamilyHandle``), and may be sharded over several ensembles (``SpreadHandle``). Unnamed objects are reference
 counted (``reference_counting``). A call's **owner** identifies the calling thread or task, which holds any grant (such
-as a lock) that the call acquires. Pickles name ``Handle`` and ``received`` by this module.
+as a lock) that the call acquires. A method's flags say whether it acquires (``TAKES``), releases (``GIVES_BACK``), or
+may wait inside its object (``PARKS``). Pickles name ``Handle`` and ``received`` by this module.
 
 A Ray worker imports this module during its first call, when it unpickles a handle. So whatever a call with plain
 arguments does not need is imported lazily.
@@ -186,13 +187,13 @@ class Method(Generic[P, R]):
     ) -> None:
         self._handle = handle
         info = handle.concoord_info()
-        self._object_id = info.family or info.object_id
+        self._object_id = info.family or info.object_id  # A key's object is addressed by its family and its key.
         self._family_keys: tuple[FamilyKey, ...] = ((info.family, info.key_text),) if info.key_text else ()
         self._name = name
         self._flags = flags
-        self._stored = info.about.stores.get(name, ())
-        self._is_readonly = flags & _READONLY != 0 and key is None  # Only the log can record a key.
-        self._key = key
+        self._stored = info.about.stores.get(name, ())  # The parameters that replicas store without unpickling them.
+        self._is_readonly = flags & _READONLY != 0 and key is None  # Only a logged call can record ``key``.
+        self._key = key  # The idempotency key, which is unrelated to a family's keys.
         self._timeout_s = timeout_s
 
     def __repr__(self) -> str:
@@ -291,7 +292,7 @@ class Method(Generic[P, R]):
             args, kwargs = resolve_refs(args, kwargs)  # type: ignore[assignment]
         client = self._handle.concoord_connection().client
         command = self._command(client, args, kwargs)
-        wait_s = self._wait_s(args, kwargs) if self._flags & PARKS else None
+        wait_s = self._wait_s(args, kwargs) if self._flags & PARKS else None  # The method's own timeout argument.
         result: R = client.call(
             command,
             readonly=self._is_readonly,
@@ -301,7 +302,7 @@ class Method(Generic[P, R]):
             about=self._handle._info,
         )
         if asyncio._get_running_loop() is not None:
-            warn_if_awaited(self._name, result)
+            warn_if_awaited(self._name, result)  # Suggest ``.aio`` if the user wrote ``await h.m()``.
         return result
 
     def aio(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
@@ -338,8 +339,8 @@ class Method(Generic[P, R]):
     ) -> R:
         """The coroutine that ``aio`` returns: apply backpressure, send the call, and await its result.
 
-        ``creating_task`` is the task that called ``aio``. ``number`` is the coroutine's position in this thread's
-        creation order.
+        ``line`` is the user's call site. ``creating_task`` is the task that called ``aio``. ``number`` is the
+        coroutine's position in this thread's creation order.
         """
         is_blocked = creating_task is asyncio.current_task()  # Otherwise this is a new task, and the caller continues.
         # Preserve call order: the previous call may be in a task that has not started yet. A release does not yield,
@@ -348,10 +349,10 @@ class Method(Generic[P, R]):
             await asyncio.sleep(0)
         _coroutines.last_started = number
         connection = self._handle.concoord_connection()
-        window = connection.client.windows[self._flags & PARKS]
+        window = connection.client.windows[self._flags & PARKS]  # Calls that may park have a separate in-flight limit.
         # A release bypasses the in-flight limit: the calls that fill the window may be waiting for that release.
         if (window.is_full or window.admission_queue.callers) and not self._flags & RELEASES:
-            # The arguments are pickled only after admission, so their size is not known yet.
+            # A small call may overtake others in the queue. Arguments are pickled only later, so guess their size.
             is_small = bool(self._flags & ACQUIRES) or not (args or kwargs)
             await window.wait_async(owner, is_small=is_small, timeout_s=self._timeout_s)
         call, refs = self._pending_call(connection, args, kwargs, [], owner, line, is_blocked=is_blocked)
@@ -413,7 +414,10 @@ class Method(Generic[P, R]):
         *,
         is_blocked: bool,
     ) -> tuple[PendingCall, RefArguments | None]:
-        """Build an unsent call. Also return a ``RefArguments`` that resolves its ObjectRef arguments, if it has any."""
+        """Build an unsent call. Also return a ``RefArguments`` that resolves its ObjectRef arguments, if it has any.
+
+        The arguments' handles are appended to ``used``. ``is_blocked`` means that the caller waits for the result.
+        """
         arguments = None
         if (args or kwargs) and (refs := _refs_among(args, kwargs)):
             from concoord_ray.on_ray.caller.ref_arguments import RefArguments  # noqa: PLC0415
@@ -429,9 +433,9 @@ class Method(Generic[P, R]):
             readonly=self._is_readonly,
             flags=self._flags,
             timeout_s=self._timeout_s,
-            wait_s=self._wait_s(args, kwargs) if self._flags & PARKS else None,
+            wait_s=self._wait_s(args, kwargs) if self._flags & PARKS else None,  # The method's own timeout.
             is_blocked=is_blocked,
-            line=line,
+            line=line,  # The user's call site.
             about=self._handle._info,
         )
         return call, arguments
@@ -473,7 +477,7 @@ class Method(Generic[P, R]):
         ``owner`` identifies the caller, by default the current thread or task. If the object can be acquired, the
         command also names the caller's ``with`` block, so that the call is matched with the right grant.
         """
-        if self._name == CONFIGURE:
+        if self._name == CONFIGURE:  # A family's ``configure`` takes the constructor's arguments.
             check_constructor_arguments(self._handle.concoord_info(), args)
         owner = owner or current_owner()
         block = None
@@ -484,11 +488,12 @@ class Method(Generic[P, R]):
         used = [] if used is None else used
         encoded = sent_arguments(self._flags, self._stored, args, kwargs, used)
         key = None if self._key is None else call_key(self._key, self._handle.concoord_info(), self._name, args, kwargs)
-        needed_keys = self._family_keys
+        needed_keys = self._family_keys  # The keys whose objects the replicas must find or create for this call.
         if used:
-            check_ensemble(used, client.boot.name)
-            ray_refs.deposit_refs(used, client.boot.name)
+            check_ensemble(used, client.boot.name)  # A handle of another ensemble is refused.
+            ray_refs.deposit_refs(used, client.boot.name)  # The ensemble must keep the refs' values alive.
             needed_keys = family_keys(used, self._handle.concoord_info().methods, needed_keys)
+        # Name any keyword that older ensembles do not support, so that the client can check the ensemble's version.
         addition = addition_in(self._handle.concoord_info(), self._name, kwargs) if kwargs else ""
         return Call(
             self._object_id,
@@ -526,7 +531,7 @@ class _ReleaseMethod(Method[P, R]):
                 self._finish_in_background(call, args, kwargs)
             raise
         if asyncio._get_running_loop() is not None:
-            warn_if_awaited(self._name, result)
+            warn_if_awaited(self._name, result)  # Suggest ``.aio`` if the user wrote ``await h.m()``.
         return result
 
     def _finish_in_background(self, call: PendingCall | None, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -694,8 +699,9 @@ class Handle(HandleBase, Reference, Generic[T]):
             raise AttributeError  # ``__getattr__`` supplies the message.
         info = self._info
         deletion = Delete(info.object_id, site=current_site())
+        # A deletion would overtake earlier calls that are parked or run out of order, so it has to wait for them.
         may_overtake = any_has(info.methods, MethodFlag.PARKS | MethodFlag.OUT_OF_ORDER)
-        if may_overtake and info.about.module:  # Built-in classes have no ``module``.
+        if may_overtake and info.about.module:  # Only a user's class has a ``module``.
             return _RayActorMethod(self, functools.partial(_LastCall, deletion, flags=PARKS))
         return _RayActorMethod(self, functools.partial(_TerminateCall, deletion))
 
@@ -746,7 +752,7 @@ class Handle(HandleBase, Reference, Generic[T]):
         if flags is None and name.startswith("_"):
             instead = HANDLE_ATTRIBUTES.get(name, "To call a method through a handle, name it without the leading _")
             raise AttributeError(f"{no_method(self._info, name)}. {instead}.")
-        if flags is None and name in self._info.about.help:  # The replicas refuse calls of this method, with a reason.
+        if flags is None and name in self._info.about.help:  # A class method: the replicas refuse it, and say why.
             return Method(self, name, 0)
         if flags is None:
             raise no_method(self._info, name)
@@ -756,6 +762,7 @@ class Handle(HandleBase, Reference, Generic[T]):
             for other_name, other_flags in self._info.methods.items():
                 if other_flags & MethodFlag.GIVES_BACK:
                     self.__dict__.setdefault(other_name, _make_method(handle, other_name, other_flags))
+        # An ``IN_CALLER`` method, such as ``holding`` or ``watch``, runs in this process and calls other methods.
         method: Any = (
             handle.concoord_in_caller(name) if flags & MethodFlag.IN_CALLER else _make_method(handle, name, flags)
         )
@@ -850,12 +857,12 @@ class Handle(HandleBase, Reference, Generic[T]):
     def concoord_connection(self) -> EnsembleConnection:
         """Return this process's connection to the object's ensemble, and register the reference to an unnamed object.
 
-        A recovered ensemble serves the handles of its predecessor. Raises NoSuchObject if an unrelated ensemble now has
-        the name.
+        A recovered ensemble serves the handles of its predecessor. Raises ObjectDeleted if an unrelated ensemble has
+        taken the name.
         """
         connection = connection_to(self._ensemble_name, self._ensemble)
         if connection.plan.ensemble != self._ensemble and not are_related(connection.plan.ensemble, self._ensemble):
-            if stand_in() is not None:
+            if stand_in() is not None:  # Inside ``testing.local()``.
                 raise ObjectDeleted(
                     f"{self!r} was not created in this test, which has its own local ensemble, or was created before a "
                     f"shutdown. Create the object in the test, or in a fixture that uses concoord_local; then "
@@ -1048,7 +1055,7 @@ def received(ensemble: str, info: ObjectInfo | int | FamilyKey, token: object = 
     In another process's pickle, ``token`` is (the ensemble's name, the sender's Ray job, the token or None). A receiver
     in the same job registers lazily, and a receiver in another job registers at once.
     """
-    if not isinstance(info, ObjectInfo):
+    if not isinstance(info, ObjectInfo):  # Only the object's id or key is known, as for a deleted object.
         info = ObjectInfo.unknown(info)
     if type(token) is tuple:
         name, senders_job, token = token
@@ -1058,9 +1065,10 @@ def received(ensemble: str, info: ObjectInfo | int | FamilyKey, token: object = 
     if info.name is not None:  # Its name keeps the object alive, so its handles are not counted.
         return Handle(name, ensemble, info)
     if senders_job is not None and senders_job == current_job():
-        referring_job = senders_job if token is None else ""
+        referring_job = senders_job if token is None else ""  # Without a token, the job keeps the object alive.
         return Handle(name, ensemble, info, CountedReference(info.object_id, token, referring_job))
-    # The sender's job may end before this process makes its first call, and the object would end with it.
+    # The sender's job may end before this process makes its first call, and the object would end with it. ``_NO_TOKEN``
+    # is a placeholder, since a token of None would mean that this process has already registered.
     counted_ref = CountedReference(info.object_id, _NO_TOKEN if token is None else token)
     _register_at_once(counted_ref, name, ensemble)
     return Handle(name, ensemble, info, counted_ref)

@@ -78,12 +78,13 @@ class _ObjectProxy(metaclass=_ProxyType):
 
     def __getattr__(self, name: str) -> Any:
         """Fetch the value of a remote attribute or property, or return a callable for a remote method."""
-        # Allow protocols such as ``__array__``. Without it, NumPy would silently iterate over the proxy instead.
+        # Refuse private names, but allow the class's special methods. If ``__array__`` were hidden, for example, NumPy
+        # would silently iterate over the proxy instead.
         if not (name.startswith("__") and name in self._concoord_kinds):
             _check_public(self, name)
         flags = self._concoord_handle.concoord_info().methods.get(name)
-        if flags is None or self._concoord_kinds.get(name) == "descriptor":
-            with _as_self(self):
+        if flags is None or self._concoord_kinds.get(name) == "descriptor":  # Only the replica knows what it is.
+            with _as_self(self):  # If the value contains the object itself, substitute this proxy.
                 kind, value = _method_for(self, PROXY_GET)(name)
             if kind == "value":
                 return value
@@ -173,8 +174,8 @@ def _sendable(argument: Any) -> Any:
 
 @contextlib.contextmanager
 def _as_self(proxy_object: _ObjectProxy) -> Iterator[None]:
-    """Within the block, decode the object's own handle as the proxy, since results such as views expect ``self``."""
-    # The client's timers may inherit this context, and would then keep an unnamed object alive.
+    """Within the block, decode the object's own handle as the proxy, since a result may refer back to ``self``."""
+    # A weak reference, since the client's timers may inherit this context and would keep an unnamed object alive.
     reference = weakref.ref(proxy_object)
 
     def make(ensemble: str, info: ObjectInfo) -> Any:
@@ -222,11 +223,12 @@ def _operate(proxy_object: _ObjectProxy, name: str, kind: str, /, *args: Any, **
     """Forward an operator to the replicated object. If the other operand is a proxy too, send a copy of its object."""
     if name in _BINARY and isinstance(args[0], _ObjectProxy):
         other = args[0]._concoord_handle
-        if name in ("__eq__", "__ne__") and other == proxy_object._concoord_handle:  # A copy might be stale already.
+        # An object equals itself. Comparing it with a copy could fail, since the copy might be stale already.
+        if name in ("__eq__", "__ne__") and other == proxy_object._concoord_handle:
             return name == "__eq__"
         args = (other.concoord_proxy_method(PROXY_COPY, MethodFlag.READONLY)(), *args[1:])
     if name in ("__exit__", "__aexit__"):
         args = (*args[:2], None)  # A traceback cannot be pickled.
     result = _CALLS[kind](proxy_object, name, *args, **kwargs)
-    # For the operators that handles have, a replica sends None in place of ``self``.
+    # A replica sends None if ``__enter__`` returns ``self``, so ``with proxy as x`` must get the proxy back here.
     return proxy_object if result is None and name == "__enter__" else result

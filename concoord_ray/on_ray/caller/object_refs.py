@@ -3,7 +3,8 @@
 There are two kinds of ref:
 
 - A **gateway ref** is the result of a task on this node's gateway actor, to which the client posts the reply
-  (``client.gateway``). Ray reports whether such a ref was resolved, cancelled or dropped, so the call can be cancelled.
+  (``client.gateway_connection``). Ray reports whether such a ref was resolved, cancelled or dropped, so the call can be
+  cancelled. With Ray Client, a **relay** actor in the cluster acts for this process.
 - A **taskless ref** is cheaper: this process resolves it itself. It is used if nothing is left to cancel: the reply
   came before ``.remote()`` returns, or a driver's call can neither park (block in its object) nor is held back behind
   unresolved ref arguments. On an event loop, ``loop_budget`` decides whether to wait for the reply.
@@ -13,7 +14,10 @@ only for a **simple** result: small, and without handles. Any other result goes 
 it if it is large, and counts the token that keeps its unnamed objects alive (``reference_counting.token_for``). A
 driver has to choose before it knows the result. If it chose a taskless ref and the result is not simple, the gateway
 puts the value into the object store. The driver then holds the handles while the ref exists, and uses gateway refs for
-later calls of that method.
+later calls of that method. Only a driver may resolve a ref later: Ray stops a worker's core without notice, and a
+thread that used it then would crash the process.
+
+Throughout, ``finished`` is the callback that frees a call's place in the in-flight window, and drops its handles.
 """
 
 from __future__ import annotations
@@ -91,7 +95,7 @@ def start_for_ref(
     their objects alive until the ref has resolved. ``arguments`` are its ObjectRef arguments, if any.
     """
     client = connection.client
-    window = client.windows[call.flags & PARKS]
+    window = client.windows[call.flags & PARKS]  # Calls that may park have a separate window.
 
     def finished() -> None:
         window.leave(call)
@@ -102,7 +106,7 @@ def start_for_ref(
     connection.check_has_ray()
     client.check_open()
     window.wait(call, client.may_block)
-    span = call.start_span()
+    span = call.start_span()  # A tracing span, or None.
     try:
         window.enter(call)
         if arguments is None and _may_wait_on_loop(connection, call):
@@ -110,11 +114,11 @@ def start_for_ref(
         else:
             ref = _start(connection, call, finished, arguments)
         if isinstance(ref, CancellableAwait):
-            ref.mark_returned()
+            ref.mark_returned()  # Briefly withhold any grant, so that the caller can start a cancellable await.
         return ref
-    except BaseException:
+    except BaseException:  # As on Ctrl-C. The caller gets no ref, so it must not be left with a grant.
         if arguments is not None and call.flags & RELEASES and not arguments.is_used:
-            arguments.begin_when_ready(call)  # A release is never cancelled.
+            arguments.begin_when_ready(call)  # A release must still be sent, or its lock would stay held.
         else:
             client.cancel(call)
         finished()
@@ -128,16 +132,16 @@ def _start(
     ref = None
     if connection.make_ref is not None:  # ``testing.local()`` creates its own refs, before the call starts.
         ref = connection.make_ref(call, finished)
-    elif needs_ref_first(call):
+    elif needs_ref_first(call):  # An async actor's cancellation reaches only the tasks that it has submitted.
         ref = by_gateway(connection, call, finished)
-    if arguments is not None and not arguments.fill(call):
+    if arguments is not None and not arguments.fill(call):  # Some ref argument is not ready.
         # The call waits for its arguments. Only a gateway ref lets ``ray.cancel`` stop it meanwhile.
         arguments.begin_when_ready(call)
         return by_gateway(connection, call, finished) if ref is None else ref
     if ref is not None:
         connection.client.begin(call)
         return ref
-    connection.client.pacer.pace(call)
+    connection.client.pacer.pace(call)  # Throttle a loop of calls that gets far ahead of the ensemble.
     return _start_with_cheapest_ref(connection, call, finished)
 
 
@@ -158,8 +162,9 @@ def _start_on_loop(
 ) -> ray.ObjectRef[Any]:
     """Start a call on an event loop. Wait briefly for the reply if the ``LoopBudget`` allows blocking the loop.
 
-    Return a taskless ref if a simple result arrives in time, and otherwise a gateway ref. Report the time spent to the
-    budget.
+    Return a taskless ref if a simple result arrives in time, and otherwise a gateway ref. Both cost the loop time, so
+    report that time to the budget, which learns for each method whether waiting is cheaper. The *fast path* sends the
+    call from this thread, bypassing the client's thread.
     """
     budget = connection.loop_budget
     method = _method_of(call)
@@ -174,10 +179,10 @@ def _start_on_loop(
             return ref
     has_waited = call.entry is not None
     began_s = time.perf_counter()
-    ref = _start(connection, call, finished, None)
+    ref = _start(connection, call, finished, None)  # If the call was already sent, it is not sent twice.
     budget.used_gateway(method, time.perf_counter() - began_s)
     if has_waited and call.flags & _ACQUIRES and is_worker() and isinstance(ref, AwaitedRef):
-        ref.follow_pending_cancellation()
+        ref.follow_pending_cancellation()  # A ``ray.cancel`` during the wait found no gateway task to cancel.
     return ref
 
 
@@ -214,18 +219,19 @@ def _start_with_cheapest_ref(
     - Otherwise the call gets a gateway ref, which is the only kind that ``ray.cancel`` reaches.
     """
     client = connection.client
-    # ``ray.cancel`` must be able to stop a call that is held back, and reaches only gateway refs.
+    # A call is held back while it, or an earlier call, waits for ref arguments. ``ray.cancel`` must be able to stop it.
+    # ``connection.needs_gateway`` has the methods that have returned a result that was not simple.
     needs_gateway = _method_of(call) in connection.needs_gateway or client.tracker.is_held_back(call)
     if not (call.flags & _CANCELLABLE or is_worker() or needs_gateway) and connection.taskless_refs is not None:
         return _start_taskless(connection, connection.taskless_refs, call, finished)
     wait_s = _WAIT_FOR_GRANT_S if call.flags & _ACQUIRES else _WAIT_FOR_REPLY_S
-    if client.tracker.session_id is None:
+    if client.tracker.session_id is None:  # The first call also has to open a session.
         wait_s += _WAIT_FOR_SESSION_S
     has_ended = client.run_briefly(call, wait_s)
     if has_ended and _is_simple(call) and connection.taskless_refs is not None:
         ref = connection.taskless_refs.ready(_value_of(call))
         finished()
-        call.is_received = True
+        call.is_received = True  # The caller has the result, so any grant must not be undone.
         return ref
     return by_gateway(connection, call, finished)
 
@@ -279,7 +285,7 @@ def _start_taskless(
         except Exception as error:  # Includes any Ray error. The ref must resolve regardless.
             logger.info("a result of %s is not put into the object store: %s", _method_of(call), error)
             gateway = None
-        with taskless_refs.in_use() as is_open:
+        with taskless_refs.in_use() as is_open:  # False once ``ray.shutdown`` has begun.
             if is_open:
                 taskless_refs.resolve(key, _value_of(call), gateway and gateway.store.remote, _handles_of(call))
         finished()
@@ -287,10 +293,10 @@ def _start_taskless(
     def ended(call: PendingCall) -> None:
         if not _is_simple(call):
             connection.needs_gateway.add(_method_of(call))
-            client.off_loop(store)
+            client.off_loop(store)  # On a helper thread, since it blocks.
             return
         finished()
-        if type(call.outcome) is Reply and call.outcome.outcome is PLAIN:
+        if type(call.outcome) is Reply and call.outcome.outcome is PLAIN:  # Only Python's builtin types.
             taskless_refs.resolve(key, _value_of(call))
         else:  # Ray's pickler may take locks, which must not block the client's event loop.
             client.off_loop(lambda: taskless_refs.resolve(key, _value_of(call)))
@@ -307,7 +313,7 @@ def by_gateway(connection: EnsembleConnection, call: PendingCall, finished: Call
     # ``AwaitedRef`` does not work with Ray Client, whose refs have another class and get their ids only later.
     if not call.flags & (_ACQUIRES | RELEASES) or connection.relay is not None:
         return _plain_gateway_ref(connection, call, finished, drop)
-    result = AwaitedResult(client, call)
+    result = AwaitedResult(client, call)  # It withholds a grant from the ref while an await could be cancelled.
 
     def resolved() -> None:
         result.resolved()
@@ -323,8 +329,7 @@ def _plain_gateway_ref(
 ) -> ray.ObjectRef[Any]:
     """Return a plain gateway ref for a call's outcome. ``drop`` is called when the last copy of the ref is gone.
 
-    ``finished`` is called once the ref has resolved. With Ray Client, the relay actor in the cluster watches for a
-    drop.
+    ``finished`` is called once the ref has resolved, and the call is cancelled if an error has hidden its result.
     """
     client = connection.client
     relay = connection.relay
@@ -374,14 +379,15 @@ def _deliver(
     key = ref.task_id().hex()
 
     def post() -> None:
-        """Post a result that contains handles as a Ray call. The list keeps Ray from resolving the token."""
+        """Post a result that contains handles. Unlike the client's connection, a Ray call makes Ray count its token."""
         assert call.outcome is not None
         if relay is not None:
-            relay.retained += _handles_of(call)
+            relay.retained += _handles_of(call)  # Ray Client reports no dropped refs, so keep the handles.
             gateway.post.remote(key, portable(call.outcome), [None])
         elif taskless_refs is not None:
-            with taskless_refs.in_use() as is_open:
+            with taskless_refs.in_use() as is_open:  # False once ``ray.shutdown`` has begun.
                 if is_open:
+                    # The list keeps Ray from replacing the token, an ObjectRef, by its value.
                     gateway.post.remote(key, portable(call.outcome), [token_for(_handles_of(call))])
 
     def resolved(*, is_unseen: bool) -> None:
@@ -389,7 +395,7 @@ def _deliver(
             client.cancel(call)
         else:
             call.is_received = True
-        tracker.gateway.resolved.append(key)
+        tracker.gateway.resolved.append(key)  # The client can stop tracking this ref.
         finished()
 
     client.on_loop(tracker.gateway.add, key, call, partial(client.off_loop, post) if taskless_refs or relay else None)

@@ -28,9 +28,9 @@ def connect(address: str) -> None:
     """
     logging.getLogger("ray").setLevel(logging.ERROR)  # Ray's hints would only confuse the user of this command.
     gcs_address = find_cluster(address)
-    if ":" in gcs_address and not gcs_address.startswith(_RAY_CLIENT):
+    if ":" in gcs_address and not gcs_address.startswith(_RAY_CLIENT):  # Only a GCS's host:port can be probed.
         check_tls(Address.parse(gcs_address, 0), is_name_checked=True)
-    os.environ.setdefault("RAY_BACKEND_LOG_LEVEL", "fatal")  # The same for Ray's C++ code.
+    os.environ.setdefault("RAY_BACKEND_LOG_LEVEL", "fatal")  # Silence the log of Ray's C++ code too.
     try:
         with _muted_stderr():  # Ray's C++ code would print that its logging is off.
             ray.init(
@@ -40,7 +40,7 @@ def connect(address: str) -> None:
         advice = ""
         if "auth_token" not in str(error):  # Up to 2.60, Ray's error does not mention the token.
             advice = ". If it wants a token, copy ~/.ray/auth_token from one of its nodes and set RAY_AUTH_MODE=token."
-        if "ray start" in str(error):  # Ray has looked for a node on this machine.
+        if "ray start" in str(error):  # Ray's error says this if the cluster has no node on this machine.
             advice = f". To make this machine a node of it: ray start --address={gcs_address}"
         reason = " ".join(str(error).split())
         raise ConfigurationError(f"Cannot join the Ray cluster at {gcs_address}: {reason}{advice}") from error
@@ -78,14 +78,14 @@ def find_cluster(address: str) -> str:
     if address != "auto" and not address.rpartition(":")[2].isdigit():
         raise ConfigurationError(f"--address {address}: give host:port, or auto.")
     # Ray's own record of the current cluster is a file that every user may replace, so this user's nodes come first.
-    local = [] if named else list(user_clusters())
+    local = [] if named else list(user_clusters())  # The GCS addresses of this user's raylets on this machine.
     try:
         gcs_address = local[0] if len(local) == 1 else cluster_address(address)
     except (ConnectionError, ValueError, OSError) as error:
         raise ConfigurationError(
             f"No Ray cluster was found with --address {address} ({error}). Start one with: ray start --head"
         ) from error
-    if local and gcs_address not in local:
+    if local and gcs_address not in local:  # Ray's record names none of this user's clusters, so take any of them.
         gcs_address = local[-1]
     _check_reachable(gcs_address)
     if not named and not local:

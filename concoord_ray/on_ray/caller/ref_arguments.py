@@ -34,12 +34,12 @@ class RefArguments:
     def __init__(
         self, connection: EnsembleConnection, refs: list[ray.ObjectRef[Any]], handles: list[Any], prepare: Prepare
     ) -> None:
-        """Wrap one call's unresolved ``refs``. Handles that are found in their values are appended to ``handles``."""
-        #: Whether the call has its values, or is sure to get them.
+        """Wrap one call's unresolved ``refs``. ``prepare`` maps their values to (wire form, idempotency key)."""
+        #: Whether ``fill`` succeeded or ``begin_when_ready`` ran. Until then, an interrupted call lacks its values.
         self.is_used = False
         self._connection = connection
         self._refs = refs
-        self._handles = handles
+        self._handles = handles  # The call's handles, which keep their objects alive. Those in the values are added.
         self._prepare = prepare
         #: The error of a ref, or that of pickling a value.
         self._error: BaseException | None = None
@@ -81,25 +81,25 @@ class RefArguments:
         if self._error is not None:  # Fail the call without queueing it, so that it delays no later call.
             client.on_loop(client.tracker.complete, call, _as_reply(self._error))
             return
-        client.tracker.await_arguments(call)
+        client.tracker.await_arguments(call)  # So ``begin`` only fixes the call's place in the order of calls.
         client.begin(call)
         futures = [ref.future() for ref in self._refs]
         n_futures = len(futures)
         done = itertools.count(1)
 
         def complete() -> None:
-            outcome: Call | Reply
+            outcome: Call | Reply  # The command to send, now with its values, or an error reply that ends the call.
             try:
                 outcome = self._with_values(call, [future.result() for future in futures])
-            except BaseException as error:  # As in ``fill``. No Ctrl-C reaches this thread.
+            except BaseException as error:  # A task's or a pickling error. No Ctrl-C reaches this thread.
                 self._error = error
                 outcome = _as_reply(error)
-            futures.clear()
+            futures.clear()  # Free the values now: the futures' callbacks refer back to this list.
             client.on_loop(client.tracker.complete, call, outcome)
 
         def count_done(_: object) -> None:
             if next(done) == n_futures:  # Ray may call this on several threads, and ``next`` is atomic.
-                client.off_loop(complete)
+                client.off_loop(complete)  # On a background thread, since pickling the values runs user code.
 
         for future in tuple(futures):  # A copy, since ``complete`` may clear the list before this loop is over.
             future.add_done_callback(count_done)

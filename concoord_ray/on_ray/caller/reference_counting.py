@@ -76,6 +76,7 @@ class CountedReference:
     )
 
     def __init__(self, object_id: int, token: Any = None, referring_job: str = "") -> None:
+        # The number tells apart the handles that this process has received for one object. The creator's is 0.
         self._handle_ref = HandleRef(object_id, 0 if token is None else next(_numbers))
         #: The token that came with the handle. It is held until this process has registered.
         self._received_token = token
@@ -83,14 +84,14 @@ class CountedReference:
         self._registration: PendingCall | None = None
         #: The token that this process sends to others.
         self._sent_token: Any = None
-        self._is_permanent = False
+        self._is_permanent = False  # Whether the object is pinned until it is deleted explicitly.
         #: The Ray job that is known to reference the object until the job ends.
         self._referring_job = referring_job
         #: Unregisters when this instance is freed. Once a token has been sent, the token's callback does that instead.
         self._finalizer: Finalizer | None = None
-        self._pid = os.getpid()
-        self._lock = threading.RLock()  # A finalizer may use the same handle.
-        _counted_refs.add(self)
+        self._pid = os.getpid()  # Detects a forked child, which must not use the tokens that it inherits.
+        self._lock = threading.RLock()  # Reentrant, since a finalizer that runs under the lock may use the same handle.
+        _counted_refs.add(self)  # A weak set, by which the hooks for exit and fork find all instances.
 
     @classmethod
     def of_creator(cls, object_id: int, client: Client) -> CountedReference:
@@ -107,9 +108,9 @@ class CountedReference:
 
         This runs before each call, and does not wait for the reply. Until the process has a session it does nothing, so
         that a task that makes a single call costs no extra command. The token keeps the object alive meanwhile.
-        ``at_once`` registers even without a session, and is used for the handles in a call's result.
+        ``at_once`` registers even without a session, for the handles in a call's result. A finalizer unregisters later.
         """
-        if self._received_token is None or self._pid != os.getpid():
+        if self._received_token is None or self._pid != os.getpid():  # Nothing to register, or this is a forked child.
             return
         with self._lock:
             if self._registration is None and (at_once or client.tracker.session_id):
@@ -127,12 +128,12 @@ class CountedReference:
         Blocks until the ensemble has logged this. Raises QuorumLost if there is no leader.
         """
         if self._pid != os.getpid():  # A forked child must not touch the lock and the tokens that it has inherited.
-            if not self._is_permanent:
+            if not self._is_permanent:  # A new instance has the child's pid, and its own lock, so it can log the pin.
                 CountedReference(self._handle_ref.object_id).prepare_pickle(connection)
                 self._is_permanent = True
             return None
-        is_counted = counts_references()
-        job = current_job() if is_counted or stays_in_job() else ""
+        is_counted = counts_references()  # Whether Ray counts ObjectRefs, and so a token, in the pickle being written.
+        job = current_job() if is_counted or stays_in_job() else ""  # Empty if the pickle may outlive the job.
 
         def is_referenced() -> bool:
             is_referenced_by_job = job != "" and self._referring_job == job
@@ -140,7 +141,7 @@ class CountedReference:
             return self._is_permanent or is_referenced_by_job or has_token
 
         if not is_referenced():
-            with ThreadPool(1) as other_thread:  # Attaching may pickle, and Ray's pickler is not reentrant.
+            with ThreadPool(1) as other_thread:  # Connecting may pickle, and Ray's pickler is not reentrant.
                 client = other_thread.submit(connection).result().client
             with self._lock:
                 if not is_referenced():
@@ -150,8 +151,9 @@ class CountedReference:
     def _prepare_to_send(self, client: Client, job: str, *, is_counted: bool) -> None:
         """Log what keeps the object alive for the receivers of a handle, and wait for the reply.
 
-        That is a token if Ray counts the refs in this pickle, else the Ray ``job``, and if that is empty, a permanent
-        reference.
+        That is a token if ``is_counted`` (Ray counts the refs in this pickle). Otherwise the object is pinned
+        (``FOR_GOOD``): until ``job`` ends, or permanently if ``job`` is empty. ``GIVES`` registers this process as a
+        sender.
         """
         token = new_token(partial(_unregister, client, self._handle_ref)) if is_counted else None
         timeout_s = client.boot.config.quorum_timeout_s
@@ -164,15 +166,15 @@ class CountedReference:
                 f"for them."
             )
         if token is not None:
-            _tokens_out.add(self._handle_ref)
+            _tokens_out.add(self._handle_ref)  # At exit, wait briefly for the receivers of such tokens to register.
             before_disconnect(_drop_tokens)
-            client.finalizers.discard(self._finalizer)
+            client.finalizers.discard(self._finalizer)  # From now on, the token's callback unregisters instead.
             self._finalizer = None
         else:
             self._referring_job = job
             self._is_permanent = not job
         self._sent_token = token
-        self._received_token = None
+        self._received_token = None  # No longer needed, since the log now keeps the object alive.
 
 
 def token_for(handles: list[Any]) -> Any:
@@ -212,8 +214,8 @@ def watch_end(client: Client, referrer: str) -> None:
             _watched.pop(key, None)
 
     if key not in _watched:
-        _watched[key] = False
-        before_disconnect(_drop_tokens)
+        _watched[key] = False  # False while the write is pending, and True once it is done.
+        before_disconnect(_drop_tokens)  # That hook also waits briefly for pending writes.
         in_background(mark)
 
 

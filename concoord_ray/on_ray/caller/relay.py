@@ -7,8 +7,9 @@ server. The relay exits with the connection, and does three things:
   as in any process. If the client falls silent, its lease expires even though the relay lives. If the relay dies, the
   connections close, and the client reconnects.
 - It runs the functions that deal with nodes and members, such as ``init``.
-- It owns the ObjectRefs of acquires, which are results of the gateway actor's ``collect`` task. Dropping such a ref
-  cancels the acquire, and Ray reports a drop only to the ref's owner.
+- It owns the ObjectRefs of acquires (of locks and the like), each the result of a ``collect`` task on the node's
+  gateway actor. Dropping such a ref cancels the acquire, and Ray reports a drop only to the ref's owner. A ref is
+  **unseen** if it resolves to an error that hides the acquire's grant from its readers, so the grant must be released.
 
 Ray Client's calls block, and their callbacks run on the one thread that reads its connection. So each direction of a
 tunnel has a dedicated thread here, and callbacks never call Ray.
@@ -109,7 +110,7 @@ class RelayActor:
     async def collect(self, gateway: Any, is_unseen: Callable[[BaseException | None], bool]) -> list[Any]:
         """Start a gateway's ``collect`` task, and return its ref in a list, so that this actor owns the ref.
 
-        The ref's drop and its resolution are queued for ``next_event``.
+        Events are queued for ``next_event``: None when the ref is dropped, and ``is_unseen(error)`` when it resolves.
         """
         loop = asyncio.get_running_loop()
         events: asyncio.Queue[bool | None] = asyncio.Queue()
@@ -123,7 +124,7 @@ class RelayActor:
         ref, on_end = new_ref(gateway, dropped)
         self._events[ref.hex()] = events
         on_end(ended)
-        return [ref]
+        return [ref]  # In a list, so that the client gets the ref itself.
 
     async def next_event(self, key: str) -> bool | None:
         """Return None when the ref with this id is dropped. When it has resolved, return ``is_unseen`` of its error."""
@@ -151,19 +152,19 @@ class Relay:
 
         #: Whether Ray Client has lost its connection, other than by ``ray.shutdown``.
         self.is_lost: bool = False
-        self._is_closed = False
+        self._is_closed = False  # Set at ``ray.shutdown``. From then on, the tunnels no longer call the actor.
         #: The keys of the connections whose threads still call the actor.
         self._tunnels: set[str] = set()
         before_client_closes(close)
-        self.connection_id = connection_id()
-        #: The handles in results of ``.remote()``. They are retained, since Ray Client does not report dropped refs.
+        self.connection_id = connection_id()  # Identifies the one connection of Ray Client that this relay serves.
+        #: Handles in results of ``.remote()``, held to keep their objects alive: Ray Client reports no dropped refs.
         self.retained: list[Any] = []
         here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
         options = {"max_restarts": -1, "max_concurrency": _MAX_CONCURRENCY, "enable_task_events": False}
         remote: Any = ray.remote  # Its types do not know all options.
         try:
             self._actor = remote(num_cpus=0, scheduling_strategy=here, **options)(RelayActor).remote()
-            self._actor.run.remote(int).future().result(_START_TIMEOUT_S)
+            self._actor.run.remote(int).future().result(_START_TIMEOUT_S)  # A no-op, to wait until the actor runs.
         except Exception as error:  # Whatever Ray's server has raised.
             raise ConfigurationError(
                 f"Through Ray Client, calls pass an actor that needs concoord_ray {RELEASE}, and that has not started: "
@@ -193,15 +194,14 @@ class Relay:
         """Watch the ref from ``collect`` whose ``hex()`` is ``key``, and call ``dropped`` and ``resolved`` accordingly.
 
         ``run`` moves a blocking call off Ray Client's callback thread. If the relay dies, the ref is lost too. It then
-        counts as dropped, but not as unseen (resolved without any reader learning of its grant), since it may have been
-        read.
+        counts as dropped, but not as unseen, since a reader may have learned of its grant.
         """
 
         def report(event: Future[bool | None]) -> None:
-            if event.exception() is not None:
+            if event.exception() is not None:  # The relay has died.
                 dropped()
                 resolved(is_unseen=False)
-            elif (is_unseen := event.result()) is None:
+            elif (is_unseen := event.result()) is None:  # The ref was dropped. Its resolution is still to come.
                 dropped()
                 run(lambda: self.follow(key, resolved, dropped, run))
             else:
@@ -232,11 +232,12 @@ class Relay:
             if self._call_once("open", key, address):
                 has_ended = threading.Event()
                 in_background(download)
+                # Upload. At EOF, the empty write closes the relay's side.
                 while self._call_once("write", key, _receive(far)):
                     pass
                 _hang_up(far)
-                has_ended.wait()
-        self._tunnels.discard(key)
+                has_ended.wait()  # The download thread must finish before ``far`` is closed.
+        self._tunnels.discard(key)  # ``ray.shutdown`` waits until this set is empty.
 
     def _call_once(self, method: str, *arguments: Any) -> Any:
         """Call a method once, since a retry could repeat bytes. Return None if the relay or Ray Client is gone."""

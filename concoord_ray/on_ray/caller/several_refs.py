@@ -31,24 +31,27 @@ from concoord_ray.runtime.safe_repr import identity
 def start_for_refs(
     connection: EnsembleConnection, call: PendingCall, handles: list[Any], arguments: RefArguments | None, *, count: int
 ) -> list[ray.ObjectRef[Any]]:
-    """Start a call, and return ``count`` refs, one for each item of its result. Cancelling any ref cancels the call."""
+    """Start a call, and return ``count`` refs, one for each item of its result. Cancelling any ref cancels the call.
+
+    ``handles`` keep the call's objects alive until the refs resolve. ``arguments`` are its ObjectRef arguments, if any.
+    """
     client = connection.client
     connection.check_has_ray()
     client.check_open()
-    window = client.windows[call.flags & PARKS]
-    window.wait(call, client.may_block)
+    window = client.windows[call.flags & PARKS]  # Limits calls in flight. Calls that may block have their own window.
+    window.wait(call, client.may_block)  # Backpressure.
     parts = _SplitCall(connection, call, handles, count)
     try:
         window.enter(call)
-        refs = parts.refs() if needs_ref_first(call) else []
-        if arguments is None or arguments.fill(call):
-            if connection.make_ref is None:
-                client.pacer.pace(call)
+        refs = parts.refs() if needs_ref_first(call) else []  # Cancelling an async method reaches only existing refs.
+        if arguments is None or arguments.fill(call):  # All ObjectRef arguments are ready.
+            if connection.make_ref is None:  # Not under ``testing.local()``.
+                client.pacer.pace(call)  # Throttle a loop of calls that gets far ahead of the ensemble.
             client.begin(call)
         else:
             arguments.begin_when_ready(call)
         return refs or parts.refs()
-    except BaseException:
+    except BaseException:  # As on Ctrl-C. The caller gets no refs, so it could not cancel the call itself.
         client.cancel(call)
         window.leave(call)
         raise
@@ -62,10 +65,10 @@ class _SplitCall:
         self._connection = connection
         self._client = connection.client
         self._call = call
-        self._handles = handles
+        self._handles = handles  # They keep the call's objects alive until the refs of all parts have resolved.
         self._parts = [PendingCall(call.command) for _ in range(count)]
-        self._unresolved = set(self._parts)
-        self._span = call.start_span()
+        self._unresolved = set(self._parts)  # The parts whose refs have not resolved yet.
+        self._span = call.start_span()  # A tracing span, or None.
         self._local_refs: list[ray.ObjectRef[Any]] = []
         if (make_ref := connection.make_ref) is not None:  # ``testing.local()`` creates refs before the call starts.
             self._local_refs = [make_ref(part, partial(self._resolved, part)) for part in self._parts]
@@ -140,12 +143,13 @@ def _pickled_items(reply: Reply, count: int) -> list[bytes]:
         stand_ins[stand_in := object()] = ensemble, info
         return stand_in
 
-    if reply.outcome is PLAIN:
+    if reply.outcome is PLAIN:  # The result is plain data, without handles or refs.
         items = decode_plain(reply.payload)
     else:
         items = decode_result(reply.payload, make_stand_in, _REFS_AS_SENT)
     if len(items) != count:
         raise ValueError(f"The method has returned {len(items)} values, but num_returns is {count}.")
+    # ``encode`` pickles each object that is listed here as a handle with the given ensemble and ``ObjectInfo``.
     objects = DescribedObjects({identity(stand_in): described for stand_in, described in stand_ins.items()})
     objects.describe = lambda ensemble, target: (ensemble, ObjectInfo.unknown(target))  # For a handle in pickled code.
     return [encode(item, objects=lambda: objects) for item in items]

@@ -66,8 +66,9 @@ def deposit(ensemble_name: str, refs: dict[str, Any]) -> None:
 def rebuild(sent: SentRef) -> Any:
     """Return an ``ObjectRef`` for a ref from the replicated state, without waiting for any other worker.
 
-    The result of an unfinished call is fetched through its dispatcher, and a result in the log is ``ray.put`` again. A
-    value in the object store gets a rebuilt ref, which is borrowed in the background.
+    The ref may be that of a Ray call made by a replicated method. If that call is unfinished, its dispatcher supplies
+    the result. If the result is stored in the log, it is ``ray.put`` again. A value in the object store gets a rebuilt
+    ref, which is borrowed in the background. The ref of a lost value raises ``ObjectLostError`` when it is read.
     """
     key = RefKey.parse(sent.key)
     if sent.result is None:
@@ -77,9 +78,9 @@ def rebuild(sent: SentRef) -> Any:
         return dispatchers[0].result_of.remote(sent.key) if dispatchers else ray.put(lost_error(sent.key))
     if sent.result.kind is not ResultKind.STORED:
         value = value_of(sent.result)
-        return ray.put(_Wrapped(value) if isinstance(value, ray.ObjectRef) else value)
+        return ray.put(_Wrapped(value) if isinstance(value, ray.ObjectRef) else value)  # ``put`` refuses a bare ref.
     ref = ref_at(msgspec.msgpack.decode(sent.result.payload, type=ObjectPlace))
-    if ref is None:
+    if ref is None:  # The value was in another cluster.
         return ray.put(lost_error(sent.key))
     _RENEWER.add(_Borrowing(sent.key, ref, time.monotonic() + _DISPATCHER_TIMEOUT_S))
     return ref
@@ -175,15 +176,16 @@ class _RefRenewer:
     def _run(self) -> None:
         """The background thread: periodically renew deposits and leases and borrow refs. Exit when none are left."""
         while True:
-            with self._in_round:
+            with self._in_round:  # Disconnecting from Ray waits for this lock.
                 try:
-                    self._sort_added()
+                    self._sort_added()  # Move the work that other threads have queued in ``_added`` to its lists.
                     self._renew_deposits()
                     self._borrow()
                 except Exception as error:  # Ray raises various errors while its GCS is down.
                     logger.info("cannot reach the dispatcher that keeps the values of refs; trying again: %r", error)
             time.sleep(_RENEW_S)
             if not (self._deposits or self._borrowings or self._leases or self._depositing or self._lending):
+                # ``add`` starts a thread only if it gets this lock. So check for work queued just before the release.
                 self._is_running.release()
                 if not self._added or not self._is_running.acquire(blocking=False):
                     return
@@ -195,10 +197,10 @@ class _RefRenewer:
             by_kind.get(type(item), self._leases).append(item)
 
     def _renew_deposits(self) -> None:
-        """Deposit all pending refs again, with at most one request in flight per connection.
+        """Deposit all pending refs again, with at most one request in flight (``_depositing``) per ensemble connection.
 
         A deposit is dropped after this renewal if no unfinished call contains its refs. It stays if its call may not
-        have been sent yet: the deposit is new, or a window of in-flight calls is full.
+        have started yet: the deposit is new, or the client is at its limit of calls in flight, which blocks new calls.
         """
         self._depositing = {connection: call for connection, call in self._depositing.items() if not _has_ended(call)}
         by_connection = defaultdict(list)
@@ -222,16 +224,20 @@ class _RefRenewer:
         self._deposits = remaining
 
     def _borrow(self) -> None:
-        """Poll the dispatchers for the refs that are not borrowed yet, whose deposit may be late, and renew leases."""
+        """Ask the dispatchers to lend the refs that are not borrowed yet, and to renew the leases, without blocking.
+
+        Getting a ref in the reply to ``lend`` borrows it. A deposit may be late, so each ref is retried until it times
+        out.
+        """
         lent: set[str] = set()
-        for dispatcher, call in list(self._lending.items()):
+        for dispatcher, call in list(self._lending.items()):  # The ``lend`` calls in flight, one per dispatcher.
             if _has_ended(call):
                 del self._lending[dispatcher]
                 if call.future().exception() is None:  # Otherwise that dispatcher is permanently dead.
                     lent.update(ray.get(call))
         now_s = time.monotonic()
         self._borrowings = [item for item in self._borrowings if item.key not in lent and now_s < item.until_s]
-        self._leases = [lease for lease in self._leases if lease() is not None]
+        self._leases = [lease for lease in self._leases if lease() is not None]  # They are weak references.
         wanted = _by_job(item.key for item in self._borrowings)
         leased = _by_job(key for lease in self._leases for key in getattr(lease(), "keys", ()))
         for job in wanted.keys() | leased.keys():

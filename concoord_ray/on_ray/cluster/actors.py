@@ -2,8 +2,9 @@
 
 The roles are acceptor, replica, registry (which publishes the members' addresses) and gateway (a per-node actor whose
 tasks back the ``ObjectRef``s of ``.remote()``). The actors are named, detached and restarted by Ray. The constructor
-argument is all that an actor needs to restart on any node, and is small enough for Ray to keep inline. The actor
-imports the installed package, so its code does not depend on the job that created it.
+argument (``Boot``) is all that an actor needs to restart on any node, and is small enough for Ray to keep inline. The
+actor imports the installed package, so its code does not depend on the job that created it. The **reconciler** is the
+control-loop actor that moves members between nodes, and maintains the **layout**: the node of each member index.
 
 A process of another release unpickles these classes when it looks an actor up, including the names of all their
 methods. So the classes must stay in this module, and no method may be added or renamed, not even a private one.
@@ -104,7 +105,7 @@ def _class_of(role: Role) -> Callable[[Boot, ProcessInfo, RayDiscovery], Any]:
 
 
 def _prepare_temp_dir(boot: Boot, node_id: str) -> tuple[str, str]:
-    """Return this node's folders on disk and in memory for data without ``storage=``; "" if the member needs none.
+    """Return this node's folders for a run without ``storage=``: (on disk, in shared memory). "" if none is needed.
 
     A replica also starts a thread that deletes the data that dead Ray nodes have left on this machine.
     """
@@ -114,7 +115,7 @@ def _prepare_temp_dir(boot: Boot, node_id: str) -> tuple[str, str]:
 
     ask: Any = ray.nodes  # It has no types.
     nodes = {node["NodeID"]: node for node in ask()}
-    session = session_directory(nodes[node_id])
+    session = session_directory(nodes[node_id])  # Ray's session folder on this node.
     memory = temp_storage.find_shared_memory()
     if boot.role is Role.REPLICA:
         dead = {other for other, node in nodes.items() if not node["Alive"]}
@@ -137,7 +138,7 @@ async def _find_process_info(boot: Boot, host: str, ports: tuple[int, ...]) -> P
         is_restarted=is_restarted,
         temp_dir=temp_dir,
         shared_memory=shared_memory,
-        ports=ports,
+        ports=ports,  # The ports on which the role may listen, in the order in which to try them.
     )
 
 
@@ -168,18 +169,24 @@ class RoleActor:
     """
 
     async def __init__(self, boot: bytes, revive: Revive | None = None) -> None:  # type: ignore[misc]  # Ray awaits it.
-        """Set up the process and its background tasks, and start the role that the encoded ``Boot`` describes."""
+        """Set up the process and its background tasks, and start the role that the encoded ``Boot`` describes.
+
+        Ray does not restart an actor whose constructor raises, so a role that cannot start is retried in the
+        background. Only registries get ``revive``, which recreates the reconciler. Imports are lazy, as clients load
+        this module too.
+        """
         decoded = msgspec.msgpack.decode(boot, type=Boot)
         host = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
-        reservation, ports = reserve(host, _allowed_ports(decoded.config))  # As early as possible.
+        # Hold a port until the role listens, and from as early as possible: Ray could give that port to a new worker.
+        reservation, ports = reserve(host, _allowed_ports(decoded.config))
 
         from concoord_ray.logs import ProcessLog  # noqa: PLC0415
         from concoord_ray.on_ray.cluster.records.gcs_reports import EventRecorder, report_starvation  # noqa: PLC0415
         from concoord_ray.roles.process.process_priority import raise_priority  # noqa: PLC0415
         from concoord_ray.storage.disk.console import CONSOLE  # noqa: PLC0415
 
-        raise_priority()
-        CONSOLE.install()
+        raise_priority()  # Give this worker the raylet's niceness and OOM score, so that user tasks do not starve it.
+        CONSOLE.install()  # Make stdout and stderr non-blocking, so that a stalled disk cannot stop the event loop.
         gc.freeze()  # Each full collection would spend 15 ms on Ray's modules, the first one during the role's start.
         config = decoded.config
         self._log = ProcessLog(
@@ -192,14 +199,15 @@ class RoleActor:
         #: Why the role's last attempt to start has failed.
         self._fault = ""
         self._discovery = RayDiscovery(decoded)
-        EventRecorder(Plan.of(decoded)).start()
+        EventRecorder(Plan.of(decoded)).start()  # Copies events such as elections to the GCS, to outlive this process.
 
         # Each task is kept in an attribute, since the loop has only a weak reference to it.
         loop = asyncio.get_running_loop()
-        self._reporting = loop.create_task(report_starvation(decoded, self._process.node_id))
-        if revive is not None:  # Only registries get it.
+        self._reporting = loop.create_task(report_starvation(decoded, self._process.node_id))  # Of CPU, to the GCS.
+        if revive is not None:
             self._keeping = loop.create_task(_supervise_reconciler(Plan.of(decoded), revive))
-            if not self._process.is_restarted:  # If the self-test crashes the process, it does so only once.
+            # Test our assumptions about Ray's internals. Not after a restart, so that a crash in the test cannot loop.
+            if not self._process.is_restarted:
                 threading.Thread(target=_self_test_ray, name="concoord-trial", daemon=True).start()
         with reservation:
             is_started = await self._start(decoded, self._process)
@@ -215,19 +223,20 @@ class RoleActor:
             role = _class_of(boot.role)(boot, process, self._discovery)
             await role.start()
         except Exception as error:
-            is_repeated = str(error) == self._fault
+            is_repeated = str(error) == self._fault  # The start is retried, so log each fault as critical only once.
             self._fault = str(error)
             level = logging.INFO if is_repeated else logging.CRITICAL
             logger.log(level, "%s %d cannot start, and tries again: %s", boot.role, boot.index, error)
-            if not isinstance(error, (StorageError, OSError, ConfigurationError)):
+            if not isinstance(error, (StorageError, OSError, ConfigurationError)):  # Unexpected, so add the traceback.
                 logger.log(level, "the cause is neither the disk nor the port", exc_info=error)
             return False
         self._role = role
         self._has_started.set()
+        # Publish the address in the GCS for new clients, which never call acceptors.
         if boot.role is not Role.ACCEPTOR:
             self._recording = asyncio.get_running_loop().create_task(report_start(boot, role.messenger.local_report()))
         if boot.role in (Role.ACCEPTOR, Role.REPLICA):
-            exporter = Exporter(boot.name, f"{boot.role}-{ordinal_of(boot.index)}")
+            exporter = Exporter(boot.name, f"{boot.role}-{ordinal_of(boot.index)}")  # A label that survives moves.
             exporting = exporter.export_periodically(lambda: with_limits(role.measure(), role.messenger.local_report()))
             self._exporting = asyncio.get_running_loop().create_task(exporting)
             self._trimming = asyncio.get_running_loop().create_task(_trim_memory_periodically())
@@ -275,7 +284,7 @@ class RoleActor:
         The caller kills the actor next. If the caller is interrupted or dies first, this process exits after a timeout,
         and Ray restarts it as an ordinary member. Otherwise an unresponsive actor would block the member's name.
         """
-        if self._role is None:
+        if self._role is None:  # The role has not started, so there is nothing to stop.
             return
         messenger = self._role.messenger
         asyncio.get_running_loop().call_later(
@@ -303,9 +312,10 @@ class RoleActor:
             await cast("AcceptorRole | ReplicaRole", self._role).save(slot)
 
     async def retire_data(self) -> None:
-        """Move away the data that replaced members with this role left on this node, so that a restart ignores them.
+        """Set aside the data that replaced members with this role left on this node, so that a restart ignores them.
 
-        A member that moves to another node gets a new index, so the indices that the layout no longer lists are stale.
+        A move to another node adds ``SUCCESSOR_STEP`` to a member's index. So the stale indices are the earlier indices
+        of each current member, and this member's own, except those that the layout still lists.
         """
         # Imported lazily, to keep a caller's first call fast.
         from concoord_ray.storage.disk.acceptor_storage import retire_data  # noqa: PLC0415
@@ -389,7 +399,7 @@ class ReplicaActor(RoleActor):
 
         work = replay(self._boot, saved, functools.partial(self._replays.__setitem__, key))
         try:
-            return await asyncio.to_thread(asyncio.run, asyncio.wait_for(work, timeout_s))
+            return await asyncio.to_thread(asyncio.run, asyncio.wait_for(work, timeout_s))  # Not on the replica's loop.
         except asyncio.TimeoutError:
             raise CallTimeout(
                 "The saved log was not replayed in time. Try again with a larger timeout_s (--timeout)."
@@ -454,7 +464,7 @@ class GatewayActor(RoleActor):
         receipt = None
         try:
             value = await gateway.collect(str(self._context.get_task_id()))
-        except gateway.error_of_call as error:
+        except gateway.error_of_call as error:  # The exception class that carries the replicated call's own error.
             # Readers of the ref get a returned RayTaskError like a raised one, but without the gateway's own frames.
             value = receipt = ray.exceptions.RayTaskError("collect", str(error), error.with_traceback(None))
         return (value, receipt) if self._context.get_task_name() == WITH_RECEIPT else value
@@ -494,7 +504,7 @@ def start_ray_tasks_eagerly() -> None:
     """Make Ray's method calls on the running loop start eagerly, before ``ray.cancel`` can reach them.
 
     Ray resolves a ref in a ``finally`` block of the method's task. Later patch releases of Python 3.13 and 3.14 can
-    cancel a task before it has entered that block. The ref then never resolves, so its call's grant is never released.
+    cancel a task before it has entered that block. The ref then never resolves, so a lock that it got is not released.
     """
     if sys.version_info >= (3, 13):
 
@@ -530,9 +540,9 @@ def gateway_on(plan: Plan, node_id: str) -> Any:
     options = {
         **options_of(plan.actor_name(Role.GATEWAY, node_id)),
         "scheduling_strategy": NodeAffinitySchedulingStrategy(node_id, soft=node_id in draining_nodes()),
-        "memory": None,
-        "enable_task_events": False,
-        "max_task_retries": -1,
+        "memory": None,  # Overrides the memory request in ``options_of``.
+        "enable_task_events": False,  # There may be a task for each call, and Ray need not record them all.
+        "max_task_retries": -1,  # If the gateway restarts, Ray reruns its ``collect`` tasks instead of failing refs.
         # Above the number of ``collect`` tasks that can wait. Otherwise they could block the call that would wake them.
         "max_concurrency": min(
             4 * max(plan.config.max_parked_calls, plan.config.max_calls_per_process, 200_000), 1 << 30

@@ -1,8 +1,8 @@
 """Start and stop placement groups and actors to match a layout, the desired assignment of members to nodes.
 
 The acceptor, replica and registry with the same index share a placement group, which is bound to one node. Ray restarts
-their processes there. Only the reconciler (``cluster.reconciler``) moves them to another node, under a new index with
-the same **ordinal** (``records.layout``).
+their processes there. Only the reconciler (``cluster.reconciler``) moves them to another node, under a higher index
+with the same **ordinal** (the index modulo 100). During a move, the layout lists both the old and the ``newest`` index.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ class _WantedGroup(NamedTuple):
 def _groups_of(plan: Plan, layout: Layout) -> dict[int, _WantedGroup]:
     """Return the placement groups that a layout requires, by member index.
 
-    Clients need a registry to find the members. So while an ordinal has no node, its registry runs on another's node.
+    Clients need a registry to find the members. So while an index has no node (""), its registry alone runs on the node
+    of some other index. An index that a move is replacing gets no such stand-in.
     """
     groups = {}
     other_node = next(filter(None, layout.nodes.values()), "")
@@ -84,7 +85,7 @@ def apply(plan: Plan, layout: Layout, revive: Revive) -> list[tuple[Role, int]] 
 
     wanted = {member for group in groups.values() for member in group.members}
     missing = wanted - in_place.intersection(listed)
-    to_start = [member for member in layout.members(plan.config) if member in missing]
+    to_start = [member for member in layout.members(plan.config) if member in missing]  # Acceptors, ..., registries.
     # Acceptors start first, since their old node may disappear soon. But if no registry runs, registries start first,
     # since all members look for them, followed by replicas, which start more slowly than acceptors.
     if not any(role is Role.REGISTRY for role, _ in in_place):
@@ -102,7 +103,7 @@ def _start(plan: Plan, groups: Mapping[int, _WantedGroup], members: list[tuple[R
 
 
 def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], in_place: Collection[Key]) -> None:
-    """Kill the ``running`` actors that are not in ``in_place``.
+    """Kill the ``running`` actors that are not in ``in_place``, the members that are already on the right node.
 
     Members that the layout no longer lists first close their connections and clean up their data. A killed process
     still responds for a moment, so the leader could otherwise add that member to a view just before it disappears.
@@ -111,7 +112,7 @@ def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], i
     if removed := [actor for member, actor in running.items() if member not in members]:
         wait_for_all([actor.leave_for_good.remote() for actor in removed], CLOSE_TIMEOUT_S)
         if plan.config.storage:
-            _retire_data(plan, running)
+            _retire_data(plan, running)  # Set the removed members' files aside, so that a restart ignores them.
     for member, actor in running.items():
         if member not in in_place:
             ray.kill(actor, no_restart=True)

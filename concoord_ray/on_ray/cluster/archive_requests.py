@@ -75,7 +75,8 @@ def lag_error(plan: Plan, report: ArchiveReport | None, outcome: str) -> Excepti
 def await_writer(plan: Plan, until_s: float, outcome: str) -> ArchiveReport:
     """Wait until a leader is writing to the archive, or the run is released or fenced. Return the leader's report.
 
-    Raises QuorumLost or ArchiveUnavailable otherwise, with ``outcome`` appended to the error's text.
+    Callers use this to fail early, before they rely on the archive. Raises QuorumLost or ArchiveUnavailable at
+    ``until_s``, or sooner if there is still no leader or its writes fail. ``outcome`` ends the error's text.
     """
     stuck_at_s = time.monotonic() + _WRITER_TIMEOUT_S
     while True:
@@ -91,17 +92,18 @@ def await_writer(plan: Plan, until_s: float, outcome: str) -> ArchiveReport:
 def checkpoint(plan: Plan, until_s: float, max_bytes: int) -> None:
     """Wait until the archive has every slot that has been executed so far, and a snapshot that covers those slots.
 
-    No new snapshot is requested if the previous one is larger than ``max_bytes``, or if the state cannot be saved.
+    This runs when a driver exits, since its cluster may be deleted next. No new snapshot is requested if the previous
+    one is larger than ``max_bytes``, or if a replica's last snapshot has failed (``unsaved``). Raises at ``until_s``.
     """
     slot = None
     while gcs.is_running(plan):
         reports = member_requests.describe(plan, _replicas(plan)).reports.values()
-        if (report := best_report(reports)) is not None:
-            if slot is None:
+        if (report := best_report(reports)) is not None:  # The leader's report on the archive.
+            if slot is None:  # Fix the target once, so that later calls cannot prolong the wait.
                 slot = max(replica.applied_slot for replica in reports)
             can_save = report.snapshot_bytes <= max_bytes and not any(replica.unsaved for replica in reports)
             needs_snapshot = can_save and report.snapshot_slot < slot
-            if report.is_over or (report.next_slot >= slot and not needs_snapshot):
+            if report.is_over or (report.next_slot >= slot and not needs_snapshot):  # ``is_over``: released or fenced.
                 return
             if can_save:
                 notify_replicas(plan, "archive_snapshot", slot)
@@ -111,12 +113,15 @@ def checkpoint(plan: Plan, until_s: float, max_bytes: int) -> None:
 
 
 def has_current_snapshot(plan: Plan) -> bool:
-    """Return whether the archive's snapshot is known to cover all archived calls. A later release cannot replay any."""
+    """Return whether the archive's snapshot is known to cover all archived calls. False if in doubt.
+
+    A later version of this package cannot replay this version's log, so it can start only from such a snapshot.
+    """
     chain = chain_of(plan)
     with contextlib.suppress(ConcoordError):
-        last = chain.last()
+        last = chain.last()  # The log after its snapshot starts in ``first_manifest``. A long log is not downloaded.
         if last and last.snapshot and last.number < last.first_manifest + _MAX_MANIFESTS:
-            log = OlderLog()
+            log = OlderLog()  # Finds ``needed_below``, the slot from which on the log can be dropped without loss.
             for number in range(last.first_manifest, last.number + 1):
                 for segment in chain.read(number).segments(str(chain)):
                     for slot, value in enumerate(segment.values, segment.first_slot):

@@ -29,7 +29,7 @@ class DirectoryWatch(MessageHandler):
 
     def reports(self, layout: Layout) -> dict[Key, MemberReport]:
         """Return the reports of the layout's members, without those that are stale or come from the wrong node."""
-        directory = self.messenger.listed
+        directory = self.messenger.listed  # The directory that the registries have pushed last.
         members = layout.members(self.plan.config)
         reports: dict[Key, MemberReport] = {}
         for report in directory.members:
@@ -37,8 +37,8 @@ class DirectoryWatch(MessageHandler):
             index = report.member.index
             if (
                 (role, index) in members
-                and report.node_id == layout.nodes[index]
-                and report.member not in directory.late
+                and report.node_id == layout.nodes[index]  # Otherwise the layout has since put this member elsewhere.
+                and report.member not in directory.late  # Its next report is overdue, so this report is stale.
             ):
                 reports[role, index] = report
         return reports

@@ -1,6 +1,7 @@
 """Service discovery through Ray: find the first view, and the addresses of the registries, which list all members.
 
 A **run** is an ensemble's lifetime from one start to its stop. Clients and gateways outlive a run, and members do not.
+While another Ray cluster owns the ensemble (the **remote owner**), clients and gateways use that cluster's registries.
 """
 
 from __future__ import annotations
@@ -61,26 +62,27 @@ class RayDiscovery(Discovery):
                 view = None
             if view is not None:
                 return view
-            with contextlib.suppress(asyncio.TimeoutError):
+            with contextlib.suppress(asyncio.TimeoutError):  # Poll too, in case the announcement of the view is lost.
                 await asyncio.wait_for(self.view_announced.wait(), _VIEW_POLL_S)
             self.view_announced.clear()
 
     @override
     async def registries(self) -> dict[int, tuple[Address, int]]:
         """Return each registry's address and incarnation by index. Raises MembersChanged if another run now serves."""
+        # A member sees only its own run. A client or gateway follows the ensemble to this cluster's current run.
         run = await asyncio.to_thread(gcs.find_run if self._is_member else gcs.find_for_clients, self._plan)
         if run is None:
             return {}
         owner = None if self._is_member or run.ownership is None else run.ownership.remote_owner
         serving_run_id = run.plan.run_id if owner is None else owner.run_id
         has_changed = run.plan.run_id != self._plan.run_id or self._run_id not in (None, serving_run_id)
-        self._plan = run.plan
+        self._plan = run.plan  # Updated before raising, so that each change is reported only once.
         self._run_id = serving_run_id
         if has_changed:
-            raise MembersChanged(run.plan.boot(self._role, self._index))
+            raise MembersChanged(run.plan.boot(self._role, self._index))  # With this process's settings for that run.
         if owner is not None:
             return {member.index: (Address(ip, port), member.incarnation) for member, ip, port in owner.registries}
-        layout = run.layout or Layout.first(self._plan.config)
+        layout = run.layout or Layout.first(self._plan.config)  # Until the members are placed, assume the default.
         indices = [index for role, index in layout.members(self._plan.config) if role is Role.REGISTRY]
         reports = await asyncio.gather(*map(self._describe, indices))
         return {

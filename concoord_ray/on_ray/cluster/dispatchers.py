@@ -98,25 +98,26 @@ def ray_job_of_dispatcher(job: str, ensemble: str) -> str:
 def start_dispatcher(plan: Plan, job: str, runtime_env: dict[str, Any] | None = None) -> Any:
     """Get or create the actor of a job's dispatcher, and record it in the GCS.
 
-    A new dispatcher inherits this process's environment, and also gets ``runtime_env`` if that is given.
+    A new dispatcher inherits this process's environment, and also gets ``runtime_env`` if that is given. The record
+    lets other processes get its handle without ``ray.get_actor``, and lets the reconciler recreate it.
     """
     actor = named_actors.find_actor(plan.dispatcher_name(job))
     key = _record_key(job, plan.ensemble)
-    if actor is not None and records().get(key) is not None:
+    if actor is not None and records().get(key) is not None:  # If only the record is missing, it is written below.
         return actor
     options = {
-        **actors.options_of(plan.dispatcher_name(job)),
-        "memory": None,
+        **actors.options_of(plan.dispatcher_name(job)),  # Named, detached, restarting, and ``get_if_exists``.
+        "memory": None,  # Overrides the memory request in ``options_of``, so that it fits on a full head node.
         "resources": ray_nodes.on_head(),
         "scheduling_strategy": "DEFAULT",  # Not in the placement group of the task that starts it.
-        "max_task_retries": -1,
-        "max_concurrency": _MAX_READERS,
+        "max_task_retries": -1,  # Calls of the dispatcher survive its restarts.
+        "max_concurrency": _MAX_READERS,  # Each reader of an unfinished result occupies a slot while it waits.
         "runtime_env": runtime_env,
     }
-    # A dispatcher is itself a caller, so its module imports this one.
+    # Imported by name, to avoid a cycle: the dispatcher is a client of the ensemble, and client code imports this file.
     cls = importlib.import_module(f"{PACKAGE}.on_ray.dispatcher.actor").DispatcherActor
     actor = actors.actor_class(cls).options(**options).remote(plan.name, plan.ensemble, job)
-    _, _, cluster, handle = fields_of(actor)
+    _, _, cluster, handle = fields_of(actor)  # The cluster's id, and the serialized actor handle.
     record = _DispatcherRecord(
         cluster, handle, _current_runtime_env() if runtime_env is None else runtime_env, current_job()
     )
@@ -229,14 +230,18 @@ class DispatcherReviver:
                 self._revive(job, revival)
 
     def _revive(self, job: str, revival: _Revival) -> None:
-        """Take one step for an unserved job: start its dispatcher, ping it, or restart it after an unanswered ping."""
+        """Take one step to revive a job's dispatcher, which the leader reports as having no session.
+
+        This is called with backoff, and ``revival`` holds the state between the steps. A missing actor is started. An
+        existing actor is pinged, and is restarted if that ping is still unanswered at the next step.
+        """
         plan = self._plan
         actor = named_actors.find_actor(plan.dispatcher_name(job))
         ping = revival.ping
         revival.ping = None
         if actor is None:
             runtime_env = self._runtime_env_for(job)
-            if revival.has_started_one:
+            if revival.has_started_one:  # Our last attempt failed, perhaps as Ray has deleted the ended job's files.
                 logger.warning("%r: the dispatcher of job %s has not started; trying without its files", plan.name, job)
                 runtime_env = {key: value for key, value in runtime_env.items() if key not in _FILES_OF_JOB}
             revival.has_started_one = True

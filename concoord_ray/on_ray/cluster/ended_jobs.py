@@ -5,8 +5,8 @@ process uses, as in the code of a task. So a process on which an object depends 
 the GCS as a **referrer**. A thread of the reconciler polls Ray about the referrers, and logs those that have ended.
 
 A job is **working**, and outlives its driver, while an object that would survive the job has Ray calls or actors in it,
-since those may use the job's other objects. Calls by the job's dependent objects do not count: such an object and its
-job would keep each other alive.
+since those may use the job's other objects. Calls by objects that only this job keeps alive do not count: such an
+object and its job would keep each other alive.
 
 Each cluster reports only its own jobs, even if another cluster runs the ensemble. With an archive, the jobs of a
 cluster that is gone are never reported, since that is indistinguishable from a partition. Without an archive, the
@@ -55,6 +55,7 @@ def report_ended_loop(plan: Plan) -> None:
             referrers = gcs_entries.find_referrers(plan.name)
             due_s = {job: due_s[job] for job in referrers if job in due_s}
             ended = ended_among([name for name in referrers if due_s.get(name, began_s) <= began_s])
+            # Ray lists every job that it has ever run, so polls get slower. Keep them to a small share of the time.
             pause_s = min(max(_MIN_PAUSE_S, _PAUSE_FACTOR * (time.monotonic() - began_s)), _MAX_PAUSE_S)
             if ended:
                 working = _report(plan, ended, known=set(due_s))
@@ -75,18 +76,19 @@ def report_previous_clusters(plan: Plan) -> None:
 def _report(plan: Plan, ended: list[str], known: set[str]) -> set[str]:
     """After a grace period, log that the ``ended`` jobs and processes are gone. Return the jobs that are still working.
 
-    For a working job, only the end of its driver is logged, which has already happened for the ``known`` jobs. If the
-    leader changes during the grace period, nothing is logged and the result is empty, so the next poll retries.
+    The grace period lets other jobs register the handles that they have received, which needs a leader. So if the
+    leader changes meanwhile, nothing is logged and the result is empty, and the next poll retries. For a working job,
+    only the end of its driver is logged. An earlier call has already done that for the ``known`` jobs.
     """
     boot = plan.boot(Role.CLIENT, 0)
     with contextlib.closing(Client(boot, discovery.RayDiscovery(boot), "the reconciler")) as client:
         client.start()
         working = _working_jobs(plan, client)
-        if (working & known).issuperset(ended):
+        if (working & known).issuperset(ended):  # There is nothing new to log.
             return working
         client.wait_until_open(plan.config.quorum_timeout_s)
         leader = client.tracker.leader
-        time.sleep(max(_HANDOVER_S, plan.config.session_ttl_s))
+        time.sleep(max(_HANDOVER_S, plan.config.session_ttl_s))  # A pause that loses no lock must lose no object.
         working |= _working_jobs(plan, client)  # The first check may have fallen between two of an object's calls.
         if leader is None or client.tracker.leader != leader:
             return set()

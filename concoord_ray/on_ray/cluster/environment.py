@@ -68,9 +68,9 @@ def _is_same_release(plan: Plan) -> bool:
 
 @functools.lru_cache(maxsize=1)
 def _release_import_error(_: bytes, timeout_s: float | None = None) -> str:
-    """Return why this job's tasks cannot import this release, or "" if they can. ``_`` is only the cache key."""
+    """Return why this job's tasks cannot import this release, or "". ``_``, a connection id, only keys the cache."""
 
-    def try_import() -> str:  # A local function is sent by value.
+    def try_import() -> str:  # Local, so that Ray sends it by value, and it also runs where this package is missing.
         try:
             release = importlib.import_module("concoord_ray.protocol.version_compatibility").RELEASE
             importlib.import_module("concoord_ray.roles.replica")
@@ -87,11 +87,11 @@ def reconciler_of(plan: Plan, until_s: float) -> Any:
     # This process must not start the reconciler for another release. That release's registries do so within seconds.
     while (reconciler := named_actors.find_actor(plan.reconciler_name)) is None and not _is_same_release(plan):
         if time.monotonic() > until_s:
-            check_same_release(plan.name, "Starting the reconciler")
+            check_same_release(plan.name, "Starting the reconciler")  # Raises, since the releases still differ.
         time.sleep(_POLL_S)
     if reconciler is not None:
         return reconciler
-    if is_inheritable(plan):
+    if is_inheritable(plan):  # This process already has the members' environment and release.
         return create_reconciler(plan)
     _run_launcher(plan, max(_MIN_LAUNCH_S, until_s - time.monotonic()))
     if (reconciler := named_actors.find_actor(plan.reconciler_name)) is None:
@@ -138,12 +138,13 @@ def _ask_reconciler(plan: Plan, method: str, *arguments: Any) -> Any:
 
 
 def _run_launcher(plan: Plan, timeout_s: float) -> None:
-    """Run ``launch`` as a new driver, which inherits nothing from this job. Raises ConfigurationError."""
+    """Run ``launch`` as a new driver, which lacks this job's ``runtime_env``. Raises ConfigurationError."""
+    # The driver itself needs this process's import path, to import the same copy of this package.
     variables = variables_of_new_job() | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
     request = msgspec.msgpack.encode((plan, ray.get_runtime_context().gcs_address, list(_runtime_envs_to_try(plan))))
     command = [sys.executable, "-c", f"from {__name__} import launch; launch()"]
     text = f"The environment for the members of {plan.name!r} could not be set up"
-    try:  # Ray puts a driver's directory on the path of its workers.
+    try:  # In "/", because Ray puts a driver's working directory on the import path of its workers.
         ended = subprocess.run(
             command, input=request, env=variables, cwd="/", capture_output=True, timeout=timeout_s, check=False
         )
@@ -161,12 +162,12 @@ def _runtime_envs_to_try(plan: Plan) -> Iterator[dict[str, Any]]:
 
     # The nodes may lack this package.
     modules = configured.get("py_modules", [])
-    package = {"py_modules": [*modules, str(_PACKAGE)]} if _PACKAGE.is_dir() else {}
+    package = {"py_modules": [*modules, str(_PACKAGE)]} if _PACKAGE.is_dir() else {}  # Upload this process's copy.
     yield configured | package
 
-    # They may also lack its dependencies, which the job installs by ``pip`` or the like.
+    # They may also lack its dependencies. Copy the job's ``pip`` or the like, unless the ensemble has such a setting.
     installers = {key: job[key] for key in INSTALLERS if key in job and configured.keys().isdisjoint(INSTALLERS)}
-    if installers and "py_executable" not in installers:  # ``uv run`` needs the job's working directory.
+    if installers and "py_executable" not in installers:  # ``uv run`` needs the job's files, which the last try adds.
         yield installers | configured | package
 
     # The dependencies may be among the job's own files.
@@ -175,12 +176,12 @@ def _runtime_envs_to_try(plan: Plan) -> Iterator[dict[str, Any]]:
     merged = {"py_modules": [*modules, *job.get("py_modules", [])], "env_vars": path | configured.get("env_vars", {})}
     yield (
         installers | files | configured | {key: value for key, value in merged.items() if value}
-    )  # Ray fails on empty ones.
+    )  # Ray fails on an empty ``py_modules`` or ``env_vars``.
 
 
 def launch() -> None:
     """Start the reconciler in the first environment that can import this release. This runs as a separate driver."""
-    plan, address, choices = msgspec.msgpack.decode(
+    plan, address, choices = msgspec.msgpack.decode(  # ``choices`` are the ``runtime_env``s to try, smallest first.
         sys.stdin.buffer.read(), type=tuple[Plan, str, list[dict[str, Any]]]
     )
 
@@ -189,9 +190,9 @@ def launch() -> None:
         try:
             ray.init(address, namespace=NAMESPACE, runtime_env=choice, log_to_driver=False, logging_level=logging.ERROR)
             if not (failure := _release_import_error(connection_id())):
-                ray.get(create_reconciler(plan).wake.remote())
+                ray.get(create_reconciler(plan).wake.remote())  # Wait until the actor runs, before this driver exits.
                 return
-        except (ray.exceptions.RayError, ValueError) as error:
+        except (ray.exceptions.RayError, ValueError) as error:  # Only a failed import leads on to the next choice.
             sys.exit(str(error))
         finally:
             ray.shutdown()
@@ -206,11 +207,11 @@ def mismatched_libraries(plan: Plan, cls: type) -> list[str]:
 
     The class's code runs in the members' environment, where a library may be missing or have another version.
     """
-    if _has_members_environment(plan) and not is_ray_client():
+    if _has_members_environment(plan) and not is_ray_client():  # Then this process shares the members' environment.
         return []
     versions = versions_of(required_packages(cls) - sys.stdlib_module_names)
     here = {module: version for module, version in versions.items() if version is not None}
-    there = _ask_reconciler(plan, "versions_of", sorted(here)) if here else {}
+    there = _ask_reconciler(plan, "versions_of", sorted(here)) if here else {}  # It has the members' environment.
     return [
         f"{module} is {here[module]} here, and {version or 'missing'} on the members"
         for module, version in there.items()

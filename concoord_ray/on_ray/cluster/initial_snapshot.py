@@ -1,8 +1,9 @@
 """Turn saved state (a snapshot and a log) into the bootstrap snapshot, from which a new run of the ensemble starts.
 
 The log is replayed in a separate executor on one of the run's replicas (``supervision.replay``), because a replica has
-the members' libraries and enough memory. The calling process then rewrites only the snapshot's core, and loads no user
-code. An object is **quarantined** (disabled) if its code is missing or faulty. Its unreplayed calls are retained.
+the members' libraries and enough memory. The calling process then rewrites only the snapshot's core (its bookkeeping,
+without the objects), and loads no user code. An object is **quarantined** (disabled) if its code is missing or faulty.
+Its unreplayed calls are retained. A **run** is an ensemble's lifetime from one start to its stop.
 """
 
 from __future__ import annotations
@@ -61,15 +62,17 @@ def restore_state(plan: Plan, saved: SavedState, until_s: float, progress: OnPro
 
     Objects whose calls cannot be replayed are quarantined, with a warning. Raises the errors of ``replay_log``.
     """
+    # In a state that the user rolls back to, outgoing Ray calls are held, since the objects may have progressed since.
     is_copy = isinstance(saved, EarlierState)
-    if saved.values:
+    if saved.values:  # There is a log after the snapshot. Any replica can replay it.
         index = min(index for role, index in gcs.members_of(plan) if role is Role.REPLICA)
         saved = SavedState.of(replay_log(plan, index, saved, until_s, progress))
-    if not is_copy and (restored := _continue_unopened(plan, saved)) is not None:
+    if not is_copy and (restored := _continue_unopened(plan, saved)) is not None:  # The fast path, without decoding.
         return restored
     machine = open_snapshot(saved)
     for quarantine in machine.quarantined:
         logger.warning("in the restored state of %r, %s", plan.name, quarantine)
+    # Give the state the new run's identity, and serialize it.
     bootstrap = machine.moved_to(plan.ensemble, plan.generation, plan.first_run_id, is_copy=is_copy)
     return Restored(bootstrap, machine.next_slot, machine.state.clock.wall_ns, bool(machine.quarantined))
 
@@ -77,8 +80,8 @@ def restore_state(plan: Plan, saved: SavedState, until_s: float, progress: OnPro
 def _continue_unopened(plan: Plan, saved: SavedState) -> Restored | None:
     """The fast path of ``restore_state``: reuse the snapshot without loading it into a state machine.
 
-    This covers most restarts and hand-overs, during which calls wait. Return None if there is no snapshot, or if it has
-    quarantined objects, another ensemble id or an older format.
+    This covers most restarts and hand-overs between clusters, during which calls wait. Return None if there is no
+    snapshot, or if it needs the slow path: to report quarantined objects, or to change its ensemble id or format.
     """
     # Imported lazily, to keep a process's first call fast.
     from concoord_ray.executor.state_machine.snapshots import snapshot  # noqa: PLC0415
@@ -107,7 +110,7 @@ def retry_missing_code(client: Client) -> None:
     """
     name = client.boot.name
     try:
-        for object_ids in client.call(ListMissingCode(), readonly=True):
+        for object_ids in client.call(ListMissingCode(), readonly=True):  # One list of objects for each cause.
             try:
                 for object_id in object_ids:
                     with suppress(NoSuchObject):  # It was deleted meanwhile.
@@ -139,7 +142,7 @@ def check_retained_calls(saved: SavedState, origin: str) -> None:
     if not saved.snapshot or format_of(saved.snapshot) == STATE_FORMAT:
         return
     machine = open_snapshot(saved)
-    cases = machine.state.quarantines.cases
+    cases = machine.state.quarantines.cases  # By object id. A case has an ``incident`` if it has retained calls.
     if waiting := [quarantine for quarantine in machine.quarantined if cases[quarantine.object_id].incident]:
         writer = RELEASE_OF_FORMAT[format_of(saved.snapshot)]
         raise OtherVersion(
@@ -160,7 +163,7 @@ def replay_log(
     text = f"Replica {index} of {plan.name!r} has not replayed the {total} slots of the saved log"
     if actor is None:
         raise ConfigurationError(f"{text}: it is gone. Try again.")
-    key = secrets.token_hex(8)
+    key = secrets.token_hex(8)  # Identifies this replay when its progress is polled.
     result = actor.replay.remote(key, saved, max(1.0, until_s - time.monotonic()))
     try:
         while not member_requests.wait_for_all([result], _POLL_S):

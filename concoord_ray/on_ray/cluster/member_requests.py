@@ -53,7 +53,7 @@ class Described(NamedTuple):
 
 
 def describe(plan: Plan, members: Sequence[Key], timeout_s: float = DESCRIBE_TIMEOUT_S) -> Described:
-    """Ask members through Ray for their status reports or faults. Omit members that do not reply in time."""
+    """Ask members for their reports, or their faults (why they cannot serve). Omit those that do not reply in time."""
     member_of = {actor.describe.remote(): member for member, actor in find_members(plan, members).items()}
     described = Described({}, {})
     for ref in wait_for_all(list(member_of), timeout_s):
@@ -144,7 +144,7 @@ def save_storage(plan: Plan) -> None:
         (actor.stop_serving if role is Role.REPLICA else actor.describe).remote(): (role, actor)
         for (role, _), actor in find_members(plan, members).items()
     }
-    answered_below = 0
+    answered_below = 0  # Every call that any replica has acknowledged is in a slot below this one.
     answering = []
     for ref in wait_for_all(list(member_of), _STOP_SERVING_TIMEOUT_S):
         role, actor = member_of[ref]

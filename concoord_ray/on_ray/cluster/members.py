@@ -75,17 +75,17 @@ def start_members(plan: Plan, full: set[str], until_s: float) -> Layout:
     A member gets a new node if it has no live node, or if it waits for resources on one of the ``full`` nodes.
     """
     old = gcs.find_layout(plan)
-    nodes = ray_nodes.find_nodes(full)
+    nodes = ray_nodes.find_nodes(full)  # This marks the ``full`` nodes as failed, so that they are chosen last.
     unassigned = {index for index, node in old.nodes.items() if node not in nodes}
     if full:
         unassigned.update(index for index in apply_layout.find_unplaced(plan, old) if old.nodes[index] in full)
     new = placement.assign_nodes(old.at(dict.fromkeys(unassigned, "")), nodes, plan.config)
     gcs.change_layout(plan, old, new)  # If another process wins this compare-and-set, its layout is used.
     layout = gcs.find_layout(plan)
-    if environment.is_inheritable(plan):
+    if environment.is_inheritable(plan):  # Actors that this process creates would get the right ``runtime_env``.
         apply_layout.apply(plan, layout, create_reconciler)
     else:
-        environment.reconciler_of(plan, until_s)
+        environment.reconciler_of(plan, until_s)  # The reconciler has that environment, and starts the actors instead.
     return layout
 
 
@@ -116,16 +116,16 @@ def build(
         raise _stopped_error(plan)
     state = None
     try:
-        if not plan.is_first and saved is None and run.view is None:
+        if not plan.is_first and saved is None and run.view is None:  # A recovery, whose state another process has.
             _await_recovery(plan, until_s)
         else:
             state = _start_and_decide_view(plan, until_s, saved, progress, claim, start_timeout_s)
-        environment.reconciler_of(plan, until_s)
+        environment.reconciler_of(plan, until_s)  # Start the reconciler, which maintains the members from now on.
     except BaseException:
         if not gcs.is_active(plan):  # The process that stopped the run may have missed our newest actors.
             destroy(plan)
         raise
-    if not gcs.mark_running(plan):
+    if not gcs.mark_running(plan):  # The run was stopped meanwhile.
         destroy(plan)
         raise _stopped_error(plan)
     return state
@@ -151,9 +151,9 @@ def _start_and_decide_view(
 
     Return the restored state, or None without ``saved``. The view comes last, since members serve once they have one.
     """
-    if gcs.find_view(plan) is not None:  # With an existing view, the members serve as soon as they start.
+    if gcs.find_view(plan) is not None:  # As in a restart from disks. The members serve at once, so claim first.
         claim(None, ())
-    environment.learn_about_autoscaler(plan, until_s)
+    environment.learn_about_autoscaler(plan, until_s)  # The choice of nodes depends on whether there is one.
     reports = _await_first_reports(plan, min(until_s, time.monotonic() + start_timeout_s))
     size = gcs.find_layout(plan).size
     members = gcs.members_of(plan)
@@ -165,7 +165,7 @@ def _start_and_decide_view(
             member_requests.bootstrap(plan, size, state.snapshot, max(1.0, until_s - time.monotonic()))
         claim(state, reports.values())
         acceptors = tuple(reports[role, index].member for role, index in members if role is Role.ACCEPTOR)
-        view = gcs.propose_view(
+        view = gcs.propose_view(  # Put-if-absent: this returns another process's view if that was stored first.
             plan, View(epoch=0, acceptors=acceptors, replicas=tuple(range(size.replicas)), first_slot=first_slot)
         )
         member_requests.announce_view(plan, members)
@@ -205,12 +205,13 @@ def destroy(plan: Plan, following: Run | None = None) -> None:
     Waiting callers are notified first. The gateways are killed last, after their clients have learned that the ensemble
     is gone, since a later call would fail with Ray's own error. Idempotent: only this run is touched.
 
-    The run ``following``, if given, takes over the name. Otherwise this briefly tries to release the archive.
+    The run ``following``, if given, takes over the name and has its own state. Otherwise this saves the state to disk,
+    and briefly tries to release the archive. The controller is the actor that hands the archive over between clusters.
     """
     if not gcs.mark_ending(plan):  # Already replaced. The next run may share this run's gateways and controller.
-        sweep(plan.name)
+        sweep(plan.name)  # Removes only the actors and placement groups that belong to no live run.
         return
-    named_actors.kill(plan.controller_name)
+    named_actors.kill(plan.controller_name)  # The two control loops go first, so that they start no more actors.
     named_actors.kill(plan.reconciler_name)
     stop_dispatchers(plan)
     gateways = _announce_shutdown(plan, None if following is None else following.plan)
@@ -225,10 +226,11 @@ def destroy(plan: Plan, following: Run | None = None) -> None:
             named_actors.kill(actor_name)
     for group in placement_groups.all_groups_of(plan):
         ray.util.remove_placement_group(group)
-    member_requests.wait_for_all([gateway.alone.remote() for gateway in gateways], CLOSE_TIMEOUT_S)
+    member_requests.wait_for_all([gateway.alone.remote() for gateway in gateways], CLOSE_TIMEOUT_S)  # Clients leave.
     for actor_name in named_actors.actor_names(plan):
         named_actors.kill(actor_name)
-    gcs_entries.set_saved_in(plan.name, plan.saved_in)  # Before the name is freed, so that the next start sees this.
+    # Tell the next start where the state is saved. This must be recorded before the name is freed.
+    gcs_entries.set_saved_in(plan.name, plan.saved_in)
     gcs.erase(plan, following)
     sweep(plan.name)
 
@@ -247,9 +249,10 @@ def sweep(name: str) -> None:
 
     A slow process may have created an actor or a placement group after its run was stopped.
 
-    A run gets actors only after it has become the current run, or the secondary run of a restart, and an ended run
-    never becomes either again. Actors and placement groups are listed before the records are read. So anything listed
-    that belongs to neither run belongs to an ended run.
+    During a restart, the GCS records a **secondary** run beside the current one: the next run, or the previous run. A
+    run gets actors only after it has become current or secondary, and an ended run never becomes either again. Actors
+    and placement groups are listed before the records are read. So anything listed that belongs to neither run belongs
+    to an ended run.
     """
     actor_names = named_actors.all_names(name)
     groups = placement_groups.group_names(name)
@@ -257,8 +260,8 @@ def sweep(name: str) -> None:
     current = gcs.find_plan(name)
     live = [] if current is None else [current]
     if secondary is not None and current is not None and secondary.plan.shares_clients(current):
-        live.append(secondary.plan)
-    elif secondary is not None:  # The ensemble was stopped during a restart.
+        live.append(secondary.plan)  # Runs that share their clients are the two sides of one restart.
+    elif secondary is not None:  # The ensemble was stopped during a restart, so delete the leftover record.
         gcs.replace_secondary(name, secondary, None)
     for actor_name in actor_names:
         if not any(plan.has_actor(actor_name) for plan in live):
@@ -311,7 +314,7 @@ def _await_first_reports(plan: Plan, until_s: float) -> dict[named_actors.Key, M
     without members that have no node or a broken disk, which join later. Raises ConfigurationError if broken disks
     leave too few members, or on timeout.
     """
-    full: set[str] = set()
+    full: set[str] = set()  # The nodes on which a placement group has waited too long for resources.
     reassign_at_s = time.monotonic() + _PLACEMENT_TIMEOUT_S
     while True:
         layout = start_members(plan, full, until_s)
@@ -326,9 +329,9 @@ def _await_first_reports(plan: Plan, until_s: float) -> dict[named_actors.Key, M
             raise _stopped_error(plan)
         if all(member in faults for member in missing):  # All have answered, so waiting would not help.
             text = _with_reasons({member: faults[member] for member in missing})
-            if gcs.find_view(plan) is None:  # The first view names every acceptor.
+            if gcs.find_view(plan) is None:  # The first view must name every acceptor, so it needs all reports.
                 raise ConfigurationError(f"The ensemble {plan.name!r} cannot start without {text}")
-            check_disks(plan, members, faults)
+            check_disks(plan, members, faults)  # Raises unless a replica and a majority of the acceptors are healthy.
             logger.warning("%r starts without %s", plan.name, text)
             return reports
         if time.monotonic() > reassign_at_s:

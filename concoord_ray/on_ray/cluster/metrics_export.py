@@ -43,14 +43,14 @@ class Exporter:
 
     def export(self, meter: Meter) -> None:
         """Pass a meter's measurements to Ray, and empty the meter."""
-        for key, value in meter.gauges.items():
+        for key, value in meter.gauges.items():  # A key is (metric, label value).
             self._series_of(Gauge, *key).set(value)
         for key, count in meter.counts.items():
-            if count or key not in self._series:
-                self._series_of(Counter, *key).inc(count or _ALMOST_ZERO)
+            if count or key not in self._series:  # Export a new counter even at 0, so that its first increase shows.
+                self._series_of(Counter, *key).inc(count or _ALMOST_ZERO)  # Ray refuses to add 0.
         for metric, values in meter.observed.items():
             histogram = self._series_of(Histogram, metric, "", boundaries=list(metric.buckets))
-            for value in self._rng.sample(values, min(len(values), _SAMPLE_SIZE)):
+            for value in self._rng.sample(values, min(len(values), _SAMPLE_SIZE)):  # Bounds the cost: one call each.
                 histogram.observe(value)
         meter.gauges.clear()
         meter.counts.clear()

@@ -102,7 +102,7 @@ class Failures:
         failing = {
             index: node for (index, node), since_s in self._silent_since_s.items() if now_s - since_s > _FAILING_AFTER_S
         }
-        self._by_node = {
+        self._by_node = {  # Forget a node, and so reset its backoff, after several periods without a failure.
             node: avoidance
             for node, avoidance in self._by_node.items()
             if not avoidance.is_over(now_s, _FORGOTTEN_AFTER)
@@ -137,12 +137,12 @@ class Reconciler:
         #: The layout that was last applied to the actors, and when.
         self._applied: Layout | None = None
         self._applied_at_s = 0.0
-        self._busy_until_s = 0.0
+        self._busy_until_s = 0.0  # After a step, rounds are more frequent and poll the members, until this time.
         #: When to scan the nodes' disks, if there is still no leader then.
         self._scan_at_s = time.monotonic() + _SCAN_AFTER_S
-        self._failures = Failures()
-        self._dispatchers = DispatcherReviver(plan)
-        self._watch: DirectoryWatch | None = None
+        self._failures = Failures()  # Tracks unresponsive members, and the nodes to avoid because of them.
+        self._dispatchers = DispatcherReviver(plan)  # Revives the per-job actors that call Ray for replicated methods.
+        self._watch: DirectoryWatch | None = None  # The subscription to the registries' directory, opened on demand.
         #: The number of nodes that the autoscaler was asked for, None before the first round.
         self._requested: int | None = None
 
@@ -152,7 +152,7 @@ class Reconciler:
         has_looked = False
         while True:
             try:
-                if not has_looked:  # This may be a new head node.
+                if not has_looked:  # Record once whether there is an autoscaler: the head may have been replaced.
                     ray_nodes.look_for_autoscaler()
                     has_looked = True
                 self._round()
@@ -168,17 +168,17 @@ class Reconciler:
     def _round(self) -> None:
         """Apply the recorded layout, observe, and take at most one placement step. Then revive missing actors."""
         plan = self._plan
-        run = gcs.find_run(plan)
+        run = gcs.find_run(plan)  # The GCS's record of the ensemble, from this start to its stop.
         if run is None or run.phase is Phase.ENDING:
-            named_actors.kill(plan.reconciler_name)
+            named_actors.kill(plan.reconciler_name)  # The ensemble has stopped, so this actor kills itself.
             return
-        if not run.has_members:  # The cluster only calls another cluster. This actor just creates its gateways.
+        if not run.has_members:  # Another cluster runs the members. This actor only creates helper actors for callers.
             return
         layout = run.layout or Layout.first(plan.config)
         if run.phase is Phase.STARTING:  # Until the run has started, the starting process chooses the layout.
             self._apply(layout)
             return
-        if layout != self._applied and self._apply(layout) is None:  # The layout has changed again.
+        if layout != self._applied and self._apply(layout) is None:  # None: the GCS already has a newer layout.
             return
 
         seen = self._observe_if_healthy(layout) or self._observe(layout)
@@ -190,6 +190,7 @@ class Reconciler:
             return
         self._request_nodes(seen)
         self._revive_members(seen)
+        # Revive the dispatchers (per-job actors that call Ray for replicated methods) that the leader reports missing.
         leaders = (report for report in seen.reports.values() if report.is_leader)
         self._dispatchers.update((job for report in leaders for job in report.unserved_jobs), time.monotonic())
 
@@ -221,8 +222,8 @@ class Reconciler:
         seen = Observed(self._plan.config, layout, ray_nodes.find_nodes(self._failures.avoided(now_s)), reports)
         if seen.leader is None or placement.next_step(seen) is not None:
             return None
-        self._failures.update(set(), now_s)
-        self._scan_at_s = now_s + _SCAN_AFTER_S
+        self._failures.update(set(), now_s)  # No member is silent, so reset their timers.
+        self._scan_at_s = now_s + _SCAN_AFTER_S  # There is a leader, so postpone the search for data on the disks.
         return seen
 
     def _observe(self, layout: Layout) -> Observed:
@@ -239,7 +240,7 @@ class Reconciler:
         if has_leader:
             self._scan_at_s = now_s + _SCAN_AFTER_S
         elif plan.config.storage and now_s > self._scan_at_s:
-            data_nodes = find_data_nodes(plan, layout)
+            data_nodes = find_data_nodes(plan, layout)  # Where members must return to their data to elect a leader.
             self._scan_at_s = time.monotonic() + _SCAN_AFTER_S
             return dataclasses.replace(seen, data_nodes=data_nodes)
         return seen
@@ -248,17 +249,17 @@ class Reconciler:
         """Carry out a placement step: record a new layout, transfer the leadership, or log a resize."""
         plan = self._plan
         if isinstance(step, NewLayout):
-            if gcs.change_layout(plan, layout, step.layout):
+            if gcs.change_layout(plan, layout, step.layout):  # If this compare-and-set fails, the next round replans.
                 log_event(EventKind.MOVE, plan.name, step.text)
         elif isinstance(step, HandOver):
             leader = named_actors.get_actor(plan.actor_name(Role.REPLICA, step.leader))
             if not ray.get(leader.hand_over.remote(step.to), timeout=_CALL_TIMEOUT_S):
-                return
+                return  # The leader cannot transfer now. A later round retries, at the normal pace.
             log_event(EventKind.MOVE, plan.name, f"replica {step.leader} hands its leadership to replica {step.to}")
         else:
             self._log_size(step, layout)
-        self._busy_until_s = time.monotonic() + _BUSY_FOR_S
-        self.woken.set()
+        self._busy_until_s = time.monotonic() + _BUSY_FOR_S  # More steps are likely, so shorten the pauses for a while.
+        self.woken.set()  # Begin the next round at once.
 
     def _log_size(self, request: PendingResize, layout: Layout) -> None:
         """Commit a resize to the log, and record the resulting size and its slot in the layout."""
@@ -281,7 +282,7 @@ class Reconciler:
         for group in placement_groups.find_groups([name]):
             ray.util.remove_placement_group(group)
         if count:
-            n_nodes = count if seen.config.placement == "STRICT_SPREAD" else 1
+            n_nodes = count if seen.config.placement == "STRICT_SPREAD" else 1  # Otherwise they can share one node.
             placement_groups.request_nodes(seen.config, n_nodes, besides=seen.nodes, name=name)
         self._requested = count
 

@@ -94,13 +94,13 @@ class _RayBackend:
         group = getattr(options.get("scheduling_strategy"), "placement_group", options.get("placement_group"))
         if not isinstance(group, PlacementGroup) or group.is_empty or group.id in self._known_groups:
             return
-        if not placement_group_table(group):
+        if not placement_group_table(group):  # Ray's table also lists removed groups.
             text = (
                 f"The placement group {group.id.hex()} is not in this Ray cluster, so the call was not made. It has "
                 f"ended with an earlier cluster. Create another one, and give it to the replicated object."
             )
             raise ray.exceptions.RayTaskError("", text, ray.exceptions.TaskPlacementGroupRemoved())
-        self._known_groups.add(group.id)
+        self._known_groups.add(group.id)  # Cache the answer, to spare later calls a request to the GCS.
 
     def cancel(self, ref: Any, **keywords: bool) -> None:
         ray.cancel(ref, **keywords)
@@ -203,18 +203,19 @@ class DispatcherActor:
     """Runs a ``Dispatcher`` on dedicated threads. Its methods serve the processes that store and read refs."""
 
     def __init__(self, name: str, ensemble: str, job: str) -> None:
-        """Start the threads: the main loop, the long poll for requests, result sizing, and the health check."""
-        raise_priority()
-        gc.freeze()
+        """Start the threads: the main loop, the long poll for requests, measuring results, and the health check."""
+        raise_priority()  # Ray gives its workers a lower CPU priority, and has them killed first if memory runs out.
+        gc.freeze()  # Later collections need not scan the objects from start-up.
         self._job = job
-        self._link = _RayLink(name, ensemble)
+        self._link = _RayLink(name, ensemble)  # ``ensemble`` is the id of the ensemble called ``name``.
         self._ref_store = RefStore()
         self._backend = backend = _RayBackend(job, ensemble, self._ref_store)
+        # Install the hooks by which pickling converts ObjectRefs to and from their form in the replicated state.
         ray_refs.of_ray = ray_refs.RefFunctions(backend.describe, backend.rebuild, stored_refs.deposit)
         self._dispatcher = Dispatcher(job, self._link, self._ref_store, backend)
-        #: The number of running ``result_of`` calls. Their results may come from another job's dispatcher.
+        #: The number of running ``result_of`` calls. This actor must not retire while there are any.
         self._n_readers = 0
-        self._self_handle = ray.get_runtime_context().current_actor
+        self._self_handle = ray.get_runtime_context().current_actor  # For killing itself when it retires.
         for step in (self._dispatcher.run_once, self._await_orders, backend.measure_some, self._check_up):
             threading.Thread(target=_repeat, args=(step,), name="concoord-dispatcher", daemon=True).start()
 
@@ -228,14 +229,17 @@ class DispatcherActor:
         return {key: ref for key in wanted if (ref := self._ref_store.get(key)) is not None}
 
     async def result_of(self, key: str) -> Any:
-        """Return the result of an outgoing call, or raise its error. This backs a stored ref of an unfinished call."""
+        """Return the result of a call that a replicated method has made, or raise its error.
+
+        A process that reads an unfinished call's ref from the state gets the ref of this method's call as a stand-in.
+        """
         found: Future[Any] = Future()
-        found.set_running_or_notify_cancel()
-        self._dispatcher.hand_out(key, found.set_result)
-        self._n_readers += 1
+        found.set_running_or_notify_cancel()  # Prevent cancellation, after which ``set_result`` would raise.
+        self._dispatcher.hand_out(key, found.set_result)  # It calls back with Ray's ref once the call is submitted.
+        self._n_readers += 1  # A waiting reader keeps this actor from retiring.
         try:
             ref = await asyncio.wrap_future(found)
-            if ref is None:
+            if ref is None:  # The call will never be submitted here.
                 raise stored_refs.lost_error(key)
             return await ref
         finally:
@@ -271,12 +275,12 @@ class DispatcherActor:
         """Kill this actor permanently if its ensemble is gone, or if its job has ended and left nothing to serve."""
         try:
             if not self._link.is_gone():
-                is_needed = self._dispatcher.is_needed or self._n_readers
+                is_needed = self._dispatcher.is_needed or self._n_readers  # By the last periodic scan.
                 if is_needed or not find_ended([self._job]):
                     return
-                if self._dispatcher.has_objects():  # The job may have created one just before its end.
+                if self._dispatcher.has_objects():  # Ask afresh: the job may have just created a replicated object.
                     return
-            delete_dispatcher_records(self._job, self._link.ensemble)
+            delete_dispatcher_records(self._job, self._link.ensemble)  # Its entries in the GCS.
             ray.kill(self._self_handle, no_restart=True)
         except Exception as error:  # Ray raises various errors while its GCS is down.
             logger.info("the dispatcher of job %s cannot tell whether it is needed: %r", self._job, error)

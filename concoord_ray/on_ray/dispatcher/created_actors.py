@@ -72,13 +72,13 @@ def died(text: str) -> BaseException:
 def limit_restarts(call: CallSpec, defaults: dict[str, Any], options: dict[str, Any]) -> None:
     """Charge each lost dispatcher against a recreated actor's ``max_restarts``, by lowering that in ``options``.
 
-    An actor dies with the dispatcher that owns it, so creating it again is a restart. Raises ActorDiedError if none is
-    left.
+    An actor dies with the dispatcher that owns it, so creating it again is a restart. Raises ActorDiedError if no
+    restart is left. ``defaults`` are the options of the actor's class.
     """
-    if not call.is_repeat:
+    if not call.is_repeat:  # No earlier dispatcher can have created the actor.
         return
     restarts = (defaults | options).get("max_restarts") or 0
-    if 0 <= restarts < max(1, call.n_losses):
+    if 0 <= restarts < max(1, call.n_losses):  # -1 is unlimited. 0 forbids a repeat even after a graceful stop.
         raise died(
             f"The actor {call.name} has ended with its cluster, or with the process that had created it for a "
             f"replicated object. That counts as a restart, and it has none left. Let a method create a new actor, "
@@ -109,7 +109,7 @@ class CreatedActors:
     def create(self, request: Order, call: CallSpec, submit: Callable[[], Any]) -> None:
         """Create an actor by calling ``submit``, and queue its handle or the error as the call's result for the log."""
         try:
-            if request.cancel is not None:
+            if request.cancel is not None:  # A method has killed the actor before it was created.
                 raise died(f"The actor {call.name} was killed by ray.kill.")  # noqa: TRY301
             outcome = submit()
             result = RefResult(ResultKind.VALUE, encode(outcome))
@@ -120,28 +120,27 @@ class CreatedActors:
             result = encode_error(outcome)
         key = self._key_of(request)
         self._actors[key] = _Actor(request.object_id, request.call_id, outcome)
-        self._ref_store.pin(
-            key, self._backend.put(outcome)
-        )  # For callers that were given the handle before it existed.
-        self._exchanges.add_result(request.object_id, request.call_id, 0, result)
+        # A caller may already hold a lazy handle of the actor, which resolves through this ref.
+        self._ref_store.pin(key, self._backend.put(outcome))
+        self._exchanges.add_result(request.object_id, request.call_id, 0, result)  # Result 0 is the handle.
         if result.kind is not ResultKind.VALUE:
-            self._end(key)
+            self._end(key)  # Also report result 1, the actor's death.
 
     def find(self, sent: SentRef) -> Any:
-        """Return Ray's handle for an actor that a replicated method created (a ``CreatedActor``).
+        """Return Ray's handle for an actor that a replicated method created. ``sent`` is the ref of that handle.
 
         If another job's dispatcher has yet to create the actor, return a handle that waits for it. Raises the
         creation's error, or ActorDiedError if the actor cannot be reached.
         """
         if sent.key in self._actors:
             found = self._actors[sent.key].outcome
-        elif sent.result is not None:
+        elif sent.result is not None:  # Another dispatcher or term has created the actor, and logged its handle.
             found = value_of(sent.result)
         elif RefKey.parse(sent.key).job != self._exchanges.job:
             found = AwaitedActor("Actor", self._backend.rebuild(sent))
-        else:  # Waiting would block the only thread that could create the actor.
+        else:  # This dispatcher has yet to create it, and waiting would block the only thread that can.
             found = died("The actor is not created yet, since it is another object's. Await one of its calls first.")
-        if type(found) is ActorHandle:
+        if type(found) is ActorHandle:  # Our stand-in class, not Ray's: Ray's handle could not be rebuilt.
             found = died(f"{found!r} has ended with its job, or was in another Ray cluster.")
         if issubclass(type(found), BaseException):
             raise found.with_traceback(None)
@@ -165,16 +164,16 @@ class CreatedActors:
         """
         for key, actor in list(self._actors.items()):
             is_overdue = actor.kill_at_s is not None and now_s >= actor.kill_at_s
-            if actor.has_ended:
+            if actor.has_ended:  # Its death is reported, but calls for it may arrive while the state references it.
                 if key not in in_use:
                     del self._actors[key]
             elif is_overdue or self._backend.is_dead(actor.outcome):
-                self._end(key)
+                self._end(key)  # Kill it, and queue its death for the log.
             elif key not in in_use and actor.kill_at_s is None:
                 actor.kill_at_s = now_s + _EXIT_S
-                # Its ``max_pending_calls`` may be used up, if its constructor is still running.
+                # If its ``max_pending_calls`` is used up, as while its constructor runs, the later kill stops it.
                 with contextlib.suppress(ray.exceptions.PendingCallsLimitExceeded):
-                    actor.outcome.__ray_terminate__.remote()
+                    actor.outcome.__ray_terminate__.remote()  # ``outcome`` is Ray's handle.
 
     def _end(self, key: str) -> None:
         actor = self._actors[key]

@@ -68,13 +68,14 @@ class ExchangeBuffer:
         if self._in_flight is None:
             size_bytes = n_results = 0
             while self._results and size_bytes < self._max_bytes and n_results < EXCHANGE_CALLS:
-                object_id, call_id, index, result = self._results.popleft()
+                object_id, call_id, index, result = self._results.popleft()  # ``index``: which return value.
                 self._completions[object_id].results.append((call_id, index, result))
                 size_bytes += len(result.payload) + len(result.text)
                 n_results += 1
+            # The completions also hold each object's acknowledgements. The code's digests say what need not be resent.
             self._in_flight = Exchange(self.job, self.term, dict(self._completions), tuple(self._code))
             self._completions.clear()
-            self._is_requested = False
+            self._is_requested = False  # This exchange fetches the requests that were known to be pending.
         return self._in_flight
 
     def apply_reply(self, reply: bytes) -> Orders:
@@ -84,11 +85,11 @@ class ExchangeBuffer:
         """
         requests = _decode_requests(reply)
         self._in_flight = None
-        self._is_requested |= requests.has_more
-        for request in requests.orders:
+        self._is_requested |= requests.has_more  # If the reply was full, another exchange is due.
+        for request in requests.orders:  # A request's revision grows when it changes, as by a cancellation.
             self._completions[request.object_id].received.append((request.call_id, request.revision))
-        for object_id in requests.deleted:
+        for object_id in requests.deleted:  # Deleted replicated objects, whose calls are to be cancelled.
             self._completions[object_id].knows_deletion = True
-        requests.code |= self._code
-        self._code = dict(islice(requests.code.items(), _KNOWN_TASKS))
+        requests.code |= self._code  # Pickled tasks, by digest.
+        self._code = dict(islice(requests.code.items(), _KNOWN_TASKS))  # Bound the cache. New code comes first.
         return requests

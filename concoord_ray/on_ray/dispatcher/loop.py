@@ -75,22 +75,22 @@ class Dispatcher:
         self._ref_store = ref_store
         self._backend = backend
         # Not a SimpleQueue: before Python 3.13, its ``get`` can miss a short timeout, and then waits for ever.
-        self._steps: queue.Queue[Callable[[], None]] = queue.Queue()
-        #: None between two terms.
+        self._steps: queue.Queue[Callable[[], None]] = queue.Queue()  # Callbacks for the loop, from any thread.
+        #: Submits the current term's calls to Ray. None between two terms.
         self._submitter: Submitter | None = None
-        self._has_left = False
-        self._has_running_calls = False
+        self._has_left = False  # Set when the ensemble is shut down. No new term starts then.
+        self._has_running_calls = False  # As of the last iteration, for other threads to read.
         #: The events from ``wake`` that are not set yet.
         self._wake_events: set[threading.Event] = set()
         #: The events to set after the next exchange.
         self._after_exchange: list[threading.Event] = []
-        self._scanned_s = monotonic()
-        self._scan_pause_s = _SCAN_S
-        self._collect_at_s = 0.0
-        self._last_scan = RefsInUse(set(), [], has_objects=True)
+        self._scanned_s = monotonic()  # When the last scan ended.
+        self._scan_pause_s = _SCAN_S  # The interval between scans, which adapts to their duration.
+        self._collect_at_s = 0.0  # The earliest time for a scan that also has the leader collect garbage.
+        self._last_scan = RefsInUse(set(), [], has_objects=True)  # Until the first scan, assume there is work.
         #: By key, the callbacks of the readers that wait for a result whose call has not been submitted yet.
         self._readers: dict[str, list[Callable[[Any], object]]] = {}
-        self._handed_out: dict[str, None] = {}
+        self._handed_out: dict[str, None] = {}  # An ordered set: the keys that readers have asked for.
 
     @property
     def term(self) -> int:
@@ -118,11 +118,11 @@ class Dispatcher:
         The returned event is set once the first batch of requests has been executed.
         """
         is_done = threading.Event()
-        self._wake_events.add(is_done)
+        self._wake_events.add(is_done)  # The dispatcher counts as busy until the event is set.
 
         def request_exchange() -> None:
-            self._after_exchange.append(is_done)
-            if self._submitter is not None:
+            self._after_exchange.append(is_done)  # ``run_once`` sets these events.
+            if self._submitter is not None:  # Between two terms there is no submitter, and nothing to fetch.
                 self._submitter.exchanges.request_exchange()
 
         self._steps.put(request_exchange)
@@ -154,16 +154,16 @@ class Dispatcher:
     def run_once(self) -> None:
         """Run one iteration: attach if needed, run queued steps, exchange results for requests, and scan when due."""
         try:
-            if self._submitter is None and not self._has_left:
+            if self._submitter is None and not self._has_left:  # There is no term, and no shutdown has begun.
                 self._attach()
-            self._run_steps(0.0 if self._is_due else RETRY_S)
+            self._run_steps(0.0 if self._is_due else RETRY_S)  # Other threads' callbacks. Block if nothing is due.
             # Fetch one batch of requests per iteration, so that results are still handled while 100,000 calls start.
             if self._is_due:
                 self._exchange()
-            while self._submitter is not None and self._submitter.exchanges.has_unreported:
+            while self._submitter is not None and self._submitter.exchanges.has_unreported:  # Log all results.
                 self._exchange()
             self._has_running_calls = self._submitter is not None and (self._is_due or not self._submitter.is_idle)
-            while self._after_exchange:
+            while self._after_exchange:  # Signal the callers of ``wake``.
                 self._wake_events.discard(self._after_exchange[-1])
                 self._after_exchange.pop().set()
             self._notify_readers([key for key in self._readers if self._ref_store.get(key) is not None])
@@ -188,10 +188,12 @@ class Dispatcher:
             self._steps.get()()
 
     def _attach(self) -> None:
-        site = self._link.find_site()
+        """Try to begin a term: become the job's dispatcher in the replicated state, and create the term's submitter."""
+        site = self._link.find_site()  # This cluster's id. None if another cluster serves, or the GCS is down.
         config = self._link.config
         if site is None:
             return
+        # The ensemble replies with 0 to a cluster that it has left. The next iteration then tries again.
         if term := self._link.call(Attach(self._job, site, self._link.find_environment(self._job))):
             exchanges = ExchangeBuffer(self._job, term, config)
             self._submitter = Submitter(
@@ -199,7 +201,7 @@ class Dispatcher:
                 exchanges,
                 self._ref_store,
                 self._backend,
-                self._steps.put,
+                self._steps.put,  # How Ray's callbacks queue work for the loop's thread.
                 _max_result_bytes(config),
             )
 
@@ -239,6 +241,7 @@ class Dispatcher:
         failed call whose ref is gone, so that its unread error is logged. The interval adapts to the scan's duration.
         """
         began_s = monotonic()
+        # Refs in cycles are freed only if the leader also collects garbage. That stalls it, so it is done less often.
         collects = began_s >= self._collect_at_s and bool(self._last_scan.keys or self._last_scan.unread)
         answer = self._link.call(FindRefs(self._job, (*self._readers, *self._actor_keys), collects), readonly=True)
         in_use = self._last_scan = msgspec.msgpack.decode(answer, type=RefsInUse)
@@ -252,12 +255,13 @@ class Dispatcher:
         if collects:
             self._collect_at_s = began_s + min(max(_COLLECT_S, _COLLECT_PAUSE_FACTOR * took_s), _MAX_PAUSE_S)
 
-        for key, current_key in in_use.moved.items():
+        for key, current_key in in_use.moved.items():  # Redirect these readers to the other job's dispatcher.
             for callback in self._readers.pop(key, ()):
                 callback(self._backend.rebuild(SentRef(current_key, None)))
         # Without a term, another cluster makes the calls, so no reader's call will be submitted here.
         self._notify_readers([key for key in self._readers if key not in in_use.keys or self._submitter is None])
-        for object_id, ref_id, is_gone in in_use.unread:
+        for object_id, ref_id, is_gone in in_use.unread:  # Failed calls whose errors no method has read.
             key = key_of_result(self._job, self._link.ensemble, object_id, ref_id)
             if is_gone and self._ref_store.get(key) is None and self._submitter is not None:
+                # An error that was handed out to a reader is not logged, since that process may have handled it.
                 self._submitter.exchanges.add_dropped(object_id, ref_id, was_handed_out=key in self._handed_out)

@@ -58,7 +58,7 @@ class CrashCounts:
                 f"{n_crashes} dispatchers have crashed or hung while they unpickled its code, its arguments or its "
                 f"result. They run on the head node. Pass and return plain data, and import libraries inside the task."
             )
-        elif call.n_fruitless_losses >= MAX_UNPRODUCTIVE_LOSSES:
+        elif call.n_fruitless_losses >= MAX_UNPRODUCTIVE_LOSSES:  # Consecutive losses without progress.
             reason = (
                 f"{call.n_fruitless_losses} dispatchers in a row were lost while it was unfinished, so it may be what "
                 f"kills them. Look for the cause in their logs on the head node, and in that node's memory."

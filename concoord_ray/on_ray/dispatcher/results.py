@@ -28,11 +28,11 @@ def encode_outcome(outcome: Future[Any], referred: list[Reference], max_bytes: i
     error = outcome.exception()
     if error is None:
         kind, value = ResultKind.VALUE, outcome.result()
-    elif isinstance(error, ray.exceptions.RayTaskError):
+    elif isinstance(error, ray.exceptions.RayTaskError):  # The task's own code has raised.
         kind, value = ResultKind.RAISED, error.cause
-    else:
+    else:  # Ray has failed the call, as when its actor has died.
         kind, value = ResultKind.FAILED, error
-    text = "" if error is None else _sendable(text_of(error))
+    text = "" if error is None else _sendable(text_of(error))  # The end of the traceback, as valid UTF-8.
     try:
         payload = encode(value, referred)
     except BaseException as failure:  # User code may raise anything.

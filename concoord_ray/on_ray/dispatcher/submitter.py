@@ -115,18 +115,18 @@ class Submitter:
         post: Callable[[Callable[[], None]], None],
         max_bytes: int,
     ) -> None:
-        self.exchanges = exchanges
+        self.exchanges = exchanges  # Buffers the results until they are logged.
         self._ensemble = ensemble
         self._ref_store = ref_store
         self._backend = backend
-        self._post = post
+        self._post = post  # Queues a callback for the dispatcher's thread, on which all methods here run.
         #: A larger result does not go into the log.
         self.max_bytes = max_bytes
-        #: By object and call, the refs that have no result yet, by their positions.
+        #: The refs that have no result yet: by object id, call id, and position among the call's return values.
         self._running: dict[int, dict[str, dict[int, Any]]] = {}
-        self._is_flushed = True
-        self._task_of = functools.lru_cache(_CACHED)(self._load_task)
-        self._actor_of = functools.lru_cache(_CACHED)(backend.load_actor)
+        self._is_flushed = True  # Whether Ray has processed all submissions, which a cancellation must wait for.
+        self._task_of = functools.lru_cache(_CACHED)(self._load_task)  # Unpickled tasks, by their code.
+        self._actor_of = functools.lru_cache(_CACHED)(backend.load_actor)  # Rebuilt actor handles.
         self.actors = CreatedActors(ensemble, exchanges, ref_store, backend)
 
     @property
@@ -135,18 +135,18 @@ class Submitter:
         return not self._running
 
     def execute(self, requests: Orders) -> None:
-        """Execute one exchange's requests in order: submit, cancel or fetch. Then clean up after deleted objects."""
+        """Execute a batch of requests in order: submit, cancel or fetch. Then stop the calls of deleted objects."""
         for request in requests.orders:
-            if request.submission is not None:
+            if request.submission is not None:  # ``_start`` also handles a call that is cancelled already.
                 self._start(request, request.submission, requests.code)
             elif request.cancel is not None:
-                self.actors.cancel(request)
+                self.actors.cancel(request)  # If the call has created an actor, kill that actor.
                 self._cancel(self._running.get(request.object_id, {}).get(request.call_id, {}), request.cancel)
-            for position, result in request.fetch.items():
-                ref = self._backend.rebuild(SentRef(result.text, result))
+            for position, result in request.fetch.items():  # Results left in the object store, and awaited since.
+                ref = self._backend.rebuild(SentRef(result.text, result))  # ``text`` is the stored value's key.
                 self._fetch(_Expected(request.object_id, request.call_id, position, ref, is_awaited=True))
         for object_id in requests.deleted:
-            self._cancel_calls_of(object_id, force=True)  # As when the owner of a task is killed.
+            self._cancel_calls_of(object_id, force=True)  # As Ray does to the tasks of a killed owner.
         if requests.deleted:
             self.actors.end_all(set(requests.deleted))
 
@@ -166,14 +166,14 @@ class Submitter:
 
     def _cancel(self, refs: dict[int, Any], keywords: dict[str, bool]) -> bool:
         """Cancel a call through one of its ``refs``, which cancels all of its results. Return False if Ray refuses."""
-        for ref in list(refs.values())[:1]:
+        for ref in list(refs.values())[:1]:  # A finished call has no refs left.
             # Ray 2.61 aborts the process if a task with a ref argument is cancelled before its submission is processed.
             if not self._is_flushed:
                 self._backend.flush()
                 self._is_flushed = True
             try:
                 self._backend.cancel(ref, **keywords)
-            except (TypeError, ValueError) as error:  # The call has failed before it was submitted.
+            except (TypeError, ValueError) as error:  # As after a failed submission, or ``force`` for an actor.
                 logger.info("a call was not cancelled: %s", error)
                 return False
         return True
@@ -183,7 +183,8 @@ class Submitter:
     def _start(self, request: Order, call: CallSpec, code: dict[bytes, bytes]) -> None:
         """Submit a call or create an actor, pin the call's refs, and start watching for their results.
 
-        A submission error becomes the call's result. An awaited result is fetched, and any other is measured first.
+        A submission error becomes the call's result. A result that a method awaits is fetched. Any other is measured
+        first, and fetched only if small. ``code`` has the pickled tasks, and ``_checked`` isolates a suspect.
         """
         if call.creates_actor:
             self.actors.create(
@@ -197,8 +198,8 @@ class Submitter:
         self._running.setdefault(request.object_id, {})[request.call_id] = dict(enumerate(refs))
         for position, (ref, is_awaited) in enumerate(zip(refs, call.awaited, strict=True)):
             expected = _Expected(request.object_id, request.call_id, position, ref, is_awaited, is_suspect(call))
-            self._ref_store.pin(self._key_of(expected), ref)
-            if is_awaited and not expected.is_suspect:  # A suspect's result is fetched only once it is ready.
+            self._ref_store.pin(self._key_of(expected), ref)  # Keep the ref at least while the call runs.
+            if is_awaited and not expected.is_suspect:  # A suspect's fetch blocks, so wait until it is ready.
                 self._fetch(expected)
             else:
                 self._backend.measure(ref, functools.partial(self._measured, expected))
@@ -215,27 +216,27 @@ class Submitter:
         """Unpickle a task or actor call, submit it to Ray, and return its refs. Raises if it cannot or must not run."""
         if request.cancel is not None:
             raise ray.exceptions.TaskCancelledError(None, f"The call of {call.name} was cancelled.")
-        resolve = functools.partial(self._resolve, call)
+        resolve = functools.partial(self._resolve, call)  # Rebuilds the refs and handles in the arguments.
         # Unpickle the callee first, since it carries the classes that the arguments must be instances of.
-        if isinstance(call.target, bytes):
+        if isinstance(call.target, bytes):  # A task, given by the digest of its code.
             callee, used_code = self._task_of(code[call.target])
             args, kwargs, options = CalleeTypes(used_code).load(call.arguments, resolve)
-            _check_repeatable(callee, call, options)
-        else:
+            _check_repeatable(callee, call, options)  # Raises if the task was lost, and allows no retry.
+        else:  # An actor's method. If a replicated method created the actor, the last ref in the call is its handle.
             actor_id, class_name, cluster, data = call.target
             actor = self.actors.find(call.refs[-1]) if cluster == CREATED else self._actor_of(cluster, data)
             args, kwargs, options = CalleeTypes().load(call.arguments, resolve)
-            if call.name == KILL:
+            if call.name == KILL:  # ``ray.kill`` is sent as a pseudo-method.
                 if actor is not None:
                     self._backend.kill(actor, **kwargs)
                 return [self._backend.put(None)]
             callee = self._find_method(call, actor, actor_id, class_name, options)
         if options.get("num_returns") == 0:  # A ref is the only way to learn when the call has finished.
             options["num_returns"] = 1
-        self._is_flushed = False
+        self._is_flushed = False  # A cancellation must now wait until Ray has processed this submission.
         returned = self._backend.submit(callee, args, kwargs, options)
         refs = returned if isinstance(returned, list) else [returned]
-        if len(refs) != len(call.awaited) or not isinstance(refs[0], ray.ObjectRef):
+        if len(refs) != len(call.awaited) or not isinstance(refs[0], ray.ObjectRef):  # One flag per expected ref.
             raise TypeError(
                 f"{call.name} was called, but is a streaming generator, or has a num_returns of its own. In a "
                 f"replicated method, write .options(num_returns=...) with a number, or let it return a list."
@@ -259,7 +260,7 @@ class Submitter:
         if ensemble is None:
             return ref_for_caller(*call.refs[which])
         if ensemble != ACTOR_ARGUMENT:
-            # The caller may have been copied since it pickled the arguments. Its handles must then point at the copies.
+            # If the calling object was copied with this call pending, the arguments must point at the copied objects.
             if which.object_id in call.copies:
                 which = msgspec.structs.replace(which, **call.copies[which.object_id]._asdict())
             return calls.make_handle(self._ensemble, which)
@@ -283,10 +284,10 @@ class Submitter:
             retries = options.get("max_task_retries")
             if retries is None:
                 retries = 0 if actor is None else retries_of(getattr(actor, call.name))
-            # Unlike a task, an actor's call may outlive its dispatcher, even one that has stopped gracefully.
+            # Unlike a task, an actor's call may outlive even a gracefully stopped dispatcher, so any repeat is a retry.
             if retries == 0:
                 raise ray.exceptions.ActorUnavailableError(_LOST, actor_id)
-        if actor is None:
+        if actor is None:  # Its handle could not be rebuilt.
             raise died(f"The actor {class_name} has ended with its job, or was in another Ray cluster.")
         return getattr(actor, call.name)
 
@@ -320,16 +321,15 @@ class Submitter:
         """Encode a fetched result for the log. An unawaited value that is too large or unreadable stays in Ray."""
         referred: list[Reference] = []
         result = encode_outcome(outcome, referred, self.max_bytes)
-        # Our pickle of a small result may be somewhat larger than Ray's.
+        # An unawaited result was fetched because Ray's pickle of it is small. The factor allows for ours being larger.
         is_unloggable = result.kind is not ResultKind.VALUE or len(result.payload) >= 2 * LARGE_RESULT_BYTES
-        # RaySystemError means that the value cannot be unpickled here. A task with other libraries or a GPU may
-        # succeed.
+        # RaySystemError means that the value cannot be unpickled here. A task with other libraries may still read it.
         has_value = outcome.exception() is None or type(outcome.exception()) is ray.exceptions.RaySystemError
         if is_unloggable and has_value and not expected.is_awaited:
-            self._leave_stored(expected)
+            self._leave_stored(expected)  # Log only its location.
             return
         if referred:
-            self._ref_store.add(refs_among(referred))
+            self._ref_store.add(refs_among(referred))  # Keep the refs that are nested in the value alive.
         self._finish(expected, result)
 
     def _leave_stored(self, expected: _Expected) -> None:
@@ -343,7 +343,7 @@ class Submitter:
         object_id, call_id, position, ref, *_ = expected
         self.exchanges.add_result(object_id, call_id, position, result)
         of_object = self._running.get(object_id, {})
-        if of_object.get(call_id, {}).pop(position, None) is None:  # This only fetched a finished call's value.
+        if of_object.get(call_id, {}).pop(position, None) is None:  # A later fetch of a finished call's value.
             return
         if not of_object[call_id]:
             del of_object[call_id]
@@ -351,7 +351,7 @@ class Submitter:
             del self._running[object_id]
         key = self._key_of(expected)
         if self._ref_store.get(key) is ref:  # Otherwise a later term has submitted the call again.
-            self._ref_store.add({key: ref})
+            self._ref_store.add({key: ref})  # Unpin it: it is evicted once the state no longer references it.
 
 
 def _check_repeatable(task: Any, call: CallSpec, options: dict[str, Any]) -> None:

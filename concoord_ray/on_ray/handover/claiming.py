@@ -56,13 +56,15 @@ def members_answer(members: Iterable[Contact], ensemble: str) -> bool:
 
 
 def download_state(plan: Plan, chain: Chain, last: Manifest) -> SavedState:
-    """Download the state from which a run continues after ``last``. Raises OtherVersion if this release cannot use it.
+    """Download the state as of the manifest ``last``. Raises OtherVersion if this package version cannot use it.
 
-    An earlier release's last snapshot is first copied as a rollback backup, since that release cannot read what this
-    release writes (Rule A11).
+    An earlier version's last snapshot is first copied as a rollback backup, since that version cannot read what this
+    version writes (Rule A11). Its log cannot be replayed here, and is dropped if that loses no call.
     """
     saved = chain.state(last).without_older_log(f"The state in the archive {chain}")
-    if last.successor is None:  # A hand-over cannot be undone. ``resume`` refuses such calls later instead.
+    # Only the version that wrote them can replay the calls retained for quarantined objects. Refuse such a state now,
+    # unless the owner has already handed over, which cannot be undone. ``resume`` then refuses those calls later.
+    if last.successor is None:
         check_retained_calls(saved, f"the archive {chain}")
     if last.snapshot is not None and is_older(last.owner.release, RELEASE):
         record_rollback_backup(plan, chain.preserve(last.snapshot, ROLLBACK_BACKUP))
@@ -81,6 +83,7 @@ def log_start(plan: Plan, last: Manifest, state: Restored) -> None:
             "and new fencing tokens are higher than all earlier tokens.",
             *(plan.name, chain, state.end, time_text(last.as_of_ns)),
         )
+    # ``plan.replaced`` names superseded data directories, "ensemble id[.run id]". Warn of those of other ensembles.
     if others := [directory for directory in plan.replaced if directory.partition(".")[0] != plan.ensemble]:
         text = (
             "the archive takes precedence over these data in %s/%s, and deleting them loses whatever only they have: %s"
@@ -100,11 +103,12 @@ def record_rollback_backup(plan: Plan, location: str) -> None:
 
 @contextlib.contextmanager
 def callers_waiting(plan: Plan, after_manifest: int) -> Iterator[None]:
-    """While the block bootstraps the run, have its replicas tell clients to keep waiting instead of timing out."""
+    """While the block loads the run's state, have its replicas tell clients to keep waiting instead of timing out."""
     is_done = threading.Event()
 
     def notify_periodically() -> None:
-        while not is_done.wait(_PROGRESS_INTERVAL_S):
+        while not is_done.wait(_PROGRESS_INTERVAL_S):  # Each repetition is a sign of progress.
+            # "Seed" is the bootstrap snapshot. Replicas comply only until a claim follows manifest ``after_manifest``.
             notify_replicas(plan, "expect_seed", after_manifest)
 
     threading.Thread(target=notify_periodically, name="concoord-progress", daemon=True).start()
@@ -117,10 +121,10 @@ def callers_waiting(plan: Plan, after_manifest: int) -> Iterator[None]:
 def claim(plan: Plan, previous: Manifest | None, state: Restored | None, reports: Iterable[MemberReport]) -> None:
     """Make the run the owner of its archive, before it serves. Idempotent, and any process may call it.
 
-    The run starts from ``state``. If that is None, a run that has a first view continues from the nodes' disks, and any
-    other run starts empty.
+    The run starts from ``state``. If that is None, a run that already has a view (a Paxos membership) is restarting
+    from the nodes' disks, and any other run starts empty. ``reports`` has the members' addresses, for the manifest.
 
-    Raises ClaimLost if another run has written the manifest after ``previous``, whose state is then stale (Rule A3).
+    Raises ClaimLost if another run has written the manifest after ``previous``, so that ``state`` is stale (Rule A3).
     """
     chain = chain_of(plan)
     run = run_info(plan.boot(Role.REPLICA, 0))

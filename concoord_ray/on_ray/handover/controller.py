@@ -80,17 +80,17 @@ class Controller:
 
     def __init__(self, plan: Plan, saved: SavedState | None = None, progress: OnProgress = ignore_progress) -> None:
         """Create a controller for the plan's cluster. In a recovery, ``saved`` is the state to start from."""
-        self.woken = threading.Event()
+        self.woken = threading.Event()  # Set to end the pause between two steps.
         #: The state from which the last claim started.
         self._restored: Restored | None = None
         self._plan = plan
         self._saved = saved
-        self._progress = progress
-        #: How long a claim waits for its members. Only the actor sets a limit, since it then retries.
+        self._progress = progress  # A callback that reports how far the state is restored.
+        #: How long a claim waits for the members to start. Only the actor sets a limit, since it then retries.
         self._start_timeout_s = math.inf
-        self._observer = Observer(plan.name, plan.config)
-        self._inbox = self._observer.inbox
-        self._outbox = self._observer.outbox
+        self._observer = Observer(plan.name, plan.config)  # Gathers the facts that decide each step.
+        self._inbox = self._observer.inbox  # Guests' requests to this cluster, while it is the owner.
+        self._outbox = self._observer.outbox  # This cluster's requests to the owner, while it is a guest.
         #: The number of the current run's attempts to claim.
         self._attempts = 0
 
@@ -108,15 +108,15 @@ class Controller:
                 if not has_swept:  # A crash may have left the members of an earlier run.
                     members.sweep(run.plan.name)
                     has_swept = True
-                self._observer.watch_directory(run)
+                self._observer.watch_directory(run)  # An owner subscribes to its members' reports, to avoid polling.
                 pause_s = self.step(run, time.monotonic() + _CLAIM_TIMEOUT_S)
                 last_error = ""
             except Exception as error:  # The object store, Ray's GCS and the members may all be down for a while.
-                level = logging.INFO if str(error) == last_error else logging.WARNING
+                level = logging.INFO if str(error) == last_error else logging.WARNING  # Warn once per error.
                 logger.log(level, "the controller of %r tries again: %s", self._plan.name, error)
                 last_error = str(error)
                 with contextlib.suppress(Exception):  # The error has been logged already.
-                    _record_blocker(run, "", last_error)
+                    _record_blocker(run, "", last_error)  # So that waiting users see the error.
             self.woken.wait(pause_s)
             self.woken.clear()
 
@@ -132,13 +132,13 @@ class Controller:
         """Observe, choose the next ownership step, and execute it. Return the seconds to wait before the next step."""
         record = run.ownership
         assert record is not None
-        if run.phase is Phase.ENDING:
-            if record.has_left:  # This actor was interrupted while it removed the run.
+        if run.phase is Phase.ENDING:  # The run is being removed.
+            if record.has_left:  # This actor began the removal itself, and was interrupted.
                 members.destroy(run.plan)
             return _ROUND_S
         if run.is_owner:
-            self._inbox.read(run.plan)
-        seen = Observation(self._observer, run, until_s)
+            self._inbox.read(run.plan)  # Handle guests' requests.
+        seen = Observation(self._observer, run, until_s)  # The facts, each fetched when it is first read.
         step = next_step(record, seen)
         if isinstance(step, Wait):
             return self._wait(run, step, seen)
@@ -146,17 +146,18 @@ class Controller:
             if self._outbox.is_request_due():
                 self._outbox.ask_for_hand_over(seen.owner_run_id, run.plan)
             return _BUSY_S
+        # If this step leads to being another run's guest, announce that first, so that a shutdown there waits for it.
         if owner_run_id := ownership.owner_to_join(record, step, seen):
             self._outbox.announce(owner_run_id, self._plan.first_run_id)
         if isinstance(step, Begin):
-            self._begin(run, step, seen)
+            self._begin(run, step, seen)  # Replace the cluster's run by a new run.
         elif isinstance(step, WithdrawRequest):
-            self._outbox.withdraw_request()
+            self._outbox.withdraw_request()  # The user no longer wants a hand-over.
         elif isinstance(step, End):
             self._end(run, step, seen)
-        elif gcs.change_ownership(run, ownership.record_before_step(record, step)):
+        elif gcs.change_ownership(run, ownership.record_before_step(record, step)):  # Record the intent first.
             return self._perform(run, step, seen, until_s)
-        return 0.0
+        return 0.0  # Observe again at once.
 
     def _perform(self, run: Run, step: Follow | ClaimAfter | Release, seen: Observation, until_s: float) -> float:
         """Execute a claim or release that is already recorded in the GCS, and return the seconds to wait.
@@ -165,14 +166,14 @@ class Controller:
         """
         if isinstance(step, ClaimAfter):
             self._attempts += 1
-            self._outbox.clear_request()
+            self._outbox.clear_request()  # Any request of this cluster for a hand-over is now settled.
             with contextlib.ExitStack() as stack:
-                if self._attempts <= _AWAITED_CLAIMS:
+                if self._attempts <= _AWAITED_CLAIMS:  # Clients stop waiting for a claim that keeps failing.
                     stack.enter_context(claiming.callers_waiting(run.plan, step.after_manifest))
                 self._claim(run, step, seen.last, until_s)
         elif isinstance(step, Release):
-            archive_requests.end_run(run.plan, step.successor)
-            if run.is_owner:
+            archive_requests.end_run(run.plan, step.successor)  # The leader stops serving, and writes the release.
+            if run.is_owner:  # ``run`` was read before the step was recorded, so only the first attempt logs.
                 to = f" to the cluster {step.successor.cluster[:8]}" if step.successor else ""
                 log_event(EventKind.ARCHIVE, run.plan.name, f"this cluster releases {self._observer.chain}{to}")
             return _BUSY_S
@@ -183,14 +184,15 @@ class Controller:
         assert run.ownership is not None
         reason = step.reason
         blocker = seen.explain(step.reason, run.ownership.desired)
-        if step.offers:
+        if step.offers:  # This guest keeps offering its waiting members to the owner, in a join request.
             try:
                 self._outbox.publish_members(seen.owner_run_id, run.plan)
-            except ConfigurationError as error:  # The owner still serves this cluster's clients.
+            except ConfigurationError as error:  # Not fatal: the owner still serves this cluster's clients.
                 blocker = f"This cluster is not ready to take over. {error}"
         _record_blocker(run, reason, blocker)
-        if reason is Reason.SUCCESSOR:
+        if reason is Reason.SUCCESSOR:  # A hand-over is in progress, and clients wait for it.
             return _BUSY_S
+        # No change is expected while the archive is vacant and this cluster may not claim it, or while it just serves.
         is_idle = reason is Reason.VACANCY or (run.is_owner and reason is Reason.SETTLED)
         return _IDLE_S if is_idle else _ROUND_S
 
@@ -212,9 +214,10 @@ class Controller:
                 f"this cluster is being drained. To replace the state in the other cluster, and lose its later calls, "
                 f"call {advise('recover', run.plan.name, source=..., force=True)} there."
             )
-        if step.reason is EndReason.OTHER_OWNER:
+        if step.reason is EndReason.OTHER_OWNER:  # Another cluster owns the archive, and cannot be called from here.
             logger.warning("%s", seen.explain_other_owner())
-            gcs_entries.set_departure(run.plan.name, run.plan.config.archive)
+            gcs_entries.set_departure(run.plan.name, run.plan.config.archive)  # Tells later callers where it went.
+        # Record the shutdown first, so that a restarted controller finishes it. After a conflict, decide again.
         if gcs.change_ownership(run, ownership.record_before_step(run.ownership, step)):
             members.destroy(run.plan)
 
@@ -228,8 +231,9 @@ class Controller:
         previous = last
         if step.is_written and step.after_manifest:  # ``last`` is then this run's own claim.
             previous = self._observer.chain.read(step.after_manifest)
+        # If the run has a view (a Paxos membership), an earlier attempt has already given the members their state.
         needs_archived_state = run.ownership.source is Source.ARCHIVE and run.view is None
-        origin = previous if needs_archived_state else None
+        origin = previous if needs_archived_state else None  # The manifest whose state is downloaded.
         saved = self._saved if origin is None else claiming.download_state(plan, self._observer.chain, origin)
         claim = (lambda *_: None) if step.is_written else functools.partial(claiming.claim, plan, previous)
         try:
@@ -237,9 +241,9 @@ class Controller:
         except claiming.ClaimLost as error:  # The next observation shows who has claimed the archive.
             logger.info("%s", error)
             return
-        if self._restored is None:
+        if self._restored is None:  # No state was loaded: the run is empty, or its members had their state already.
             return
-        if self._restored.has_quarantines:
+        if self._restored.has_quarantines:  # Objects were suspended, perhaps for code that this cluster has.
             retry_missing_code(connection_to(plan.name, plan.ensemble).client)
         if origin is not None:
             claiming.log_start(plan, origin, self._restored)

@@ -80,13 +80,14 @@ def settle(plan: Plan, desired: DesiredState | None, until_s: float, *, is_ours:
 def _start_first_run(plan: Plan, until_s: float) -> None:
     """Start a cluster's first run from this process, so that the caller sees any error. Roll back a failed start."""
     try:
-        controller.Controller(plan).claim(until_s)
+        controller.Controller(plan).claim(until_s)  # This does nothing unless the run is claiming.
         if (run := gcs.find_run(plan)) is not None and run.is_guest and run.has_members:
             controller.wake_controller(plan)
-            members.await_members(plan, until_s)
+            members.await_members(plan, until_s)  # A guest's standby members must be able to start too.
     except BaseException as error:
         if isinstance(error, ConfigurationError) and gcs.find_run(plan) is None and gcs.find_current(plan):
-            return  # The controller has replaced the run already.
+            return  # The error only means that the controller has replaced the run, so the start continues.
+        # A run that is claiming or owns the archive is left to its controller, if it has one, which retries.
         if (gcs.is_guest(plan) or not _has_controller(plan)) and gcs.abandon_start(plan):
             members.destroy(plan)
         raise
@@ -96,19 +97,20 @@ def _await_settled(plan: Plan, desired: DesiredState | None, until_s: float, *, 
     """Poll until the cluster has reached ``desired``, and return its run's plan, or None if the run is stopped.
 
     This wakes the controller, or finishes an unattended start itself if possible. Raises ConfigurationError on timeout.
+    If this process has created the run (``is_ours``), it also waits for an owner's first write to the archive.
     """
     is_woken = False
     while (run := gcs.find_current(plan)) is not None and run.phase is not Phase.ENDING and not run.is_leaving:
         assert run.ownership is not None
         if _is_unattended(run):
-            if ownership.may_finish_claim(run.ownership, has_view=run.view is not None):
+            if ownership.may_finish_claim(run.ownership, has_view=run.view is not None):  # It needs no more state.
                 controller.Controller(run.plan).step(run, until_s)
-        elif not is_woken:
+        elif not is_woken:  # Wake it once. That also starts a missing controller.
             controller.wake_controller(run.plan)
             is_woken = True
         elif ownership.is_fulfilled(run.ownership, run.waits_for, desired):
             is_ending = run.is_owner and not _is_still_serving(run.plan, until_s, must_write=is_ours)
-            if not is_ending:
+            if not is_ending:  # An owner that has stopped serving is about to be replaced, so keep polling.
                 return run.plan
         if time.monotonic() > until_s:
             raise _not_ready_error(run, must_own=desired is DesiredState.OWN)
@@ -130,7 +132,7 @@ def _not_ready_error(run: Run, *, must_own: bool) -> ConfigurationError:
     assert run.ownership is not None
     name = run.plan.name
     if _is_unattended(run):
-        if run.ownership.source is Source.RECOVERY:
+        if run.ownership.source is Source.RECOVERY:  # Only the caller of ``recover`` has the state.
             return members.unfinished_recovery(run.plan)
         return ConfigurationError(
             f"Another process is starting the ensemble {name!r} from its archive, and has not finished. If it has "
@@ -139,11 +141,11 @@ def _not_ready_error(run: Run, *, must_own: bool) -> ConfigurationError:
     if not (run.is_guest or run.is_owner):
         doing = "claiming" if run.is_claiming else "releasing"
         explanation = f"It is still {doing} {archive_requests.chain_of(run.plan)}, and goes on with that."
-    elif must_own:
+    elif must_own:  # The user has called ``take_over``, whose request is withdrawn when it fails.
         explanation = (
             f"The owner has not handed over, and is no longer asked to. concoord.status({name!r}) there says why."
         )
-    else:
+    else:  # ``run.obstacle`` is the controller's own account of what blocks it.
         explanation = (
             "" if run.obstacle else "Its controller, an actor on the head, has not started: see 'ray logs actor'."
         )
@@ -153,7 +155,7 @@ def _not_ready_error(run: Run, *, must_own: bool) -> ConfigurationError:
 
 
 def stop(plan: Plan, until_s: float, guest_timeout_s: float = 0.0) -> None:
-    """Stop a cluster's run gracefully. With an archive, the members are removed only once it has the full state.
+    """Stop a cluster's run gracefully. With an archive, the members are removed only once all state is archived.
 
     If the ensemble continues in another cluster, this cluster stays its client for as long as local processes hold
     locks or other grants. To preserve those grants, it first waits up to ``guest_timeout_s`` for a guest whose members
@@ -164,37 +166,38 @@ def stop(plan: Plan, until_s: float, guest_timeout_s: float = 0.0) -> None:
     """
     run = gcs.find_current(plan)
     if run is None or run.ownership is None or run.phase is Phase.ENDING or _is_unattended(run):
-        kill(plan)
+        kill(plan)  # The run has no archive, is stopping already, or has never served: there is nothing to hand over.
         return
     if run.is_owner:
-        archive_requests.await_writer(run.plan, until_s, _not_stopped(plan))
+        archive_requests.await_writer(run.plan, until_s, _not_stopped(plan))  # Fail early if it cannot write.
         if not _await_guest(run, guest_timeout_s):
-            detach(plan.name)  # The next cluster need not wait for this process's lease.
+            detach(plan.name)  # Close this process's session, or the next owner would wait out its lease.
     with _requesting(plan, DesiredState.LEAVE):
         controller.wake_controller(run.plan)
         run = _await_stop(plan, until_s)
     if run is None:
         detach(plan.name)
-        members.sweep(plan.name)
-    elif run.waits_for == Reason.HOLDERS:
+        members.sweep(plan.name)  # Remove any leftover actors.
+    elif run.waits_for == Reason.HOLDERS:  # This cluster stays a client, because its processes hold grants.
         logger.warning("%r runs in another cluster, and this one calls it for now. %s", plan.name, run.obstacle)
 
 
 def _await_guest(run: Run, timeout_s: float) -> bool:
     """Return whether a guest is ready to take over.
 
-    Wait up to ``timeout_s`` for a guest that is starting, if this cluster's processes hold grants that a plain shutdown
-    would lose.
+    Wait up to ``timeout_s`` for a guest that is starting, if this cluster's processes hold grants (locks or permits). A
+    hand-over preserves those grants, and a plain shutdown would lose them.
     """
     plan = run.plan
     until_s = time.monotonic() + timeout_s
     has_logged_wait = False
     seen = Observation(Observer(plan.name, plan.config), run, until_s)
     while True:
-        is_coming = time.monotonic() < until_s and is_guest_starting(plan)  # First, since it may get ready meanwhile.
+        # Check this before readiness, or both checks would miss a guest that becomes ready between them.
+        is_coming = time.monotonic() < until_s and is_guest_starting(plan)
         if find_ready_guest(plan) is not None:
             return True
-        if not (is_coming and seen.holds_here):
+        if not (is_coming and seen.holds_here):  # ``holds_here``: a process of this cluster may hold a grant.
             if has_logged_wait:
                 logger.warning("%r stops although no guest is ready, so its holders lose what they hold", plan.name)
             return False
@@ -222,13 +225,13 @@ def _not_stopped(plan: Plan) -> str:
 def _not_stopped_error(run: Run) -> Exception:
     """Return the timeout error for a graceful stop, which says whether forcing the stop would lose calls."""
     plan = run.plan
-    if run.is_owner:
+    if run.is_owner:  # The release has not begun, because the archive is lagging or cannot be written.
         return archive_requests.lag_error(plan, archive_requests.find_report(plan), _not_stopped(plan))
     again = f"Call {advise('shutdown', plan.name)} again; with force=True (--force) it stops at once"
     is_releasing = not (run.is_guest or run.is_claiming)
     if is_releasing:
         report = archive_requests.find_report(plan)
-        if report is None or not report.is_over:
+        if report is None or not report.is_over:  # The final state is not known to be archived yet.
             outcome = f"It goes on trying, and may have stopped serving. {again}, and what the archive lacks is lost."
             return archive_requests.lag_error(plan, report, outcome)
     return ArchiveUnavailable(f"{plan.name!r} has not stopped yet, and goes on trying. {again}. {run.obstacle}".strip())

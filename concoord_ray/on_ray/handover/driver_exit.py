@@ -91,10 +91,10 @@ def save_archives() -> None:
     Failures are only logged at debug level, since ``leave`` retries and reports them.
     """
     global _saved_id  # noqa: PLW0603
-    if not (_may_leave() and _has_used_archive()):
+    if not (_may_leave() and _has_used_archive()):  # Only in a connected driver that may have used an archive.
         return
     context = ray.get_runtime_context()
-    if context.namespace == run_plan.NAMESPACE:
+    if context.namespace == run_plan.NAMESPACE:  # This is the ``concoord`` command, which only observes ensembles.
         return
     are_flushed = _flush_archives(context.gcs_address, logging.DEBUG)
     # A driver that has started Ray takes its snapshots when it stops the ensembles.
@@ -103,15 +103,15 @@ def save_archives() -> None:
     with _logged("cannot save its archives before the program's exit hooks", logging.DEBUG):
         for plan in gcs.find_plans():
             if plan.config.archive:
-                with time_to_save():
+                with time_to_save():  # Postpone Ray's abort after a SIGTERM.
                     _checkpoint(plan)
-        _saved_id = connection_id()
+        _saved_id = connection_id()  # This lets ``leave`` skip a snapshot that is still current.
 
 
 def leave() -> None:
     """Flush the archives, and stop or snapshot the ensembles, once per connection to Ray. Failures are only logged."""
     global _left_id  # noqa: PLW0603
-    if not _may_leave():
+    if not _may_leave():  # This is no connected driver, or ``leave`` has run already.
         return
     _left_id = connection_id()
     context = ray.get_runtime_context()
@@ -123,29 +123,30 @@ def leave() -> None:
     has_started_ray = has_started_gcs(context.get_session_name())
     if not (has_started_ray or has_used_archive):
         return
-    if _is_gcs_gone(context.gcs_address):
-        # Only this driver's tasks can have used an archive, so no flush above has reported on it.
+    if _is_gcs_gone(context.gcs_address):  # A request to a dead GCS would block, and then kill this process.
+        # With CONCOORD_ARCHIVE set, this driver's tasks may have used an archive. Warn, unless ``save_archives`` has
+        # succeeded, or the driver has used an ensemble itself (``last_saved_in``), which the flush above covers.
         if _is_in_environment() and not (last_saved_in or is_observer or _saved_id == connection_id()):
             logger.critical("this driver ends after its cluster, so an archive may lack the last calls. %s", _ADVICE)
         return
     with _logged("cannot find the cluster's ensembles, so an archive may lack the last calls"):
         is_last = has_started_ray and len(ray_nodes.alive_nodes()) == 1  # The whole cluster ends with this driver.
         if is_last or not is_observer:
-            _leave_runs(is_last=is_last)
+            _leave_runs(is_last=is_last)  # Stop the ensembles if ``is_last``, and otherwise snapshot them.
 
 
 def _flush_archives(gcs_address: str, level: int) -> bool:
     """Flush the archives of this process's ensembles, and return whether all succeeded. Log failures at ``level``.
 
-    This does not use Ray, which the same signal may be shutting down.
+    This does not use Ray, because the signal that ends this driver may be shutting Ray down too.
     """
     archived = _archived_connections()
     n_flushed = 0
     for connection in archived:
         with _logged(f"ends before the archive of {connection.plan.name!r} has its calls", level), time_to_save():
-            if not _is_released(connection.plan):
+            if not _is_released(connection.plan):  # An owner that stopped gracefully has archived every call.
                 _flush(connection, gcs_address)
-            n_flushed += 1
+            n_flushed += 1  # Skipped after a failure, which ``_logged`` suppresses.
     return n_flushed == len(archived)
 
 
@@ -157,7 +158,7 @@ def _flush(connection: EnsembleConnection, gcs_address: str) -> None:
 
     def is_gone() -> bool:
         replicas = (report for report in connection.directory.members if report.member.role is Role.REPLICA)
-        # Ray restarts dead replicas, and live ones need no Ray.
+        # Both must be gone: while the GCS lives Ray restarts dead replicas, and live replicas need no GCS.
         return _is_gcs_gone(gcs_address) and not any(
             is_member(replica.address, replica.member, connection.plan.ensemble, _PROBE_S) for replica in replicas
         )
@@ -167,7 +168,7 @@ def _flush(connection: EnsembleConnection, gcs_address: str) -> None:
     except ConcoordError as error:
         if not is_gone():
             raise
-        if not connection.client.tracker.requests.is_flushed:
+        if not connection.client.tracker.requests.is_flushed:  # It has made a change since its last flush.
             raise OutcomeUnknown(f"Its cluster has been stopped, so the last calls may be lost. {_ADVICE}") from error
 
 
@@ -223,11 +224,11 @@ def _checkpoint(plan: Plan, max_bytes: int = _SNAPSHOT_BYTES) -> None:
 
 @contextlib.contextmanager
 def time_to_save() -> Iterator[None]:
-    """Extend the deadline after SIGTERM, at which Ray's SIGALRM aborts the driver, so that the block can save state.
+    """Give the block time to save state: after a SIGTERM, postpone the SIGALRM with which Ray aborts the driver.
 
-    A second signal then kills the process at once. Without such an alarm this does nothing. The alarm is never
-    cancelled, and the search for ensembles stays outside such blocks: a GCS request hangs if the GCS is frozen, or the
-    same signal has killed it.
+    A second SIGTERM or SIGINT then kills the process at once. Without such an alarm this does nothing. Afterwards the
+    short alarm is set again instead of cancelled, because a later GCS request hangs if the GCS is frozen or was killed
+    too. For the same reason, callers look up the ensembles outside this block.
     """
     left_s, _ = signal.getitimer(signal.ITIMER_REAL)
     # Ray sets its alarm in C++. An alarm with a Python handler belongs to the program.

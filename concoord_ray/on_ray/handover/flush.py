@@ -30,14 +30,15 @@ def await_archive(client: Client, timeout_s: float, is_gone: Callable[[], bool] 
             f"{advise_new_setting(name, archive=...)}"
         )
     requests = client.tracker.requests
+    # ``is_flushed`` tells the exit hook that all changes by this process are archived. Each new change clears it.
     was_flushed = requests.is_flushed
-    requests.is_flushed = True  # Before the wait, so that another thread's call resets it.
-    call = PendingCall(Flush(), timeout_s=timeout_s)
+    requests.is_flushed = True  # Set before the wait, so that another thread's change meanwhile clears it.
+    call = PendingCall(Flush(), timeout_s=timeout_s)  # Its reply is the log slot that the archive must reach.
     try:
         client.begin(call)
         _await_flush(client, call, timeout_s, is_gone)
     except BaseException:
-        requests.is_flushed &= was_flushed
+        requests.is_flushed &= was_flushed  # Roll back, but leave the flag cleared if a change has cleared it.
         client.cancel(call)
         raise
 
@@ -53,13 +54,13 @@ def _await_flush(client: Client, call: PendingCall, timeout_s: float, is_gone: C
         if is_gone():
             raise OutcomeUnknown(f"The ensemble {name!r} has ended before the flush.")
     slot = call.result()
-    sleeper = Sleeper()
+    sleeper = Sleeper()  # Unlike ``time.sleep``, it lets a waiting Ray task release its CPU.
     probe_at_s = time.monotonic() + _PROBE_INTERVAL_S
     while True:
         report = archive_requests.best_report(client.directory.members)
-        if report is not None and (report.checked_slot >= slot or report.is_released):
+        if report is not None and (report.checked_slot >= slot or report.is_released):  # Released means complete.
             return
-        fenced = "" if report is None else report.fenced
+        fenced = "" if report is None else report.fenced  # A text, if another cluster has claimed the archive.
         if fenced or client.is_closed:
             reason = fenced or "It was stopped, or this process has left it."
             raise OutcomeUnknown(f"The archive of {name!r} may lack what was acknowledged. {reason}")

@@ -60,18 +60,19 @@ def ask_for_secret(chain: Chain, url: str, manifest: Manifest, step: Begin) -> b
 
     owner = manifest.owner
     request = SecretRequest(chain.bucket, owner.run_id)
+    # If the owner uses another URL, this archive may be a copy that the owner never reads, so give up sooner.
     until_s = time.monotonic() + (_COPY_TIMEOUT_S if owner.has_other_url(url) else _ANSWER_TIMEOUT_S)
     has_asked = False
     ask_at_s = 0.0
     while (secret := request.secret()) is None:
-        if time.monotonic() >= ask_at_s:
+        if time.monotonic() >= ask_at_s:  # Repeat the request, since another cluster's request may overwrite it.
             is_late = time.monotonic() > until_s
             if has_asked and (is_late or not claiming.members_answer(manifest.members, owner.ensemble)):
                 return b""
             request.ask()
             has_asked = True
             ask_at_s = time.monotonic() + _ASK_AGAIN_S
-        manifest = chain.after(manifest)
+        manifest = chain.after(manifest)  # Advance to the newest manifest.
         if manifest.kind is ManifestKind.RELEASE or manifest.owner != owner:
             return b""
         time.sleep(_ANSWER_POLL_S)
@@ -79,7 +80,7 @@ def ask_for_secret(chain: Chain, url: str, manifest: Manifest, step: Begin) -> b
     logger.warning(
         "this cluster joins the ensemble of %s (%s) as a %s. It runs on %s, in the cluster whose head is %s. %s",
         *(chain, owner.ensemble, step.state.value, ", ".join(manifest.hosts), request.head),
-        more if step.has_members else "It never takes over.",
+        more if step.has_members else "It never takes over.",  # ``step`` describes the run that will join.
     )
     return secret
 
@@ -113,7 +114,7 @@ class Outbox:
         submit_join_request(self._bucket, owner_run_id, Successor(cluster))
 
     def publish_members(self, owner_run_id: str, plan: Plan) -> Successor:
-        """Start the guest's members, and publish their addresses in a join request, unless the last one is recent."""
+        """Start the guest's members, and publish their addresses in a join request, unless that was done recently."""
         from concoord_ray.storage.archive.join_requests import submit_join_request  # noqa: PLC0415
 
         timeout_s = _START_TIMEOUT_S
@@ -121,10 +122,10 @@ class Outbox:
         if last is not None and last.guest.run_id == plan.run_id:
             if last.owner_run_id == owner_run_id and time.monotonic() < last.renew_at_s:
                 return last.guest
-            timeout_s = _RESTART_TIMEOUT_S
+            timeout_s = _RESTART_TIMEOUT_S  # These members have run before, so wait for them only briefly.
         reports = members.await_members(plan, time.monotonic() + timeout_s)
-        guest = Successor(plan.first_run_id, plan.run_id, tuple(sorted(contacts(reports))))
-        # This imports the state machine. Callers would otherwise wait for that during the hand-over.
+        guest = Successor(plan.first_run_id, plan.run_id, tuple(sorted(contacts(reports))))  # Cluster, run, addresses.
+        # Open an empty snapshot only to import the state machine now, and not while callers wait for the hand-over.
         open_snapshot(SavedState(plan.ensemble, b""))
         submit_join_request(self._bucket, owner_run_id, guest)
         self._last_join = _SentJoinRequest(owner_run_id, guest, renew_at_s=time.monotonic() + _JOIN_INTERVAL_S)
@@ -182,8 +183,9 @@ class Inbox:
             self._handler = JoinHandler(self._bucket, plan.run_id, plan.secret)
             self._run_id = plan.run_id
         self._read_at_s = time.monotonic() + _READ_INTERVAL_S
-        with contextlib.suppress(ArchiveUnavailable):  # The leader reports that. A fenced run must still be removed.
-            if self._handler.answer():
+        # The leader reports an outage. Raising would keep the controller from removing a run that has lost the archive.
+        with contextlib.suppress(ArchiveUnavailable):
+            if self._handler.answer():  # This also records a request for a hand-over, in ``asked_by``.
                 logger.warning("%r has handed its secret to a cluster that can write to its archive", plan.name)
 
 

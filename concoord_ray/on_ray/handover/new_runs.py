@@ -63,22 +63,22 @@ _NOT_INHERITED = ("acceptors", "replicas", "registries")
 def first_run(name: str, config: Config, given: Mapping[str, Any], desired: DesiredState, until_s: float) -> Run | None:
     """Plan this cluster's first run, from the disks or the archive. Return None if another process has started one.
 
-    ``given`` has the settings that the user set explicitly. Raises ConfigurationError if no run may start by
-    ``until_s``.
+    ``given`` has the settings that the user set explicitly, and ``desired`` says whether the cluster is to own the
+    archive, stand by, or only call the owner. Raises ConfigurationError if no run may start by ``until_s``.
     """
-    record = OwnershipRecord(run_plan.new_run_id(), desired)
+    record = OwnershipRecord(run_plan.new_run_id(), desired)  # The id identifies this cluster from now on.
     observer = Observer(name, config)
     while beginning := _await_begin(record, observer, until_s, lambda: gcs.find_plan(name) is None):
         step, seen = beginning
-        last = seen.last
-        if step.source is Source.DISKS:
+        last = seen.last  # The archive's newest manifest, or None if the archive is empty.
+        if step.source is Source.DISKS:  # Restart the run that was found on the nodes' disks.
             assert seen.on_disks is not None
             return _with_record(_run_from_disks(seen.on_disks, step, record, given), record, step, last)
-        settings = config if last is None else _inherited(config, given, last)
+        settings = config if last is None else _inherited(config, given, last)  # The last owner's limits and timeouts.
         plan = _plan_of(step, name, settings, cluster=record.cluster, previous_secret=b"", last=last, until_s=until_s)
         if plan is not None:
             return _with_record(Run(plan), record, step, last)
-        assert last is not None  # Its owner has not handed over its secret.
+        assert last is not None  # There is no plan only if the owner has not sent its secret. Ask again, or give up.
         if _owner_uses_other_archive(observer, last, until_s) or time.monotonic() > until_s:
             raise _unanswered_error(observer, last)
     return None
@@ -106,6 +106,7 @@ def _unanswered_error(observer: Observer, last: Manifest) -> ConfigurationError:
     """Return the error for an owner that is alive, but has not replied to the request for its secret."""
     name = observer.name
     url = observer.config.archive
+    # The likely cause is that this archive is a copy: the owner polls the original, and never sees the request.
     finding = (
         f"is a copy of {last.owner.url}/{name}" if last.owner.has_other_url(url) else "may be a copy of an archive"
     )
@@ -158,12 +159,12 @@ def _await_begin(
             if time.monotonic() > until_s:
                 raise _cannot_start_error(observer.name, seen, step.reason, record.desired)
             if step != logged_wait:
-                level = logging.INFO if step.reason is Reason.SUCCESSOR else logging.WARNING
+                level = logging.INFO if step.reason is Reason.SUCCESSOR else logging.WARNING  # A hand-over is routine.
                 logger.log(level, "%r waits. %s", observer.name, seen.explain(step.reason, record.desired))
                 logged_wait = step
         elif step == End(EndReason.DRAINED):
             raise _cannot_start_error(observer.name, seen, Reason.VACANCY, record.desired)
-        elif isinstance(step, End) and is_wanted():  # Otherwise the owner may be a run of this very cluster.
+        elif isinstance(step, End) and is_wanted():  # Recheck: the owner may be a run that has just started here.
             raise ConfigurationError(seen.explain_other_owner())
         time.sleep(_POLL_S)
     return None
@@ -204,15 +205,16 @@ def _plan_of(
 ) -> Plan | None:
     """Return the plan of the run that ``step`` starts, or None if the owner has not sent its secret.
 
-    ``previous_secret`` is the secret of the run being replaced. Raises ConfigurationError if there are no nodes for the
-    members, or if the nodes' disks have an ensemble that is newer than the archive's.
+    ``cluster`` is the id of the cluster's first run, ``previous_secret`` the secret of the run being replaced, and
+    ``last`` the archive's newest manifest. Raises ConfigurationError if there are no nodes for the members, or if the
+    nodes' disks have an ensemble that is newer than the archive's.
     """
     chain = Chain(config.archive, name)
     replaced: tuple[str, ...] = ()
-    if step.has_members:
+    if step.has_members:  # False if this cluster will only be a client of the owner.
         members.await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
         if config.storage and last is not None:
-            replaced = _find_outdated_data(step, name, config.storage, chain)
+            replaced = _find_outdated_data(step, name, config.storage, chain)  # Data that this run supersedes.
 
     if step.secret is Secret.KEPT:
         secret = previous_secret
@@ -223,11 +225,12 @@ def _plan_of(
     if not secret:
         return None
 
-    if config.archive_retention_s < step.least_retention_s:
+    if config.archive_retention_s < step.least_retention_s:  # A successor must retain what the owner would have.
         text = "%r keeps old states for %g s as the archive's owner does, and not only for the %g s given here"
         logger.warning(text, name, step.least_retention_s, config.archive_retention_s)
         config = replace(config, archive_retention_s=step.least_retention_s)
     new_id = uuid.uuid4().hex
+    # ``step`` keeps the owner's id unless calls may be lost. A new id ends all sessions, but shares the old prefix.
     ensemble = step.ensemble or (new_id if last is None else recovered_id(last.owner.ensemble, new_id))
     run_id = run_plan.new_run_id()
     return Plan(
@@ -241,7 +244,7 @@ def _plan_of(
         # A run that keeps the ensemble's id needs new directories, or it would adopt an earlier run's data.
         data_name=f"{ensemble}.{run_id}" if step.ensemble else "",
         first_run_id=cluster,
-        is_first=step.source is Source.NOTHING,
+        is_first=step.source is Source.NOTHING,  # The ensemble starts empty.
     )
 
 

@@ -94,7 +94,7 @@ class Observer:
         """Return the last manifest, and track how long it has been the last. Raises ArchiveUnavailable, StorageCorrupt.
 
         A failure restarts the silence timer, because the owner may not have reached the bucket either. A silent chain
-        is listed from scratch instead of followed, since it may have been deleted and restarted.
+        is listed afresh, not read onwards from the known manifest, since it may have been deleted and restarted.
         """
         known = self._last
         is_silent = self.is_silent
@@ -288,16 +288,18 @@ class Observation(Facts):
     def explain(self, reason: Reason, desired: DesiredState) -> str:
         """Describe for operators what the cluster is waiting for, in a sentence or two. Empty if there is nothing."""
         chain = self._observer.chain
+        # Lock holders delay a shutdown, for which only this cluster's holders count, or a drain, for which all count.
         if reason is Reason.HOLDERS:
             return self._about_holders(cluster_label(self._plan) if desired is DesiredState.LEAVE else _ANY_CLUSTER)
-        if reason is Reason.WRITER:
+        if reason is Reason.WRITER:  # This cluster's leader must first bring the archive up to date.
             return "There is no leader." if self.report is None else self.report.error or "The archive is behind."
-        if reason is Reason.VACANCY:
+        if reason is Reason.VACANCY:  # No cluster owns the archive.
             only_calls = desired is DesiredState.CALL
             cause = "it was started with takeover=False or CONCOORD_TAKEOVER=0" if only_calls else "it is drained"
             return f"No cluster runs the ensemble of {chain}, and this one may not, because {cause}."
         if reason is Reason.SUCCESSOR:
             return f"{chain} is being handed over to another cluster."
+        # In the steady state there is only one thing to explain: that this cluster is too old ever to take over.
         if reason is Reason.SETTLED and self._run and self._run.is_guest and self.last is not None:
             later = f"The owner of {chain} has release {self.last.owner.release}, so {RELEASE} can only call it."
             return later if is_older(RELEASE, self.last.owner.release) else ""
@@ -309,12 +311,12 @@ class Observation(Facts):
         name = self._observer.name
         hosts = ", ".join(self.last.hosts)
         text = f"{self._observer.chain} belongs to an ensemble that runs in another cluster, on {hosts}"
-        if self.can_call_owner:
+        if self.can_call_owner:  # The versions match, so this is a recovery, which must not depose a live owner.
             return (
                 f"{text}. Call {advise('shutdown', name)} there first. Another archive= (--archive) would start an "
                 f"ensemble without its objects."
             )
-        if not self.last.owner.can_hand_over:
+        if not self.last.owner.can_hand_over:  # The owner's version of this package is too old.
             return (
                 f"{text}, with a release of concoord_ray before {LAST_RELEASE}, which this cluster can neither call "
                 f"nor follow. Nothing was changed. First update that ensemble to {LAST_RELEASE}."

@@ -41,11 +41,11 @@ def handle_of(cluster: str, data: bytes) -> Any:
     If Ray's internals change: return None.
     """
     try:
-        if cluster != cluster_of(current_job()):
+        if cluster != cluster_of(current_job()):  # Both are names of Ray sessions.
             return None
         is_weak = True
         return find("ray.actor", "ActorHandle._deserialization_helper")(data, is_weak)
-    except Exception as error:  # Ray fails to load the actor's class, which it drops when the job has ended.
+    except Exception as error:  # Ray cannot load the actor's class once the actor's job has ended.
         logger.info("the handle of an actor cannot be rebuilt: %r", error)
         return None
 
@@ -55,13 +55,13 @@ def failed_call(text: str) -> ray.ObjectRef[Any]:
 
     If Ray's internals change: the error has Ray's default text.
     """
-    if is_ray_client():  # The actor may well be alive.
+    if is_ray_client():  # Ray Client can rebuild no stored handle, so the actor may well be alive.
         raise TypeError(NOT_BY_RAY_CLIENT)
     error = ray.exceptions.ActorDiedError()
     error.error_msg = text
-    if not current_job():
+    if not current_job():  # This process is not connected to Ray, so it can create no ref.
         raise error
-    return ray.put(error)
+    return ray.put(error)  # ``ray.get`` raises a value that is one of Ray's errors.
 
 
 def is_actor_alive(handle: Any) -> bool:

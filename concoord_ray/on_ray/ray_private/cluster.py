@@ -72,8 +72,8 @@ def cluster_address(address: str) -> str:
 
     Raises ConnectionError if there is no cluster.
 
-    If Ray's internals change: return the address unchanged. A command then hangs for minutes on a machine whose cluster
-    was killed.
+    If Ray's internals change: return the address unchanged. The ``concoord`` command then cannot probe the GCS before
+    it connects, and hangs for minutes on a machine whose cluster was killed.
     """
     try:
         return str(find("ray._private.services", "canonicalize_bootstrap_address_or_die")(address))
@@ -146,9 +146,10 @@ _SERVICES = ("concoord_ray.", "ray.data.", "ray.train.", "ray.util.collective.")
 def ended_among(names: list[str]) -> list[str]:
     """Return the jobs and processes in ``names`` that have certainly ended, so that their references can be dropped.
 
-    Names have the form of ``worker.current_job`` or ``current_process``. A job has ended when its driver and its
-    detached actors have exited. Those actors may hold handles that they have never used, or get handles from a pending
-    call or on a restart. All other actors die with the driver or a detached actor, or belong to a dispatcher.
+    A name is "session/job id" or "session/job id/worker id". A job has ended when its driver and its detached actors
+    have exited: those actors may hold handles of replicated objects that they have never used, or get handles from a
+    pending call or on a restart. All other actors die with the driver or a detached actor, or were created by a
+    replicated method, and belong to its dispatcher.
 
     If Ray's internals change: return []. An unnamed object that a job has passed on then exists until it is deleted.
     """
@@ -166,6 +167,7 @@ def ended_among(names: list[str]) -> list[str]:
         for encoded in tables.get_actor_table(find("ray", "JobID").from_hex(job_id), None):
             actor = messages.ActorTableData.FromString(encoded)
             module = actor.function_descriptor.python_function_descriptor.module_name
+            # The detached actors of libraries that serve all jobs (``_SERVICES``) hold no user's handles.
             if actor.is_detached and actor.state != actor.DEAD and not module.startswith(_SERVICES):
                 return True
         return False

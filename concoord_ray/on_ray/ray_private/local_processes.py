@@ -24,12 +24,12 @@ def user_clusters() -> dict[str, bool]:
     """Find the clusters in which this user has a node on this machine.
 
     The result maps each cluster's GCS address to whether that node was started with RAY_AUTH_MODE=token. Ray's own
-    record of the current cluster is no proof, since it is a file that every user may replace.
+    record of the current cluster cannot be trusted, since it is a file that every user may replace.
 
     If Ray's internals change: none is found, and the ``concoord`` command asks for ``--address``.
     """
     clusters = {}
-    for words in _read_proc() if sys.platform == "linux" else _ask_ps():
+    for words in _read_proc() if sys.platform == "linux" else _ask_ps():  # A process's arguments and environment.
         if words and words[0].endswith("/raylet"):
             for word in words:
                 if word.startswith(_GCS):
@@ -67,7 +67,7 @@ def _commands() -> Iterator[tuple[int, list[str]]]:
 def worker_ports(node_id: str) -> Sequence[int]:
     """Return the ports that the raylet of a node on this machine gives to workers. Empty if they take any free port.
 
-    If Ray's internals change: the result is empty. Behind a firewall, ``init`` then needs ``ports``.
+    If Ray's internals change: the result is empty. Members then take any free port, unless ``init`` is given ``ports``.
     """
     try:
         raylets = [words for _, words in _commands() if f"--node_id={node_id}" in words]
@@ -78,7 +78,7 @@ def worker_ports(node_id: str) -> Sequence[int]:
         return ()
     if listed := options.get("--worker_port_list"):
         return [int(port) for port in listed.split(",")]
-    return range(low, (high or 65535) + 1) if low else ()
+    return range(low, (high or 65535) + 1) if low else ()  # Ray passes 0 for a bound that is not set.
 
 
 def _name_and_value(option: str) -> tuple[str, str]:
@@ -132,8 +132,9 @@ def monitor_mode(session: str) -> MonitorMode | None:
     logs = next((word.removeprefix("--log_dir=") for word in gcs if word.startswith("--log_dir=")), None)
     if logs is None:
         return None
+    # Ray's monitor process runs the autoscaler. It belongs to this session if it shares the GCS's log directory.
     for words in commands:
         if f"--logs-dir={logs}" in words and any(word.endswith("/monitor.py") for word in words):
             is_scaling = any(word.startswith("--autoscaling-config=") for word in words)
-            return MonitorMode.SCALING if is_scaling else MonitorMode.READ_ONLY
-    return MonitorMode.ABSENT
+            return MonitorMode.SCALING if is_scaling else MonitorMode.READ_ONLY  # By default it only reports.
+    return MonitorMode.ABSENT  # ``--no-monitor``, which KubeRay passes if it runs the autoscaler in another container.

@@ -41,17 +41,18 @@ def location_of(ref: Any) -> ObjectPlace:
 def ref_at(location: ObjectPlace) -> ray.ObjectRef[Any] | None:
     """Rebuild a ref from plain data, or return None if it was in another cluster. Raises TypeError outside the cluster.
 
-    The owner learns of this borrower only when the process also gets the ref from Ray, as in the result of a call.
+    The ref does not keep its value alive: the owner learns of this borrower only if Ray also passes it the same ref.
 
     If Ray's internals change: this raises, and no stored ref can be read.
     """
     core = _core_worker()
     if location.cluster != cluster_of(current_job()):
         return None
-    if location.inline:
+    if location.inline:  # The data contain the value itself, so no owner has to be asked.
         return ReadyRef(location.id, location.owner_address, location.inline)
     address: Any = location.owner_address  # Ray's stubs declare it as a string.
     ref: ray.ObjectRef[Any] = ray.ObjectRef(location.id, address, "", skip_adding_local_ref=False)
+    # Tell the core worker who owns the ref, as Ray does when it unpickles one.
     core.deserialize_and_register_object_ref(location.id, ray.ObjectRef.nil(), location.owner_address, b"")
     return ref
 

@@ -1,6 +1,7 @@
 """Assumptions about Ray's reference counting: in which pickles it counts refs, and how it reports the last drop.
 
-The package counts the handles to unnamed replicated objects by pickling a **token**, an ObjectRef, with each handle.
+An **unnamed** replicated object is deleted with its last handle. The package counts the handles in other processes by
+pickling a **token**, an ObjectRef, with each handle.
 """
 
 from __future__ import annotations
@@ -45,10 +46,10 @@ def counts_references() -> bool:
     try:
         creates_actor = find("ray.actor", "ActorClass._remote").__name__
         if not find(RAYS_WORKER, "global_worker.get_serialization_context")().is_in_band_serialization():
-            return False
+            return False  # This is not Ray's serialization of a value or of arguments.
     except signs_of_change():
         return False
-    frames = _calling_frames()
+    frames = _calling_frames()  # From the caller of this package, outwards.
     if [frame.f_code.co_name for frame in frames[:3]] != _PICKLING:
         return False  # User code, called by Ray's pickler, makes a pickle of its own.
     for frame in frames:
@@ -60,12 +61,13 @@ def counts_references() -> bool:
 def stays_in_job() -> bool:
     """Return whether the calling thread pickles for Ray itself: arguments, a value, or the code of a task or an actor.
 
-    Ray drops such a pickle when the job ends at the latest, so a reference by the job can replace a counted token.
+    Ray drops such a pickle when the job ends at the latest. So even if Ray counts no token in it, an object whose
+    handle it contains need only be kept until the job ends.
 
     If Ray's internals change: return False. An unnamed object that a task has as a global then exists until it is
     deleted.
     """
-    frames = _calling_frames()
+    frames = _calling_frames()  # From the caller of this package, outwards. Ray's picklers are recognized by name.
     names = [frame.f_code.co_name for frame in frames[:3]]
     is_code = names == _PICKLING_CODE and frames[3].f_globals.get("__name__") in _EXPORTING
     return names == _PICKLING or is_code or names[:2] in _PICKLING_FOR_CLIENT
@@ -86,7 +88,7 @@ def new_token(dropped: Callable[[], None]) -> ray.ObjectRef[bytes] | None:
     try:
         add = find(RAYS_WORKER, _ADD_DROPPED)
         token = ray.put(b"")
-        return token if add(token, lambda _: dropped()) else None
+        return token if add(token, lambda _: dropped()) else None  # ``add`` registers an out-of-scope callback.
     except signs_of_change():
         return None
 

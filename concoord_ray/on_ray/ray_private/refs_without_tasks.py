@@ -102,19 +102,19 @@ class TasklessRefs:
 
     def __init__(self) -> None:
         worker: Any = ray._private.worker.global_worker
-        self._is_closed = False
+        self._is_closed = False  # Set when ``ray.shutdown`` begins. Using the core worker would then end the process.
         #: One item for each thread that is using Ray's core worker. ``close`` waits for these threads.
         self._in_use: set[object] = set()
         #: The refs that have no value yet. Only ``resolve`` removes them, since dropping a ref uses the core worker.
         self._unresolved: dict[bytes, ray.ObjectRef[Any]] = {}
         #: For each ref whose value is in the object store: the value's buffer, which prevents its eviction, and the
-        #: ``retained`` argument of ``resolve``.
+        #: handles in the value (``retained``), which keep their replicated objects alive.
         self._stored: dict[bytes, object] = {}
-        self._releaser: threading.Thread | None = None
+        self._releaser: threading.Thread | None = None  # Unpins the stored values whose refs are gone.
         self._core = worker.core_worker
-        self._register = worker.core_worker.deserialize_and_register_object_ref
+        self._register = worker.core_worker.deserialize_and_register_object_ref  # Delivers a status reply.
         self._context = worker.get_serialization_context()
-        self._address = worker.core_worker.get_owner_address(ray.put(None))
+        self._address = worker.core_worker.get_owner_address(ray.put(None))  # This process's address as an owner.
         self._make_status_reply = status_reply_class()
 
     def close(self) -> None:
@@ -171,7 +171,7 @@ class TasklessRefs:
         """Return an unresolved ref, and hold it until ``resolve``. Raises ConfigurationError after ``ray.shutdown``."""
         use = object()
         try:
-            self._in_use.add(use)  # Add before reading ``_is_closed``; ``close`` works in the opposite order.
+            self._in_use.add(use)  # Makes shutdown wait. Add first: ``close`` sets the flag, then reads this set.
             if self._is_closed:
                 raise ConfigurationError("Ray was shut down in this process: call ray.init() first.")
             ref = self.empty()
@@ -185,12 +185,13 @@ class TasklessRefs:
 
         Call this once per ref. It has no effect after ``ray.shutdown``.
 
-        With ``store``, the value goes into the object store, and ``retained`` is kept alive as long as the ref.
-        ``store`` starts a task on this node that calls ``store_for_owner``. Only one thread may pass ``store``, and
-        that thread waits for the task. The value must contain no ObjectRef, or Ray would never free this ref.
+        With ``store``, the value goes into the object store, and ``retained`` (the handles in the value) is kept alive
+        as long as the ref. ``store`` starts a task on this node that calls ``store_for_owner``, and this call waits for
+        that task. Only one thread at a time may pass ``store``, since the clean-up thread is started without a lock.
+        The value must contain no ObjectRef, or Ray would never free this ref.
         """
         try:
-            self._in_use.add(key)
+            self._in_use.add(key)  # Makes ``ray.shutdown`` wait for this call.
             status_reply = None if self._is_closed or store is None else self._store(key, value, store, retained)
             if not self._is_closed:
                 self._register(key, ray.ObjectRef.nil(), self._address, status_reply or self.status_reply_with(value))
@@ -205,24 +206,24 @@ class TasklessRefs:
         """
         serialized = self._context.serialize(value)
         buffer = None
-        data = value if type(value) is bytes else serialized.to_bytes()
+        data = value if type(value) is bytes else serialized.to_bytes()  # Ray stores bytes as they are.
         stored = StoredValue(key, self._address, serialized.metadata, data)
         failures: tuple[type[Exception], ...] = ray.exceptions.RayError, *signs_of_change()
         try:
             storing = store(stored)
             until_s = time.monotonic() + _STORE_WITHIN_S
             while not (self._is_closed or ray.wait([storing], timeout=_POLL_S)[0] or time.monotonic() > until_s):
-                pass
-            ray.get(storing, timeout=0)
-            buffer = self._core.get_if_local([self._unresolved[key]])[0].data
+                pass  # Poll, so that a shutdown ends the wait.
+            ray.get(storing, timeout=0)  # Raises if the task has failed, or has not finished.
+            buffer = self._core.get_if_local([self._unresolved[key]])[0].data  # Holding this pins the value.
         except failures as error:
             logger.info("a result is not put into the object store: %r", error)
-        self._stored[key] = buffer, retained
+        self._stored[key] = buffer, retained  # Even after a failure: the value's handles must live as long as the ref.
         if self._releaser is None:
             self._releaser = threading.Thread(target=self._release_stored, name="concoord-refs", daemon=True)
             self._releaser.start()
         if buffer is None:
-            return None
+            return None  # The caller then sends the value inline.
         status_reply = self._make_status_reply(
             object_size=len(stored.data), node_ids=[self._core.get_current_node_id().binary()]
         )
@@ -231,13 +232,13 @@ class TasklessRefs:
 
     def _release_stored(self) -> None:
         """Unpin each stored value shortly after its ref is gone. This polls: Ray has no callback for taskless refs."""
-        lingering: deque[_Lingering] = deque()
+        lingering: deque[_Lingering] = deque()  # The delay lets the last reader register the value's handles.
         while not self._is_closed:
             time.sleep(_POLL_S)
             while lingering and time.monotonic() > lingering[0].since_s + _HANDOVER_S:
-                lingering.popleft()
+                lingering.popleft()  # Dropping the entry unpins the buffer, and releases those handles.
             with self.in_use() as is_open:
-                if not is_open:
+                if not is_open:  # ``ray.shutdown`` has begun.
                     continue
                 for key in tuple(self._stored):
                     if not self.is_referenced(key):
@@ -255,13 +256,13 @@ class TasklessRefs:
 def taskless_refs() -> TasklessRefs | None:
     """Return a ``TasklessRefs``, after checking that it works. Return None if this version of Ray does not support it.
 
-    If Ray's internals change: every ref comes from the gateway, and takes twice as long. A ref that nobody has read
-    does not keep the unnamed objects in its value alive. A task keeps its CPU while it waits in a direct call.
+    If Ray's internals change: every ref comes from a relay actor, the gateway, and takes twice as long. An unread ref
+    does not keep the unnamed objects in its value alive. A task keeps its CPU while it waits in a blocking call.
     """
     try:
         refs = TasklessRefs()
-        is_right = refs.ready(_PROBE_S).future().result(_PROBE_S) == _PROBE_S
+        is_right = refs.ready(_PROBE_S).future().result(_PROBE_S) == _PROBE_S  # A round trip of a test value.
     except Exception as error:  # In this version of Ray, the private names may work differently.
         logger.info("all ObjectRefs come from the gateway: %r", error)
         return None
-    return refs if is_right and before_disconnect(refs.close) else None
+    return refs if is_right and before_disconnect(refs.close) else None  # It must close before Ray stops.

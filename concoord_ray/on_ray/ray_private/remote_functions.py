@@ -28,9 +28,9 @@ def parts_of(task: Any) -> tuple[Any, dict[str, Any]]:
     try:
         if isinstance(task, ray.actor.ActorClass):
             return task.__ray_actor_class__, dict(task._default_options)  # type: ignore[attr-defined]
-        if hasattr(task, "options"):
+        if hasattr(task, "options"):  # A remote function. The wrapper that ``.options()`` returns has no such method.
             return _function_of(task), dict(task._default_options)
-        variables = inspect.getclosurevars(task.remote).nonlocals
+        variables = inspect.getclosurevars(task.remote).nonlocals  # That wrapper keeps its parts in a closure.
         function, options = parts_of(variables.get("func_cls") or variables["actor_cls"])
         return function, options | variables["updated_options"]
     except signs_of_change() as error:

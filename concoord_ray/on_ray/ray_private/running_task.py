@@ -92,13 +92,13 @@ class _TaskAttempt:
     __slots__ = ("code", "generator", "key", "name", "process_title", "title")
 
     def __init__(self, name: str, key: str | None, code: CodeType | None) -> None:
-        self.name = name
+        self.name = name  # The lock holder's name: ``key``, or a generated name if the key was not known yet.
         #: Ray's task id and the number of the attempt, since a retry may run in the same worker. None until the main
         #: thread has called ``WorkerTasks.of_caller``.
         self.key = key
-        #: The code at the bottom of the main thread's stack.
+        #: The code of the task's function, which Ray's main loop has called. None if it has no Python frame.
         self.code = code
-        self.process_title = process_title()
+        self.process_title = process_title()  # While the title lasts, the task runs, even if compiled to C.
         #: The task's name in Ray's dashboard. Only the main thread can ask for it, and does so when it is first needed.
         self.title: str | None = None
         #: The task's generator, if the task yields. A suspended generator is not on the stack, but has not ended.
@@ -149,7 +149,7 @@ class WorkerTasks:
         if threading.current_thread() is threading.main_thread():
             return self._of_main_thread()
         # A thread that outlives its task, such as a pool's thread, is attributed to the task that is running now.
-        task = _thread.task
+        task = _thread.task  # Cached per thread: None if not looked up yet, and "" if it works for no task.
         if task is None or (task and not self.is_running(task)):
             task = _thread.task = self._of_new_thread()
         return task
@@ -160,9 +160,9 @@ class WorkerTasks:
             self._actor_name = self._actor_name or ray.get_runtime_context().get_actor_name() or actor_class()
             return "", self._actor_name
         attempt = self._attempt
-        if attempt is None or owner.partition(IN_TASK)[2] != attempt.name:
+        if attempt is None or owner.partition(IN_TASK)[2] != attempt.name:  # ``owner`` is "thread@attempt".
             return "", ""
-        if attempt.title is None and threading.current_thread() is threading.main_thread():
+        if attempt.title is None and threading.current_thread() is threading.main_thread():  # Others cannot ask Ray.
             attempt.title = ray.get_runtime_context().get_task_name()
         function = "" if attempt.code is None else attempt.code.co_name
         return attempt.title or function, ""
@@ -170,8 +170,8 @@ class WorkerTasks:
     def is_running(self, name: str) -> bool:
         """Return whether the task with this name is running. Any thread may call this, and it does not block.
 
-        An ended task is discarded here. Otherwise the threads of the next task of the same function would take its
-        name.
+        An ended task is discarded here. Otherwise the threads of the next task of the same function, which looks the
+        same on the stack, would inherit its name, and so its locks.
         """
         if self._lock.acquire(blocking=False):  # If the lock is busy, the next call checks instead.
             try:
@@ -198,34 +198,35 @@ class WorkerTasks:
     def _of_main_thread(self) -> str:
         """On the main thread, return the name of the current task attempt, and record the attempt if it is new."""
         key = f"{ray.get_runtime_context().get_task_id()}.{task_attempt()}"
-        _, bottom = bottom_of_task(sys._getframe())
+        _, bottom = bottom_of_task(sys._getframe())  # The frame of the task's function.
         code = None if bottom is None else bottom.f_code
         with self._lock:
             attempt = self._attempt
             if attempt is not None and attempt.key is None and (attempt.code is code or attempt.has_its_title()):
-                attempt.key = key  # Another thread of this task has created the attempt, without a key.
+                attempt.key = key  # Another thread has recorded this same task, without its id. Keep that name.
             elif attempt is None or attempt.key != key:
                 attempt = self._attempt = _TaskAttempt(key, key, code)
             if bottom is not None and attempt.generator is None and _yields(bottom):
-                attempt.generator = _generator_of(bottom)
+                attempt.generator = _generator_of(bottom)  # While suspended it is off the stack, but has not ended.
             return attempt.name
 
     def _of_new_thread(self) -> str:
         """On any other thread, return the name of the main thread's task, or "" if no task is running.
 
-        Only the main thread can get the task's id. If it has made no call yet, generate a name, which it adopts later.
+        Only the main thread can get the task's id. If it has not done so yet, generate a name, which it adopts later.
         """
-        is_in_loop, bottom = bottom_of_task(main_threads_frame())
+        is_in_loop, bottom = bottom_of_task(main_threads_frame())  # ``bottom``: the task function's frame.
         with self._lock:
             attempt = self._attempt
+            # An unchanged process title shows that the recorded task still runs, even if it is C code without a frame.
             if attempt is not None and attempt.generator is None and attempt.has_its_title():
                 return attempt.name
             if not is_in_loop or bottom is None or _is_ray_frame(bottom):
                 return ""  # No task runs: the thread works for the process.
-            if attempt is None or attempt.code is not bottom.f_code:
+            if attempt is None or attempt.code is not bottom.f_code:  # This task is not recorded yet.
                 attempt = self._attempt = _TaskAttempt(f"thread-{next(_serials)}", None, bottom.f_code)
                 if _yields(bottom):
-                    attempt.generator = _generator_of(bottom)
+                    attempt.generator = _generator_of(bottom)  # While suspended it is off the stack, but has not ended.
             return attempt.name
 
 

@@ -36,7 +36,7 @@ def worker_id() -> bytes:
     """
     try:
         worker: Any = ray._private.worker.global_worker
-        # ``ray.shutdown`` drops the node first: a thread that attached later would use Ray's core as it stops.
+        # ``ray.shutdown`` clears ``node`` first. Report no connection from then on, so that no thread starts using Ray.
         return bytes(worker.worker_id) if worker.connected and worker.node is not None else _client_id()
     except signs_of_change():
         return bytes.fromhex(ray.get_runtime_context().get_worker_id()) if ray.is_initialized() else b""
@@ -75,7 +75,7 @@ def current_process() -> str:
     if not job:
         return ""
     if is_worker():
-        _owned_ref()  # Ray does not stop an idle worker that owns an object.
+        _owned_ref()  # Own a Ray object. Otherwise Ray could stop this worker when idle, ending those objects.
     return f"{job}/{'' if is_ray_client() else worker_id().hex()}"
 
 
@@ -124,7 +124,7 @@ def connection_check() -> Callable[[], bool]:
     try:
         worker = find(RAYS_WORKER, "global_worker")
         node = weakref.ref(worker.node)
-    except signs_of_change():  # Or this process is not connected.
+    except signs_of_change():  # Also if this process is not connected, since ``weakref.ref(None)`` raises.
         known = connection_id()
         return lambda: connection_id() == known
     # ``ray.shutdown`` sets ``worker.node`` to None, and ``ray.init`` to a new object.
@@ -174,9 +174,10 @@ def logs_to_driver() -> bool:
 def log_file_stem() -> Path | None:
     """Return the path, without ".out" or ".err", that this process's log files would have if it were a worker.
 
-    Collectors and ``ray logs`` look for such names. So does Ray's log monitor: begin the file with ``NO_JOB_HEADER``.
+    Log collectors and ``ray logs`` look for such names. So does Ray's log monitor, which echoes the files in drivers.
+    To prevent that, begin the file with ``NO_JOB_HEADER``.
 
-    If Ray's internals change: return None. The lines of a driver's calls are then in no file.
+    If Ray's internals change: return None. What a driver's replicated calls print is then in no log file.
     """
     try:
         logs = Path(find(RAYS_WORKER, "global_worker.node.get_logs_dir_path")())
@@ -271,7 +272,7 @@ def before_disconnect(leave: Callable[[], None]) -> bool:
         # ``ray.shutdown`` clears this mapping early, and so finalizes whatever was put into it.
         thrown_away = find(RAYS_WORKER, "global_worker.serialization_context_map")
         if leave not in thrown_away.keys():  # noqa: SIM118  # Only a mapping will do.
-            thrown_away[leave] = _CallWhenFreed(leave)
+            thrown_away[leave] = _CallWhenFreed(leave)  # Its ``__del__`` calls ``leave``.
     except signs_of_change():
         return False
     return True

@@ -40,6 +40,7 @@ class BlockingConnection:
             self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if tls is not None:
                 self._sock = secured = tls.wrap_socket(self._sock)
+                # The handshake's proofs cover this value, so that they cannot be relayed to another TLS connection.
                 handshake.binding = secured.get_channel_binding("tls-unique") or b""
             self._shake_hands(handshake)
         except BaseException:
@@ -53,17 +54,18 @@ class BlockingConnection:
 
     def _shake_hands(self, handshake: ConnectorHandshake) -> None:
         """Run the authentication handshake to completion, or raise its error."""
-        if self._sock.getsockname() == self._sock.getpeername():  # A port without a listener can connect to itself.
+        if self._sock.getsockname() == self._sock.getpeername():
+            # TCP self-connect: nothing listens on this local port, and the kernel chose it as the source port too.
             raise ConnectionRefusedError("nobody listens there")
         self.send(handshake.start())
         while True:
             for payload in self.receive():
                 step = handshake.receive(payload)
-                if step.reply is not None:
+                if step.reply is not None:  # Send it even before an error, since it may be a refusal.
                     self.send(step.reply)
                 if step.error is not None:
                     raise step.error
-                if step.peer is not None:
+                if step.peer is not None:  # The peer is authenticated.
                     return
 
     def send(self, payload: bytes) -> None:

@@ -4,6 +4,9 @@ Each read from the socket leads to one call of ``Handler.received``, with every 
 frames that are sent in one iteration of the event loop go out in one ``transport.write``; a lone frame may skip the
 queue (``send_now``). Large payloads are sent in pieces, so that small ``urgent`` frames can overtake them. Otherwise
 heartbeats would wait behind 50 MB, the peer would presume the sender dead, and the next leader would resend the 50 MB.
+The *coalescer* flushes all connections of a loop; it is *armed* while a flush is certain to come. A connection's
+*owner* is the listener or dialer that made it. ``HandshakeTransport`` authenticates the peer before there is a
+``Connection``.
 
 Invariants:
 
@@ -154,7 +157,7 @@ class Connection(asyncio.Protocol):
         handler: Handler,
         gone: Callable[[Connection], None],
     ) -> None:
-        """``dialed`` says that this side has opened the connection. ``gone`` is called after ``Handler.closed``."""
+        """``dialed`` says that this side opened the connection. ``gone`` notifies the owner once it has closed."""
         self.peer = peer
         self.dialed = dialed
         self._transport = transport
@@ -170,15 +173,16 @@ class Connection(asyncio.Protocol):
         self._urgent: list[bytes] = []
         self._queued_bytes = 0
         self._urgent_bytes = 0
-        # Bytes given to the transport. Overtaking urgent frames are left out, or a ``SendPosition`` would pass early.
+        # Bytes given to the transport, so that a sender can tell when its frame has left (``SendPosition``). Urgent
+        # frames that overtook are not counted, or the frames behind them would seem to have left too early.
         self._written_bytes = 0
-        self._queue_limit_bytes = _MAX_SEND_BUFFER_BYTES
+        self._queue_limit_bytes = _MAX_SEND_BUFFER_BYTES  # Lowered by the size of the transport's buffer, if full.
         self._coalescer = coalescer_of(self._loop)
         self._waiting = False  # Whether the coalescer has a flush pending for this connection.
-        self._writing_paused = False
+        self._writing_paused = False  # Whether the transport's buffer is full.
         self._closing = False
-        self._close_timer: asyncio.TimerHandle | None = None
-        self._on_drained: Callable[[], None] | None = None
+        self._close_timer: asyncio.TimerHandle | None = None  # Aborts a close that takes too long.
+        self._on_drained: Callable[[], None] | None = None  # Called once, when the send queue has been written.
 
     def __repr__(self) -> str:
         return f"<Connection {'to' if self.dialed else 'from'} {self.peer}{' closing' if self._closing else ''}>"
@@ -248,10 +252,10 @@ class Connection(asyncio.Protocol):
         if self._queued_bytes > self._queue_limit_bytes:
             self._abort(f"the peer reads too slowly, and {self.send_buffer_bytes} bytes wait")
             return False
-        if length > _PIECE_BYTES or isinstance(payload, Attached):
+        if length > _PIECE_BYTES or isinstance(payload, Attached):  # That is a message with a separate large value.
             parts = list(cut(payload, _PIECE_BYTES))
             self._outgoing += parts
-            # Each piece has a header, and one header is counted below.
+            # ``parts`` alternates headers and pieces. Count all headers but one, which is counted below.
             self._queued_bytes += (len(parts) // 2 - 1) * HEADER_BYTES
         elif urgent and self._queued_bytes > _PIECE_BYTES:
             self._urgent += (pack_length(length), payload)
@@ -260,7 +264,7 @@ class Connection(asyncio.Protocol):
             self._outgoing.append(pack_length(length))
             self._outgoing.append(payload)
         self._queued_bytes += length + HEADER_BYTES
-        if not self._waiting:
+        if not self._waiting:  # Register with the coalescer, once for each flush.
             self._waiting = True
             coalescer = self._coalescer
             coalescer.waiting.append(self)
@@ -311,7 +315,7 @@ class Connection(asyncio.Protocol):
             return
         coalescer = self._coalescer  # This is ``WriteCoalescer.run`` inlined, since it runs for every read.
         was_armed = coalescer.armed
-        coalescer.armed = True
+        coalescer.armed = True  # The handler's sends need not schedule a flush, since one follows below.
         try:
             self._handler.received(self, payloads)
         except Exception:
@@ -344,7 +348,7 @@ class Connection(asyncio.Protocol):
             self._handler.closed(self)
         except Exception:
             logger.exception("%r: the handler failed in closed()", self)
-        self._gone(self)
+        self._gone(self)  # Let the owner forget this connection. A dialer then reconnects.
 
     # Internal.
 
@@ -354,14 +358,14 @@ class Connection(asyncio.Protocol):
         # mark (CVE-2024-12254), which bounds the send buffer.
         while self._queued_bytes and not self._writing_paused:
             if self._urgent or self._queued_bytes > _PIECE_BYTES:
-                data = self._pop_piece()
+                data = self._pop_piece()  # All urgent frames, and about ``_PIECE_BYTES`` of the ordinary queue.
                 self._queued_bytes -= len(data)
             else:
                 data = b"".join(self._outgoing)
                 self._outgoing.clear()
                 self._queued_bytes = 0
             self._written_bytes += len(data)
-            self._transport.write(data)
+            self._transport.write(data)  # If this fills the buffer, the transport calls ``pause_writing`` at once.
 
     def _pop_piece(self) -> bytes:
         """Remove and return all urgent frames, followed by about ``_PIECE_BYTES`` of the ordinary queue."""
@@ -435,14 +439,14 @@ class HandshakeTransport(asyncio.Protocol):
         settled: Callable[[HandshakeOutcome], None],
         gone: Callable[[Connection], None],
     ) -> None:
-        """``make_handshake`` gets the channel binding; ``gone`` is called when the connection made here has ended."""
-        self._make_handshake = make_handshake
+        """Prepare to authenticate a peer, and then to create a ``Connection`` for ``handler``."""
+        self._make_handshake = make_handshake  # Its argument is the TLS channel binding, known only once connected.
         self._max_frame_bytes = max_frame_bytes
         self._handler = handler
-        self._settled = settled
-        self._gone = gone
-        self._is_over = False
-        self._buffer = b""
+        self._settled = settled  # Called exactly once, with the new connection or the error.
+        self._gone = gone  # Called when that connection has closed, so that its owner can forget it.
+        self._is_over = False  # Whether the handshake has succeeded or failed.
+        self._buffer = b""  # The received bytes of an incomplete handshake frame.
         self._transport: asyncio.Transport | None = None
         # Start the timeout now, since with TLS ``connection_made`` is called only after the first round trips.
         loop = asyncio.get_running_loop()
@@ -478,10 +482,10 @@ class HandshakeTransport(asyncio.Protocol):
         data = self._buffer + data
         while len(data) >= HEADER_BYTES and not self._is_over:
             length = int.from_bytes(data[:HEADER_BYTES], "big")
-            if not 0 < length <= _MAX_HANDSHAKE_FRAME_BYTES:
-                is_tls = data.startswith(TLS_HELLO)
+            if not 0 < length <= _MAX_HANDSHAKE_FRAME_BYTES:  # An unauthenticated peer must not make us buffer much.
+                is_tls = data.startswith(TLS_HELLO)  # The peer speaks TLS, and this port does not.
                 if is_tls and self._transport is not None:
-                    self._transport.write(NO_TLS)
+                    self._transport.write(NO_TLS)  # Say so, or the peer could not tell this port from a dead server.
                 self._fail(
                     RefusalReason.MALFORMED, bad_length(length, _MAX_HANDSHAKE_FRAME_BYTES), has_told_peer=is_tls
                 )
@@ -491,13 +495,13 @@ class HandshakeTransport(asyncio.Protocol):
                 break
             payload = data[HEADER_BYTES:stop]
             data = data[stop:]
-            self._step(payload, data)
+            self._step(payload, data)  # If this completes the handshake, the new connection gets ``data``.
         self._buffer = data
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail the handshake, unless it has ended already."""
         if self._transport is not None:
-            self._transport.abort()  # as in Connection.connection_lost
+            self._transport.abort()  # Otherwise Python 3.10 treats a TLS transport that the peer closed as open.
         if self._is_over:
             return
         if isinstance(exc, ssl.SSLError):
@@ -506,7 +510,7 @@ class HandshakeTransport(asyncio.Protocol):
         else:
             reason = f" ({exc})" if exc else ""
             error = HandshakeFailed(f"the peer closed during the handshake{reason}.")
-            error.__cause__ = exc
+            error.__cause__ = exc  # The dialer inspects the cause to choose a log level.
             self._fail(RefusalReason.LEFT, error)
 
     # Internal.
@@ -515,12 +519,12 @@ class HandshakeTransport(asyncio.Protocol):
         """Process one handshake message. On success, hand the transport and the unread bytes to a ``Connection``."""
         assert self._transport is not None  # The payload arrived over it.
         step = self._handshake.receive(payload)
-        if step.reply is not None:
+        if step.reply is not None:  # Send it even before an error, since it may be a refusal.
             self._transport.write(frame(step.reply))
         if step.error is not None:
             self._fail(step.refusal or RefusalReason.MALFORMED, step.error, has_told_peer=step.reply is not None)
-        elif step.peer is not None:
-            self._end()
+        elif step.peer is not None:  # The peer is authenticated.
+            self._end()  # Cancel the handshake's timeout.
             connection = Connection(
                 self._transport,
                 step.peer,
@@ -530,7 +534,7 @@ class HandshakeTransport(asyncio.Protocol):
                 gone=self._gone,
             )
             self._transport.set_protocol(connection)
-            self._settled(HandshakeOutcome(connection))
+            self._settled(HandshakeOutcome(connection))  # The owner must know the connection before the handler does.
             connection.begin(remainder)
 
     def _fail(self, refusal: RefusalReason, error: Exception, *, has_told_peer: bool = False) -> None:
@@ -539,13 +543,13 @@ class HandshakeTransport(asyncio.Protocol):
         ``has_told_peer`` means that a refusal for the peer has been written to the transport. The transport then gets
         time to send it; otherwise the transport is aborted.
         """
-        self._end()
+        self._end()  # Mark the handshake as over, and cancel its timeout.
         if self._transport is not None:
             if has_told_peer:
                 close_within(self._transport, CLOSE_TIMEOUT_S)
             else:
                 self._transport.abort()
-        self._settled(HandshakeOutcome(None, error, refusal))
+        self._settled(HandshakeOutcome(None, error, refusal))  # Notify the owner. ``refusal`` classifies the error.
 
     def _end(self) -> None:
         self._is_over = True

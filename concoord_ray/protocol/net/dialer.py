@@ -1,4 +1,8 @@
-"""Keep one connection to an address open, by reconnecting with exponential backoff whenever it is lost."""
+"""Keep one connection to an address open, by reconnecting with exponential backoff whenever it is lost.
+
+Each connection begins with a handshake, in which both sides prove that they know the ensemble's secret. A *refusal* is
+a failure that a quick retry cannot fix: a wrong secret, ensemble, version or certificate.
+"""
 
 from __future__ import annotations
 
@@ -77,10 +81,7 @@ class Dialer:
         tls: ssl.SSLContext | None = None,
         tunnel: Tunnel | None = None,
     ) -> None:
-        """``expected`` is the member that must answer (None: any peer with the secret).
-
-        ``tls`` is the dialing context of ``tls.load_tls_contexts``.
-        """
+        """``expected`` is the member that must answer (None: any peer with the secret). ``dial`` starts the dialer."""
         self.connection: Connection | None = None
         self.address: Address | None = None
         #: The error with which the peer refused the last attempt; None after any other outcome. After a refusal the
@@ -89,16 +90,16 @@ class Dialer:
         #: Since when, by the loop's clock, no attempt has even established TCP; None if the last attempt did.
         self._unreached_since_s: float | None = None
         #: For how long the address had been unreachable when the last attempt ended; 0 during the first attempt, and
-        #: None if the last attempt has reached it.
+        #: None if the last attempt has reached it. The status uses this to warn of closed ports.
         self.unreached_s: float | None = 0.0
         self._identity = identity
         self._secret = checked_secret(secret)
         self._max_frame_bytes = max_frame_bytes
         self._handler = handler
         self._expected = expected
-        self._tls = tls
-        self._tunnel = tunnel
-        self._task: asyncio.Task[None] | None = None
+        self._tls = tls  # The dialing context of ``tls.load_tls_contexts``.
+        self._tunnel = tunnel  # Returns a socket to an address, for a process that cannot connect there directly.
+        self._task: asyncio.Task[None] | None = None  # Runs ``_reconnect_loop``.
         #: Set while no connection is open or closing.
         self._idle = asyncio.Event()
         self._idle.set()
@@ -137,7 +138,7 @@ class Dialer:
             if error is None:
                 opened_s = loop.time()
                 self._last_failure = ""
-                await self._idle.wait()
+                await self._idle.wait()  # This event is set when the connection has closed.
                 # A short-lived connection counts as a failed attempt, and does not reset the backoff.
                 if loop.time() - opened_s >= _RECONNECT_MAX_S:
                     backoff.reset()
@@ -150,10 +151,10 @@ class Dialer:
         loop = asyncio.get_running_loop()
         done: asyncio.Future[HandshakeOutcome] = loop.create_future()
 
-        def settled(outcome: HandshakeOutcome) -> None:
+        def settled(outcome: HandshakeOutcome) -> None:  # Called once, when the handshake succeeds or fails.
             self.connection = outcome.connection
             if self.connection is not None:
-                self._idle.clear()
+                self._idle.clear()  # ``_gone`` sets this event again when the connection has closed.
             if not done.cancelled():
                 done.set_result(outcome)
             elif self.connection is not None:  # The dialer was closed in the same iteration of the loop.
@@ -164,15 +165,15 @@ class Dialer:
         connecting = loop.create_task(self._connect(address, handshaking))
         since_s = self._unreached_since_s or loop.time()
         try:
-            # The HandshakeTransport's timer settles `done` even while TCP or TLS are connecting.
+            # The handshake's timeout completes ``done`` even if TCP or TLS hang while connecting.
             outcome = await done
-            is_reached = handshaking.is_connected or outcome.refusal is RefusalReason.TLS
+            is_reached = handshaking.is_connected or outcome.refusal is RefusalReason.TLS  # A TLS error implies TCP.
             if is_reached:
                 self._unreached_since_s = None
                 self.unreached_s = None
             else:
                 self._unreached_since_s = since_s
-                self.unreached_s = loop.time() - since_s
+                self.unreached_s = loop.time() - since_s  # The status uses this to warn of closed ports.
             if outcome.connection is not None:
                 await connecting  # Cancelling this task now would close the transport.
             return outcome
@@ -181,7 +182,7 @@ class Dialer:
             raise
         finally:
             connecting.cancel()
-            await asyncio.wait([connecting])  # Its socket is closed in later iterations of the loop.
+            await asyncio.wait([connecting])  # The cancelled task needs further loop iterations to close its socket.
 
     def _gone(self, _: Connection) -> None:
         self.connection = None
@@ -191,18 +192,19 @@ class Dialer:
         """Establish TCP, and TLS if configured, for ``handshaking``. Report a failure by abandoning that handshake."""
         timeout_s = HANDSHAKE_TIMEOUT_S if self._tls is not None else None
         try:
-            checked_port(address.port)
+            checked_port(address.port)  # uvloop would silently take an invalid port modulo 65536.
+            # A process that cannot connect directly gets its socket from a tunnel.
             where: dict[str, Any] = address._asdict() if self._tunnel is None else {"sock": self._tunnel(address)}
             await asyncio.get_running_loop().create_connection(
                 lambda: handshaking, **where, ssl=self._tls, ssl_handshake_timeout=timeout_s,
-                server_hostname="" if self._tls is not None else None,
+                server_hostname="" if self._tls is not None else None,  # Members move, so host names are not checked.
             )  # fmt: skip
         except ssl.SSLCertVerificationError as error:
             handshaking.abandon(RefusalReason.TLS, ConfigurationError(
                 f"the certificate of {address} is not signed by the CA in RAY_TLS_CA_CERT ({error}): "
                 "use certificates of one CA in every process."
             ))  # fmt: skip
-        except OSError as error:
+        except OSError as error:  # ``LEFT`` is the general reason for a peer that is absent or has closed.
             handshaking.abandon(RefusalReason.TLS if isinstance(error, ssl.SSLError) else RefusalReason.LEFT, error)
         except ValueError as error:
             handshaking.abandon(RefusalReason.LEFT, ConfigurationError(f"{address} is not an address: {error}."))

@@ -1,7 +1,8 @@
 """Length-prefixed framing: how payloads are delimited in a stream of bytes.
 
 A payload is sent as one frame or, if large, in *pieces*, between which other frames may pass. An ``Attached`` payload
-is a *head* (an encoded message) followed by one large value in pieces. Flag bits in the length mark pieces and heads.
+is a *head* (an encoded message) followed by one large value in pieces. Flag bits in the length mark pieces and heads. A
+*chunk* is the part of a frame, head or piece that one read from the socket has delivered.
 
 Connections between processes use this format, and so does the socket between a replica and its executor. This module
 does no I/O and imports neither ``asyncio`` nor ``ssl``, which an executor should not have to load.
@@ -96,7 +97,7 @@ def bad_length(header: int, max_frame_bytes: int, before: int = 0) -> ProtocolVi
     ``before`` is the number of bytes already received of the same payload, if it comes in pieces.
     """
     length = before + (header & _LENGTH_MASK) if header & _PIECE else header
-    start = pack_length(header)
+    start = pack_length(header)  # The four bytes as received, which may be the start of another protocol.
     if start.startswith(TLS_HELLO):
         hint = " It looks like TLS: set Ray's RAY_USE_TLS alike in every process of the ensemble."
     elif start in (b"GET ", b"POST", b"HEAD", b"PUT ", b"PRI ", b"HTTP", b"SSH-"):
@@ -136,13 +137,13 @@ class FrameParser:
 
     def __init__(self, max_payload_bytes: int = sys.maxsize) -> None:
         self._max_payload_bytes = max_payload_bytes
-        self._max_frame_bytes = min(max_payload_bytes, LARGEST_FRAME_BYTES)
+        self._max_frame_bytes = min(max_payload_bytes, LARGEST_FRAME_BYTES)  # A larger payload must come in pieces.
         #: ``_partial_length`` holds the first bytes of an incomplete length, and ``_chunks`` the first bytes of an
         #: incomplete frame or piece. At most one of the two is non-empty.
         self._partial_length = b""
         self._chunks: list[bytes | memoryview] = []
-        self._missing_bytes = 0
-        #: The two highest bits of the length of the incomplete part: 0 for a whole frame.
+        self._missing_bytes = 0  # The bytes that the incomplete frame or piece still needs.
+        #: The flag bits in the length of the frame, head or piece being read: 0 for an ordinary frame.
         self._flags = 0
         #: The pieces received of an unfinished payload, and their size including the incomplete one.
         self._pieces: list[bytes | bytearray | memoryview] = []
@@ -158,7 +159,7 @@ class FrameParser:
         """
         length = len(data) - HEADER_BYTES
         if self._missing_bytes == 0 and not self._partial_length and 0 < length <= self._max_frame_bytes:
-            payload = data.removeprefix(pack_length(length))
+            payload = data.removeprefix(pack_length(length))  # This strips the header only if it has that length.
             if len(payload) == length:  # The most common read is one whole frame.
                 return [payload]
         payloads: list[Payload] = []
@@ -170,7 +171,7 @@ class FrameParser:
                 return payloads
             self._chunks.append(memoryview(data)[:position])
             self._missing_bytes = 0
-            self._complete(payloads)
+            self._complete(payloads)  # Consume ``_chunks``. If they finish a payload, append it.
         elif self._partial_length:
             data = self._partial_length + data
             self._partial_length = b""
@@ -183,7 +184,7 @@ class FrameParser:
                 if position <= end:
                     payloads.append(data[start:position])
                     continue
-            else:  # A length with a flag is above any limit.
+            else:  # A flag bit makes the length exceed any limit. ``_begin_piece`` raises unless it is a head or piece.
                 position = start + self._begin_piece(length)
             if position > end:
                 self._chunks.append(memoryview(data)[start:])
@@ -233,13 +234,13 @@ class FrameParser:
 
     def _complete(self, payloads: list[Payload]) -> None:
         """Process ``_chunks``, which now form a whole frame, head or piece. Add a finished payload to ``payloads``."""
-        if not self._flags:
+        if not self._flags:  # An ordinary frame.
             payloads.append(b"".join(self._chunks))
         elif self._flags == _HEAD:
-            self._attached_to = b"".join(self._chunks)
+            self._attached_to = b"".join(self._chunks)  # Hold the head until its value's last piece arrives.
         else:
             for chunk in self._chunks:
-                self._store_chunk(chunk)
+                self._store_chunk(chunk)  # Add it to ``_pieces``.
             if self._flags & _LAST:
                 joined = b"".join(self._pieces)
                 payloads.append(Attached(self._attached_to, joined) if self._attached_to else joined)
@@ -257,7 +258,7 @@ class FrameParser:
         size = len(chunk)
         if size >= _MIN_UNCOPIED_BYTES and (isinstance(chunk, bytes) or 4 * size >= memoryview(chunk.obj).nbytes):
             pieces.append(chunk)
-        elif pieces and isinstance(pieces[-1], bytearray):
+        elif pieces and isinstance(pieces[-1], bytearray):  # Merge copies, to avoid an object for each tiny chunk.
             pieces[-1] += chunk
         else:
             pieces.append(bytearray(chunk))

@@ -246,8 +246,8 @@ class ConnectorHandshake:
     def receive(self, payload: bytes) -> Step:
         """Verify the listener's ``Challenge`` (versions, identity and proof), and reply with this side's ``Proof``."""
         message = _read(payload, self._awaits)
-        self._awaits = None
-        if isinstance(message, Step):
+        self._awaits = None  # A connector receives only one message, so any further payload is an error.
+        if isinstance(message, Step):  # The payload was a refusal, or was malformed.
             return message
         assert isinstance(message, Challenge)
         listener = message.identity
@@ -261,7 +261,7 @@ class ConnectorHandshake:
             listener_nonce=message.nonce,
             binding=self.binding,
         )
-        # Check the member before the proof, so that a probe without the secret can distinguish members.
+        # Check for the wrong member before the proof, so that ``probe``, which has no secret, can tell who listens.
         if self._expected is not None and listener.member != self._expected:
             text = f"dialed {self._expected}, but {listener.member} answered: ask the directory where it is now."
             return Step(error=WrongMember(text), refusal=RefusalReason.OTHER_MEMBER)
@@ -302,6 +302,7 @@ class ListenerHandshake:
     def _challenge(self, hello: Hello) -> Step:
         """Answer a ``Hello`` with this listener's nonce and proof, or refuse it if versions or ensembles differ."""
         connector = hello.identity
+        # Adopt the protocol version for this kind of peer: callers have a fixed one, and members one for each release.
         self._identity = self._identity.in_connection_from(connector.member)
         mismatch = _mismatch(self._identity, connector)
         if mismatch is not None:
@@ -358,7 +359,7 @@ def _read(
         message = _decode(payload)
     except (ValueError, RecursionError) as cause:  # msgspec's own errors are ValueErrors, as is broken UTF-8
         return _malformed(f"{len(payload)} bytes that are not a handshake message ({cause})")
-    if isinstance(message, Refused) and message.reason in _SENT_REFUSALS:
+    if isinstance(message, Refused) and message.reason in _SENT_REFUSALS:  # No correct peer sends the other reasons.
         error = _refusal_error(message.reason, message.protocol, message.python)
         return Step(error=error, refusal=message.reason)
     if not isinstance(message, awaited):
@@ -378,14 +379,14 @@ def _refuse(reason: RefusalReason, local: PeerIdentity, protocol: int, python: s
 
 def _refusal_error(reason: RefusalReason, protocol: int, python: str) -> ConcoordError:
     """Return the error for ``reason``, the same on both sides; ``protocol`` and ``python`` are the peer's."""
-    if reason is RefusalReason.PROTOCOL:
+    if reason is RefusalReason.PROTOCOL:  # Clients use one protocol version, and members another among themselves.
         return OtherVersion(
             f"the peer speaks protocol version {protocol}, and this process {PROTOCOL_VERSION} as a caller and "
             f"{MEMBER_PROTOCOL} as a member: install the same version of concoord_ray everywhere."
         )
     if reason is RefusalReason.PYTHON:
         return OtherVersion(
-            f"the peer runs Python {python[:16]!r}, this process {PYTHON_MINOR}: "
+            f"the peer runs Python {python[:16]!r}, this process {PYTHON_MINOR}: "  # Truncate the untrusted text.
             "run the same minor version of Python in every process of the ensemble."
         )
     if reason is RefusalReason.ENSEMBLE:

@@ -59,7 +59,7 @@ class Listener:
         *,
         tls: ssl.SSLContext | None = None,
     ) -> None:
-        """``tls`` is the listening context of ``tls.load_tls_contexts``."""
+        """Prepare to admit peers that know ``secret``. ``tls`` is a server context. ``accept_on`` starts listening."""
         self.address: Address | None = None
         self._identity = identity
         self.secret = checked_secret(secret)
@@ -67,13 +67,13 @@ class Listener:
         self._handler = handler
         self._tls = tls
         self._socket: socket.socket | None = None
-        self._pause: asyncio.TimerHandle | None = None  # until accepting resumes
+        self._pause: asyncio.TimerHandle | None = None  # Resumes accepting after an error, such as EMFILE.
         #: Handshakes in flight, with their start times, the oldest first.
         self._handshakes: dict[HandshakeTransport, float] = {}
-        self._connecting: set[asyncio.Task[None]] = set()
-        self._connections: set[Connection] = set()
-        self._log = _RefusalLog()
-        self._idle = asyncio.Event()
+        self._connecting: set[asyncio.Task[None]] = set()  # The tasks that set up transports and TLS on new sockets.
+        self._connections: set[Connection] = set()  # The authenticated connections, which ``handler`` serves.
+        self._log = _RefusalLog()  # A rate-limited log of failed handshakes.
+        self._idle = asyncio.Event()  # Set while there is no connection or handshake. ``close`` waits for it.
         self._idle.set()
 
     def accept_on(self, listening: socket.socket) -> Address:
@@ -88,7 +88,7 @@ class Listener:
     async def close(self) -> None:
         """Stop accepting and close every connection, within three times ``CLOSE_TIMEOUT_S``. Safe to call again."""
         if self._pause is not None:
-            self._pause.cancel()
+            self._pause.cancel()  # This timer would resume accepting after an error.
         if self._socket is not None:
             asyncio.get_running_loop().remove_reader(self._socket)
             self._socket.close()
@@ -99,14 +99,14 @@ class Listener:
             task.cancel()
         for connection in list(self._connections):
             connection.close()
-        if self._connecting:  # Their sockets are closed in later iterations of the loop.
+        if self._connecting:  # The cancelled tasks need further loop iterations to close their sockets.
             await asyncio.wait(self._connecting, timeout=CLOSE_TIMEOUT_S)
-        # Connections abort themselves after CLOSE_TIMEOUT_S. Wait twice as long, so that the loop can report that.
+        # ``_idle`` is set once all connections have closed. Each aborts after CLOSE_TIMEOUT_S, so allow twice that.
         try:
             await asyncio.wait_for(self._idle.wait(), 2 * CLOSE_TIMEOUT_S)
         except asyncio.TimeoutError:
             logger.warning("%d connections of %s did not close in time", len(self._connections), self._identity)
-        self._log.flush()
+        self._log.flush()  # Write the refusals that the rate limit has held back.
 
     def _start_accepting(self, listening: socket.socket) -> None:
         # Avoid ``loop.sock_accept``, which leaks a socket if it is cancelled at the wrong moment.
@@ -114,7 +114,7 @@ class Listener:
 
     def _accept(self, listening: socket.socket) -> None:
         """Accept the pending connections, subject to the handshake limit. Pause after an error, such as EMFILE."""
-        for _ in range(_BACKLOG):
+        for _ in range(_BACKLOG):  # The bound keeps a flood of connections from starving the event loop.
             try:
                 accepted, _ = listening.accept()
             except (BlockingIOError, ConnectionAbortedError):
@@ -122,7 +122,7 @@ class Listener:
             except OSError as error:
                 logger.warning("%s cannot accept on %s: %s; trying again", self._identity, self.address, error)
                 loop = asyncio.get_running_loop()
-                loop.remove_reader(listening)
+                loop.remove_reader(listening)  # The socket stays readable, so the loop would otherwise spin.
                 self._pause = loop.call_later(_ACCEPT_PAUSE_S, self._start_accepting, listening)
                 return
             if not self._ensure_capacity():
@@ -134,7 +134,8 @@ class Listener:
     def _ensure_capacity(self) -> bool:
         """Return whether another handshake may start, after evicting the oldest handshake if necessary.
 
-        Only a handshake that has run for ``_GRACE_PERIOD_S`` is evicted, so silent peers cannot lock out real peers.
+        Eviction keeps silent peers from locking out real peers. A handshake younger than ``_GRACE_PERIOD_S`` is spared,
+        so that a flood of connections cannot evict a real peer's handshake before it completes.
         """
         if len(self._handshakes) < _MAX_HANDSHAKES:
             return True
@@ -148,10 +149,10 @@ class Listener:
         """Start the handshake on an accepted socket, and track it until it yields a connection or fails."""
         address = _peer_address(accepted)
 
-        def settled(outcome: HandshakeOutcome) -> None:
+        def settled(outcome: HandshakeOutcome) -> None:  # Called once, when the handshake succeeds or fails.
             del self._handshakes[handshaking]
             if outcome.connection is not None:
-                self._connections.add(outcome.connection)
+                self._connections.add(outcome.connection)  # ``_gone`` removes it when it has closed.
             else:
                 self._log.record(outcome.refusal or RefusalReason.LEFT, address, outcome.error)
             self._update_idle()
@@ -159,7 +160,7 @@ class Listener:
         make_handshake = partial(ListenerHandshake, self._identity, self.secret)
         handshaking = HandshakeTransport(make_handshake, self.max_frame_bytes, self._handler, settled, self._gone)
         self._handshakes[handshaking] = asyncio.get_running_loop().time()
-        self._idle.clear()
+        self._idle.clear()  # ``close`` waits for this event, which is set when no handshake or connection remains.
         task = asyncio.get_running_loop().create_task(self._connect(accepted, handshaking))
         self._connecting.add(task)
 
@@ -171,7 +172,7 @@ class Listener:
         task.add_done_callback(done)
 
     async def _connect(self, accepted: socket.socket, handshaking: HandshakeTransport) -> None:
-        """Put a transport, with TLS if configured, on an accepted socket."""
+        """Wrap an accepted socket in a transport for ``handshaking``, with TLS if configured, or fail the handshake."""
         loop = asyncio.get_running_loop()
         timeout_s = HANDSHAKE_TIMEOUT_S if self._tls is not None else None
         try:

@@ -46,33 +46,35 @@ class LoopLogs:
         self._records.put(None)
 
     def add(self, record: logging.LogRecord) -> None:
-        """Queue a record, and wait briefly for its handlers, so that a warning usually precedes the end of its call."""
+        """Queue a record, and wait briefly for its handlers, so that a call's warning usually precedes its return."""
         if self._records.qsize() >= _MAX_RECORDS:
             self._n_dropped += 1
             return
         began_s = time.monotonic()
-        if int(began_s) != self._second:
+        if int(began_s) != self._second:  # This blocks the loop, so all waits in one second share a small budget.
             self._second = int(began_s)
             self._budget_s = _WAIT_BUDGET_S
-        handled = threading.Lock()  # An ``Event`` has an inner lock, which the other thread may hold in a finalizer.
+        # The log thread releases this lock as a signal. An ``Event`` could deadlock: that thread might run a finalizer
+        # that waits for the loop, while it holds the event's inner lock.
+        handled = threading.Lock()
         handled.acquire()
         self._records.put((record, handled))
         handled.acquire(timeout=max(0, self._budget_s))
         self._budget_s -= time.monotonic() - began_s
 
     def handle_all(self) -> None:
-        """Pass the queued records to their handlers, and report dropped records, until ``end`` is called."""
+        """On the log thread, pass the queued records to their handlers and report dropped records, until ``end``."""
         n_reported = 0
         for record, handled in iter(self._records.get, None):
             try:
                 logging.getLogger(record.name).handle(record)
-                if n_new := self._n_dropped - n_reported:
+                if n_new := self._n_dropped - n_reported:  # The loop drops records while the queue is full.
                     n_reported += n_new
                     logger.warning("%d log records were dropped, since a log handler of this process was slow", n_new)
-            except Exception:  # A handler or a filter has raised, so logging that would fail too.
+            except Exception:  # A handler or a filter has raised, so logging this error would fail too.
                 traceback.print_exc()
-            handled.release()
-        self.has_ended.set()
+            handled.release()  # Wake the loop, which waits briefly for each record.
+        self.has_ended.set()  # A client that closes waits for this, so that its last records are not lost.
 
 
 def loop_safe_logger(name: str) -> logging.Logger:

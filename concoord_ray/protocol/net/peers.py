@@ -72,7 +72,7 @@ class Peers(Handler):
 
     def __init__(self, identity: PeerIdentity, secret: bytes, config: Config, handler: PeerHandler) -> None:
         self.identity = identity
-        #: If this is set, all connections are dialed through it.
+        #: If set, this supplies the sockets for all dialing, for a process that cannot reach the members directly.
         self.tunnel: Tunnel | None = None
         self._secret = secret
         self._max_frame_bytes = config.max_frame_bytes
@@ -83,9 +83,9 @@ class Peers(Handler):
         #: Each member's open connections. Frames are sent over the first, which is a dialed one if there is any.
         self._open: dict[Member, list[Connection]] = {}
         self._listener: Listener | None = None
-        #: Number of clients and gateways that are connected to this process.
+        #: The number of connected clients and gateways (the clients' per-node helper actors), up to ``_max_clients``.
         self._clients = 0
-        #: Connections that are closing because they were replaced, or were over the limit. Their end is not reported.
+        #: Connections that are closing because they were replaced or over the limit. ``handler`` is not notified.
         self._dismissed: set[Connection] = set()
         self._is_closing = False
 
@@ -113,14 +113,14 @@ class Peers(Handler):
     def set_targets(self, role: Role, targets: Iterable[Target]) -> None:
         """Stay connected to ``targets``, and stop dialing all other members of ``role``. No effect after ``close``.
 
-        ``targets`` may include two incarnations with the same index.
+        ``targets`` may include two incarnations (lifetimes) of a member with the same index; each gets a connection.
         """
         if self._is_closing:
             return
         addresses = dict(targets)
         tls = self._tls.dialing if self._tls else None
         for member, address in self.targets(role).items():
-            if addresses.get(member) != address:
+            if addresses.get(member) != address:  # It is unwanted, or has moved and needs a new dialer.
                 self._dialers.pop(member).close()
         for member, address in addresses.items():
             if member not in self._dialers:
@@ -227,15 +227,15 @@ class Peers(Handler):
         """Add the connection. A client above ``max_client_connections`` is disconnected; it retries by itself."""
         member = connection.peer.member
         if not connection.dialed:
-            self._replace_accepted(member)
+            self._replace_accepted(member)  # Close any earlier connection that this member has dialed.
             if member.role in _CLIENTS:
                 if self._clients >= self._max_clients:
                     logger.warning("%s is turned away: max_client_connections is %d", member, self._clients)
-                    self._dismiss(connection)
+                    self._dismiss(connection)  # Close it without notifying the handler, which never saw it open.
                     return
                 self._clients += 1
         connections = self._open.setdefault(member, [])
-        connections.insert(0 if connection.dialed else len(connections), connection)
+        connections.insert(0 if connection.dialed else len(connections), connection)  # Sends use the first.
         self._handler.peer_connected(member)
 
     @override

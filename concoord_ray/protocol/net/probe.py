@@ -30,7 +30,9 @@ _REFUSALS_OF_MEMBER = (RefusalReason.UNAUTHORIZED, RefusalReason.PROTOCOL, Refus
 def is_member(address: Address, member: Member, ensemble: str, timeout_s: float) -> bool:
     """Return whether a member answers at ``address`` in time, and does not identify itself as other than ``member``.
 
-    An open port proves nothing: a dead member's port may have been reused, even by a member of the probing cluster.
+    An open port proves nothing: a dead member's port may have been reused, even by a member of the probing cluster. So
+    this begins a handshake with a random secret, which must fail. A failure over the secret or a version shows that a
+    member is there, while a different member or ensemble fails for another reason.
     """
     contexts = load_tls_contexts()
     handshake = ConnectorHandshake(PeerIdentity(ensemble, Member(Role.CLIENT, 0, 0)), secrets.token_bytes(32), member)
@@ -57,7 +59,7 @@ def check_tls(address: Address, *, is_name_checked: bool = False) -> None:
     IPv4 address that is dialed, as Ray demands.
     """
     contexts = load_tls_contexts()
-    first = _first_byte(address)
+    first = _first_byte(address)  # The first byte of the server's reply to a TLS hello shows whether it speaks TLS.
     if not first:
         return
     if contexts is None:
@@ -69,7 +71,7 @@ def check_tls(address: Address, *, is_name_checked: bool = False) -> None:
         return
     if first not in _TLS_RECORDS:
         raise ConfigurationError(f"This process uses TLS, and {address} does not: set RAY_USE_TLS alike on both sides.")
-    names = _certified_names(address, contexts.dialing)
+    names = _certified_names(address, contexts.dialing)  # This raises if either side refuses the other's certificate.
     if is_name_checked and names is not None and ip_version(address.host) == 4 and address.host not in names:
         raise ConfigurationError(
             f"The TLS certificate of {address} does not name {address.host}, so Ray refuses it: add that address to "
@@ -78,10 +80,10 @@ def check_tls(address: Address, *, is_name_checked: bool = False) -> None:
 
 
 def _first_byte(address: Address) -> bytes:
-    """Begin a TLS handshake, and return the first byte of the answer. Empty if there is no answer."""
+    """Send a TLS hello. Return the reply's first byte (empty if none), which shows whether the server uses TLS."""
     hello = ssl.MemoryBIO()
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), hello, server_hostname="probe")
-    with contextlib.suppress(ssl.SSLWantReadError):
+    with contextlib.suppress(ssl.SSLWantReadError):  # Only generate the hello, in memory. No handshake is completed.
         client.do_handshake()
     try:
         with socket.create_connection(address, _TIMEOUT_S) as connection:

@@ -120,8 +120,9 @@ def reserve(host: str, ports: Sequence[int]) -> tuple[socket.socket, tuple[int, 
     """Reserve one of ``ports`` at random. Return the socket that holds it, and all ports, the reserved one first.
 
     This avoids a race with Ray, which checks that a port is free and then gives it to a worker that dies if it cannot
-    listen there a moment later. A reserved port fails Ray's check, but any process can still listen on it. So a worker
-    that has just been given the port keeps it, and the later ``bind_first`` continues with the next port.
+    listen there a moment later. A reserved port is bound with ``SO_REUSEADDR`` but does not listen. It fails Ray's
+    check, yet any process can still listen on it. So a worker that has just been given the port keeps it, and this
+    member's later ``bind_first`` continues with the next port.
     """
     shuffled = random.Random().sample(ports, len(ports))  # A stale address should rarely lead to another member.
     reservation = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
@@ -130,7 +131,8 @@ def reserve(host: str, ports: Sequence[int]) -> tuple[socket.socket, tuple[int, 
             reservation.bind((host, port))
             shuffled.insert(0, shuffled.pop(position))
             break
-    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Only now, so that members get different ports.
+    # Set this only after binding. Otherwise two members could reserve the same port.
+    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     return reservation, tuple(shuffled)
 
 
@@ -165,7 +167,7 @@ def enable_keepalive(sock: socket.socket, timeout_s: float) -> None:
         "TCP_KEEPCNT": _KEEPALIVE_PROBES,
         "TCP_USER_TIMEOUT": max(1, round(timeout_s * 1000)),
     }
-    _set_if_known(sock, options)
+    _set_if_known(sock, options)  # Skip the options that this platform lacks.
 
 
 def _set_if_known(sock: socket.socket, options: dict[str, int]) -> None:

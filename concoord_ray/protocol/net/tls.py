@@ -51,8 +51,8 @@ def load_tls_contexts() -> TlsContexts | None:
 def validities(listening: ssl.SSLContext, dialing: ssl.SSLContext) -> tuple[tuple[int, int], ...]:
     """Return the validity periods, in Unix time, of the contexts' certificate and of its CA's newest certificate.
 
-    ``ssl`` exposes only a peer's certificate, so the two contexts run a handshake in memory. The result is empty if
-    that fails: real connections then fail too, and report the reason.
+    The status uses them to warn before expiry. ``ssl`` exposes only a peer's certificate, so the two contexts run a
+    handshake in memory. The result is empty if that fails: real connections then fail too, and report the reason.
     """
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()
@@ -64,7 +64,7 @@ def validities(listening: ssl.SSLContext, dialing: ssl.SSLContext) -> tuple[tupl
                 side.do_handshake()
         certificate: Any = client.getpeercert()
         issuers = [_validity(ca) for ca in dialing.get_ca_certs() if ca["subject"] == certificate["issuer"]]
-        issuers.sort(key=lambda validity: validity[1])  # By expiry.
+        issuers.sort(key=lambda validity: validity[1])  # By expiry: a renewed CA may be listed beside its old version.
         return _validity(certificate), *issuers[-1:]
     return ()
 
@@ -87,11 +87,11 @@ def _context(purpose: int) -> ssl.SSLContext:
     """Return a mutual-TLS context for one side of a connection, from the files that Ray's TLS variables name."""
     context = ssl.SSLContext(purpose)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.check_hostname = False
+    context.check_hostname = False  # Members move between nodes, and Ray's certificates often omit their addresses.
     context.verify_mode = ssl.CERT_REQUIRED
     if purpose == ssl.PROTOCOL_TLS_SERVER:
-        # No session tickets: no connection is resumed, and the log handler in ``logs`` treats any incoming data as a
-        # sign that its receiver has closed.
+        # No session tickets: no connection is resumed. Also, the handler that forwards log records (module ``logs``)
+        # treats any incoming data, which would include a ticket, as a sign that its receiver has closed.
         context.num_tickets = 0
     try:
         context.load_cert_chain(os.environ[_CERT], os.environ[_KEY])

@@ -315,11 +315,11 @@ class DirectoryCache:
         """
         period = self._record_push(registry, now_s)
         latest = {}
-        for report in (*self.directory.members, *pushed.members):
+        for report in (*self.directory.members, *pushed.members):  # A pushed report replaces the cached report.
             latest[report.member.role, report.member.index] = report
         directory = Directory(tuple(latest.values()))
         named = {report.member for report in pushed.members}
-        known_at_s = {}
+        known_at_s = {}  # When each member was last listed or connected.
         for report in directory.members:
             member = report.member
             is_alive = member in named or is_connected(member)
@@ -332,7 +332,8 @@ class DirectoryCache:
     def _record_push(self, registry: Member, now_s: float) -> _PushPeriod:
         """Extend a registry's period of uninterrupted pushes, or start a new one after a gap, and return it.
 
-        A registry's omission of a member counts only after a long such period. Periods that ended long ago are dropped.
+        Only after a long such period does a member's absence from the pushes suggest that it is gone: the member has
+        had time to report to that registry. Other registries' periods that ended long ago are dropped, to free memory.
         """
         self._push_periods = {
             other: period

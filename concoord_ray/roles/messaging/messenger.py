@@ -5,7 +5,8 @@ receives frames and calls the role, which steps its core and sends the core's ou
 other step runs between a step and its sends. An error in a step ends the role, see ``fail_stop``.
 
 Members report to the **registries**, which push the **directory** of all members' addresses. A replacement registry has
-a higher index but the same **ordinal**. A **run** is the ensemble from one start to its stop; each has new members.
+a higher index but the same **ordinal** (102 replaces 2). A **run** is the ensemble from one start to its stop; each has
+new members. An **incarnation** is a member's random id. A **gateway** is a per-node actor that resolves clients' refs.
 """
 
 from __future__ import annotations
@@ -104,9 +105,8 @@ class Messenger(PeerHandler):
     ) -> None:
         """Create a messenger. Clients pass no ``process``, and then neither listen nor report to the registries.
 
-        ``handler.tick`` is called only if ``tick_interval_s`` is given.
-
-        An acceptor passes the ``incarnation`` that is stored in its data.
+        ``handler.tick`` is called only if ``tick_interval_s`` is given. An acceptor passes the ``incarnation`` that is
+        stored in its data. ``boot`` holds the start parameters, and ``discovery`` asks Ray for the registries.
         """
         self.boot = boot
         self.me = Member(boot.role, boot.index, secrets.randbits(63) if incarnation is None else incarnation)
@@ -116,7 +116,7 @@ class Messenger(PeerHandler):
         self._process = process
         self._discovery = discovery
         self._handler = handler
-        #: Runs everything that the loop calls.
+        #: Wraps every callback and task of the event loop, and ends the role at the first error.
         self.fail_stop = FailStop(handler.broken)
         self.peers = Peers(PeerIdentity(boot.ensemble, self.me), boot.secret, boot.config, self)
         self._address: Address | None = None
@@ -126,16 +126,16 @@ class Messenger(PeerHandler):
         self._heard_at_s: dict[Member, float] = {}
         #: Set by a client that has long had no leader. The ensemble may have moved, so it asks for the registries.
         self.is_leaderless = False
-        #: The registries of the run that last sent ``Moved``. Ray and endpoints may list them for a while longer.
+        #: The registries of a run that has handed over to another cluster. Ignore them while discovery lists them.
         self._departed_registries: set[Member] = set()
         #: Whether the registries that Ray lists next belong to a different run than the previous ones.
         self._has_run_changed = False
-        self._first_secret = boot.secret
+        self._first_secret = boot.secret  # A gateway stops reporting once a later run has changed the secret.
         self._tick_interval_s = tick_interval_s
         self._ticker: asyncio.TimerHandle | None = None
-        self._tick_at_s = -math.inf
+        self._tick_at_s = -math.inf  # When the next tick is due. A long delay shows that the process was paused.
         self._tasks: list[asyncio.Task[None]] = []
-        #: The fault for which the role has left the ensemble, if any.
+        #: The disk fault for which the role has left the ensemble, if any. ``_leaving`` then ends the process.
         self.fault: StorageError | None = None
         self._leaving: asyncio.Task[None] | None = None
 
@@ -189,8 +189,8 @@ class Messenger(PeerHandler):
         process ends only after ``disk_retry_s``, to limit the rate of restarts, since a disk fault lasts for a while.
         """
         if not isinstance(error, StorageError):
-            exit_broken(self.me, error)
-        if self.fault is None:
+            exit_broken(self.me, error)  # This exits the process at once.
+        if self.fault is None:  # Only the first disk fault starts the delayed exit.
             self.fault = error
             logger.critical("%s leaves: %s", self.me, error)
             self._leaving = asyncio.get_running_loop().create_task(self._leave(error))
@@ -214,7 +214,7 @@ class Messenger(PeerHandler):
         return now_s - self._tick_at_s > (PAUSED_TICKS - 1) * (self._tick_interval_s or 0.0)
 
     def local_report(self) -> MemberReport:
-        """Return this member's current report."""
+        """Return this member's report for the registries and the status, with the fields that its role adds."""
         if self._address is None or self._process is None:
             raise RuntimeError(f"{self.me} does not listen yet")
         report = MemberReport(
@@ -223,9 +223,9 @@ class Messenger(PeerHandler):
             node_id=self._process.node_id,
             pid=self._process.pid,
             release=RELEASE,
-            unreached=self.peers.unreached(),
-            limits=self.peers.limits,
-            certificates=self.peers.certificates,
+            unreached=self.peers.unreached(),  # The dialed members whose ports do not answer.
+            limits=self.peers.limits,  # The share of the connection limit that is in use.
+            certificates=self.peers.certificates,  # The validity periods of the TLS certificates.
         )
         return self._handler.report(report)
 
@@ -261,9 +261,9 @@ class Messenger(PeerHandler):
 
     def report_to_registries(self) -> None:
         """Send this member's report to all registries now. Clients and superseded gateways do not report."""
-        if self._process is None or self.has_new_secret:
+        if self._process is None or self.has_new_secret:  # After a change of secret, a new gateway takes this entry.
             return
-        # The registries push every report to every process, so the fields that only the status needs are left out.
+        # The registries push every report to every process, so omit the fields that only the status command needs.
         short = replace(
             self.local_report(),
             quarantined=(),
@@ -300,10 +300,10 @@ class Messenger(PeerHandler):
     @override
     def received_from_peer(self, member: Member, payloads: list[Payload]) -> None:
         """Decode a member's payloads, and pass the messages to the role. Drop payloads that cannot be decoded."""
-        if self.fail_stop.is_poisoned:  # ``FailStop.step`` is inlined here, since this runs for every message.
+        if self.fail_stop.is_poisoned:  # A step has failed. This inlines ``FailStop.step``, which is on the hot path.
             return
         if member.role is _REGISTRY:
-            self._heard_at_s[member] = time.monotonic()
+            self._heard_at_s[member] = time.monotonic()  # A silent registry is looked up again in Ray.
         messages: list[WireMessage] = []
         try:
             for payload in payloads:
@@ -313,10 +313,10 @@ class Messenger(PeerHandler):
                     logger.warning("%s: dropped a frame of %d bytes from %s: %s", self.me, len(payload), member, error)
                     continue
                 if type(message) is Directory:
-                    self.learn(member, message)
-                elif type(message) is Burst:
+                    self.learn(member, message)  # Merge it into the local directory.
+                elif type(message) is Burst:  # Several small calls or replies in one frame.
                     messages += message.messages
-                elif type(message) is AskDirectory:
+                elif type(message) is AskDirectory:  # From a client that cannot find the registries.
                     self.send(member, self.directory)
                 else:
                     messages.append(message)
@@ -356,10 +356,10 @@ class Messenger(PeerHandler):
         while True:
             self.report_to_registries()
             began_s = time.monotonic()
-            if self.is_leaderless or self._is_any_registry_silent(began_s):
+            if self.is_leaderless or self._is_any_registry_silent(began_s):  # With no leader, the run may have moved.
                 await self._look_for_registries()
                 if self._process is None:  # This is a client.
-                    self._ask_replicas()
+                    self._ask_replicas()  # Their directories list the registries too, and a client may lack Ray.
             await asyncio.sleep(max(0.0, began_s + _REPORT_INTERVAL_S - time.monotonic()))
 
     def _is_any_registry_silent(self, now_s: float) -> bool:
@@ -390,7 +390,7 @@ class Messenger(PeerHandler):
         except MembersChanged as change:
             self._has_run_changed = True
             self._adopt(change.boot or self.boot)
-            await self._look_for_registries()
+            await self._look_for_registries()  # The second call returns the new run's registries.
             return
         except Exception as error:  # Ray raises various errors while its GCS is away.
             logger.warning("%s cannot ask Ray for the registries (%s); trying again", self.me, error)
@@ -399,9 +399,9 @@ class Messenger(PeerHandler):
             Member(Role.REGISTRY, index, incarnation): address for index, (address, incarnation) in answering.items()
         }
         if not named or not self._departed_registries.isdisjoint(named):
-            return
+            return  # None answered, or Ray still lists a run that has handed the ensemble over to another cluster.
         if self._has_run_changed and named.keys().isdisjoint(self.peers.targets(Role.REGISTRY)):
-            self._reset_members()
+            self._reset_members()  # This is skipped if the old leader has already redirected us to the new run.
         self._has_run_changed = False
         self._connect_to_registries(named)
 
@@ -411,10 +411,10 @@ class Messenger(PeerHandler):
         targets = []
         for registry, address in self.peers.targets(Role.REGISTRY).items():
             if registry.index > newest_index.get(ordinal_of(registry.index), -1):
-                targets.append(Target(registry, address))
+                targets.append(Target(registry, address))  # Ray listed no replacement, so the address may still work.
         for registry, address in named.items():
             has_local_index = self.me.role is Role.REGISTRY and registry.index == self.me.index
-            if not has_local_index:
+            if not has_local_index:  # A registry does not dial itself, or an earlier incarnation of itself.
                 targets.append(Target(registry, address))
         self.peers.set_targets(Role.REGISTRY, targets)
 

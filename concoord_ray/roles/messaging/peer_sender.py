@@ -98,7 +98,7 @@ class _PeerQueue:
             self._in_flight[key] = sent
 
     def update(self, now_s: float, grace_s: float) -> None:
-        """Record which messages have left this process. Those that left ``grace_s`` ago are presumed delivered."""
+        """Record which messages have left this process. Drop those that left ``grace_s`` ago, to permit a resend."""
         waiting = self._waiting
         left = self._left
         while waiting and waiting[0].has_left:
@@ -107,7 +107,7 @@ class _PeerQueue:
         while left and now_s - left[0].left_at_s >= grace_s:
             arrived = left.popleft()
             for key in arrived.large.slots():
-                if self._in_flight.get(key) is arrived:
+                if self._in_flight.get(key) is arrived:  # Unless a later message has carried this slot too.
                     del self._in_flight[key]
 
     def has(self, key: _SlotKey) -> bool:
@@ -132,11 +132,11 @@ class PeerSender:
     def send(self, sends: Sequence[Send], now_s: float) -> None:
         """Send messages. Skip a large message if its receiver's send queue is full, or a copy is already in flight."""
         peers = self._peers
-        is_alone = len(sends) == 1
+        is_alone = len(sends) == 1  # A lone message has nothing to share a write with, so it may bypass the queue.
         for send in sends:
             message = send.message
             if type(message) in _WITH_VALUES and (large := _large_message(message)) is not None:
-                self._send_large(send, large, now_s)
+                self._send_large(send, large, now_s)  # Skipping is safe: consensus retransmits until it is answered.
                 continue
             payload = encode(message)
             for member in send.to:

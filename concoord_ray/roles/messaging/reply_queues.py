@@ -36,14 +36,14 @@ class Replies:
     def send(self, messages: list[ToClient]) -> None:
         """Send messages, or queue those for full connections. Order is preserved per client, except for urgent ones."""
         peers = self._peers
-        is_alone = len(messages) == 1
+        is_alone = len(messages) == 1  # A lone message has nothing to share a write with, so it may bypass the queue.
         for to, message in messages:
-            if type(message) in URGENT:
+            if type(message) in URGENT:  # A lease confirmation must not wait behind large replies.
                 peers.send(to, encode(message), urgent=True)
             elif self._held and (held := self._held.get(to)) is not None:
                 held.append(message)
                 if len(held) > self._limit:
-                    peers.disconnect(to)
+                    peers.disconnect(to)  # This bounds memory. The client will reconnect, and retry its calls.
             else:
                 payload = encode(message)
                 if is_alone and peers.send_now(to, payload):
@@ -52,7 +52,7 @@ class Replies:
                     peers.send(to, payload)
                 else:
                     self._held[to] = deque((message,))
-                    self._on_congested(to)
+                    self._on_congested(to)  # This pauses the client's reads, which would lengthen its queue.
                     peers.when_drained(to, partial(self._drain, to))
 
     def disconnected(self, client: Member) -> None:
@@ -62,7 +62,7 @@ class Replies:
     def _drain(self, to: Member) -> None:
         """Send as much of a client's queue as its connection accepts, and report when the queue is empty."""
         held = self._held.get(to)
-        if held is None:
+        if held is None:  # The client has disconnected, and its queue was dropped.
             return
         while held and self._peers.has_capacity(to):
             self._peers.send(to, encode(held.popleft()))
@@ -70,4 +70,4 @@ class Replies:
             self._peers.when_drained(to, partial(self._drain, to))
         else:
             del self._held[to]
-            self._on_drained(to)
+            self._on_drained(to)  # This resumes the client's reads.

@@ -161,7 +161,7 @@ _To = TypeVar("_To")
 #: The maximum size of a ``Burst``, and an upper bound for the size of a message without its command or payload.
 _BURST_BYTES = 16 << 10
 _MESSAGE_BYTES = 36
-_SEQ_BYTES = 9
+_SEQ_BYTES = 9  # The maximum size of one seq in ``Entry.after``, which lists the calls that must execute first.
 
 
 def in_bursts(messages: list[tuple[_To, ServiceMessage]], config: Config) -> list[tuple[_To, ServiceMessage]]:
@@ -176,9 +176,9 @@ def in_bursts(messages: list[tuple[_To, ServiceMessage]], config: Config) -> lis
             size_bytes = _MESSAGE_BYTES + len(message.payload) + len(message.output)
         elif (type(message) is Request or type(message) is Read) and not message.entry.acks:
             size_bytes = _MESSAGE_BYTES + len(message.entry.command) + _SEQ_BYTES * len(message.entry.after)
-        else:
+        else:  # Other messages are sent alone, as are calls with acks of replies, whose size is not estimated here.
             joined.append((to, message))
-            free_bytes = 0
+            free_bytes = 0  # End the current burst, so that the messages stay in order.
             continue
         free_bytes -= size_bytes
         if free_bytes < 0 or to != receiver:  # This message is sent alone, unless the next message joins it.

@@ -2,7 +2,8 @@
 
 The archive is a **chain** of numbered **manifests**, each with the next part of the log and a reference to the newest
 snapshot. One **run** (the ensemble from one start to its stop) owns the chain, until it writes a **release** manifest.
-A run that finds another run's manifest is **fenced**, and must stop serving.
+A run that finds another run's manifest is **fenced**, and must stop serving. A released or fenced run is **over**.
+Before its release, a run is **ending**: it has stopped serving, and uploads its final state.
 
 ``archive.upload_policy`` decides what to write, and this module makes the requests. They run in threads, and no step of
 the replica waits for them. A manifest, a snapshot and a deletion may be in flight at once, so that a large snapshot
@@ -61,11 +62,12 @@ def run_info(boot: Boot) -> RunInfo:
     return RunInfo(
         run_id=boot.run_id,
         ensemble=boot.ensemble,
-        generation=boot.generation,
-        data_name=boot.data_name or boot.ensemble,
+        generation=boot.generation,  # Where the run's fencing tokens begin.
+        data_name=boot.data_name or boot.ensemble,  # The name of its data directories.
         protocol=PROTOCOL_VERSION,
         python=PYTHON_MINOR,
         settings=numeric_settings(boot.config),
+        # A hash of the secret, by which another cluster can tell whether its own clients may call this run.
         secret_id=blake2b(b"secret id", key=boot.secret, digest_size=8).hexdigest(),
         url=boot.config.archive,
         release=RELEASE,
@@ -116,17 +118,18 @@ class Archiver:
         #: By activity, such as ``_LOG``: the task in flight, and the error if the last request has failed.
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._errors: dict[str, str] = {}
-        self._prune_at_s = 0.0
+        self._prune_at_s = 0.0  # When to next delete the archived data that are past their retention.
         #: For a fenced run: where it has saved its last state, and the fallback if the bucket refuses. Without
         #: ``storage=`` that is the folder of Ray's session, because the members' folder is deleted with them.
         self._saved_to = ""
         self._host = process.host
         self._fallback_dir = Path(boot.config.storage or Path(process.temp_dir).parent)
-        #: The newest ``ArchiveReport.last_manifest`` of any leader.
+        #: The newest manifest that any leader has reported, encoded. The chain continues from it if all are deleted.
         self._reported_manifest = b""
         #: When the archive was last known to contain every executed slot.
         self._complete_at_s = time.monotonic()
         core.replica.truncation.archive_slot = 0
+        # A run that starts from the archive may get new data directories, and then deletes those of its predecessors.
         if boot.config.storage and boot.data_name:
             self._start_task(_CLEANUP, asyncio.to_thread(_delete_released_data, boot))
 
@@ -135,15 +138,15 @@ class Archiver:
         replica = self._core.replica
         writer = self.writer
         if replica.is_ending and not writer.is_over:
-            writer.has_stopped = True
-        if replica.is_leader or writer.is_over:
+            writer.has_stopped = True  # Only a run that had stopped may infer its release from a successor's manifest.
+        if replica.is_leader or writer.is_over:  # Once it is over, any replica may have to save its state and report.
             self._continue_chain(now_s)
             writer.begin_snapshot(replica, now_s)
             if not replica.is_ending:
                 self._check_and_prune(now_s)
             self._update_report(now_s)
         else:
-            writer.follow(replica.progress.applied_slot)
+            writer.follow(replica.progress.applied_slot)  # Forget the chain's end, which the leader is advancing.
             self._learn_from_leader(now_s)
             self.report = None
         replica.truncation.archive_slot = writer.needed_slot(replica.learner)
@@ -156,11 +159,11 @@ class Archiver:
         if leader_report is None:
             return
         archive = leader_report.archive
-        if archive is None:
+        if archive is None:  # The leader reports no lag yet, so assume that the archive is up to date.
             self._complete_at_s = now_s
             return
         self._complete_at_s = now_s - archive.lag_s
-        if archive.is_working:
+        if archive.is_working:  # The ensemble is running, so a later gap in the clocks is a jump, not downtime.
             self.writer.may_have_stopped = False
         if archive.last_manifest:
             self._reported_manifest = archive.last_manifest
@@ -171,13 +174,13 @@ class Archiver:
         writer = self.writer
         if _LOG in self._tasks:
             return
-        if writer.may_read_end(now_s):
+        if writer.may_read_end(now_s):  # A new leader must first find the manifest after which it appends.
             self._start_task(_LOG, self._read_end())
         elif writer.is_manifest_due(replica, now_s):
-            members = contacts((*self._messenger.directory.members, self._messenger.local_report()))
+            members = contacts((*self._messenger.directory.members, self._messenger.local_report()))  # Their addresses.
             previous = writer.last
             wall_ns = time.time_ns()
-            time_ns = self._core.clock.now_ns(time.monotonic())
+            time_ns = self._core.clock.now_ns(time.monotonic())  # Ensemble time, for point-in-time recovery.
             manifest, segment = writer.next_manifest(replica, members, now_s, wall_ns, time_ns)
             self._start_task(_LOG, self._append(previous, manifest, segment))
 
@@ -239,7 +242,7 @@ class Archiver:
                 self._log(f"{error} The {activity} is tried again.{calls}")
             self._errors[activity] = str(error)
             return error
-        if self._errors.pop(activity, None) is not None and activity != _SAVING:
+        if self._errors.pop(activity, None) is not None and activity != _SAVING:  # ``_save`` logs its own success.
             self._log(f"the {activity} succeeds again in {self._chain}")
         return result
 
@@ -262,20 +265,22 @@ class Archiver:
             writer.record_failure(now_s)
             return
         before = writer.last
-        self._reported_manifest = msgspec.msgpack.encode(replace(result.manifest, members=()))
+        self._reported_manifest = msgspec.msgpack.encode(replace(result.manifest, members=()))  # For the next leader.
         writer.record_end(result.manifest, is_intact=result.is_intact, was_writing=written is not None)
-        if not self._core.state.dry_runs.failure:  # There is no release without a snapshot.
+        # Clients wait for a hand-over only while it progresses. It cannot if snapshots fail, since a release needs one.
+        if not self._core.state.dry_runs.failure:
             self._core.announcer.progress_at_s = writer.progress_at_s
-        if written is not None and writer.may_end(self._core.replica, now_s):
+        if written is not None and writer.may_end(self._core.replica, now_s):  # It was asked to end; the bucket works.
             self._core.end(now_s)
         if writer.is_over:
             self._core.end(now_s)
-            self.redirect(self._messenger.peers.members())
+            self.redirect(self._messenger.peers.members())  # Send clients to the successor, if there is one.
             if not writer.is_released:
                 self._log(self._fenced_text())
         elif not result.is_intact:
             self._log(f"the newest snapshot or the log in {self._chain} has been deleted; {_REPAIR}")
         elif written is not None and written.follows_gap and before is not None and before.as_of_ns:
+            # Part of the log is missing from the archive, so point-in-time recovery has a gap.
             span = f"{time_text(before.as_of_ns)} and {time_text(written.as_of_ns)}"
             self._log(f"{self._chain} goes on from a new snapshot; it cannot restore the times between {span}")
         self._publish_report(now_s)
@@ -314,7 +319,7 @@ class Archiver:
         """
         boot = self._messenger.boot
         data = snapshot.data
-        named = SnapshotRef(
+        named = SnapshotRef(  # No manifest will refer to this snapshot, so ``first_manifest`` is unused.
             first_manifest=0, slot=snapshot.slot, run_id=boot.run_id, size_bytes=len(data), wall_ns=time.time_ns()
         )
         path = self._fallback_dir / f"fenced-{boot.name}-{fenced_name(named)}"
@@ -344,10 +349,10 @@ class Archiver:
         writer = self.writer
         if not writer.is_behind(replica):
             self._complete_at_s = now_s
-        elif (since_ns := writer.missing_since_ns(replica.learner)) is not None:
+        elif (since_ns := writer.missing_since_ns(replica.learner)) is not None:  # The oldest missing slot's time.
             self._complete_at_s = now_s - self._core.clock.age_s(since_ns, now_s)
         snapshot = None if writer.last is None else writer.last.snapshot
-        activities = (_SAVING,) if writer.is_over else (_LOG, _SNAPSHOT, _CHECK)
+        activities = (_SAVING,) if writer.is_over else (_LOG, _SNAPSHOT, _CHECK)  # A failed pruning loses nothing.
         errors = [self._errors[activity] for activity in activities if self._errors.get(activity)]
         self.report = ArchiveReport(
             next_slot=writer.next_slot,

@@ -26,12 +26,13 @@ class ReplicaBootstrap:
     """One replica's bootstrap snapshot, from when it is expected until the replica has started from it."""
 
     def __init__(self, messenger: Messenger) -> None:
-        self.snapshot: bytes | None = None
+        """Track one replica's bootstrap snapshot, from when it is expected until the replica has started."""
+        self.snapshot: bytes | None = None  # The bootstrap snapshot, from its arrival until the replica has started.
         #: The executor's result of loading ``snapshot``.
         self.loaded: Applied | None = None
         #: Set once ``loaded`` is there, or the replica has started and need not wait for it.
         self.is_done = asyncio.Event()
-        #: Set when a client or gateway connects before the first view. The old owner redirects them after its release.
+        #: Set when a caller connects before the first view: a sign that the old cluster has released the archive.
         self.is_called = asyncio.Event()
         #: Whether the first view is decided, so that a bootstrap snapshot comes too late.
         self.is_too_late = False

@@ -1,6 +1,8 @@
 """Group commit for an acceptor: sync many records with one fsync, and only then send the replies that depend on them.
 
-To **release** a submission is to run its callback, which sends those replies. Fast disks are synced on the event loop.
+A **submission** is some records and a callback. To **release** it is to run the callback, which sends those replies.
+Releases happen in order of submission. After a streak of quick commits, a lone submission is synced on the event loop,
+which saves two thread switches. After any error the committer is **broken**, and releases nothing more.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ class GroupCommit:
         failed: Callable[[BaseException], None],
     ) -> None:
         """Start the commit thread. ``append`` makes records durable, and ``failed`` is called at the first error."""
-        self.meter = Meter()
+        self.meter = Meter()  # Collects the durations of the syncs, for the metrics.
         self._append = append
         self._loop = loop
         self._failed = failed
@@ -57,7 +59,7 @@ class GroupCommit:
         self._quick_commits = 0
         self._is_broken = False
         self._is_closed = False
-        self._ended = asyncio.Event()
+        self._ended = asyncio.Event()  # Set when the commit thread has exited.
         threading.Thread(target=self._run, name="group-commit", daemon=True).start()
 
     def submit(self, records: Sequence[Stored], release: Callable[[], None]) -> None:
@@ -69,7 +71,7 @@ class GroupCommit:
         if self._is_closed:
             raise RuntimeError("submit() after close(): these records would never become durable.")
         if self._is_broken:
-            return
+            return  # The acceptor is stopping, and must not send replies that are not durable.
         if not records and not self._unreleased:
             release()
             return
@@ -93,7 +95,7 @@ class GroupCommit:
         await self._ended.wait()
 
     def _run(self) -> None:
-        """Commit one group after another, on the thread."""
+        """On the commit thread, sync all queued submissions together and have the loop release them, until closed."""
         is_last = False
         while not is_last:
             group, is_last = self._next_group()
@@ -127,7 +129,7 @@ class GroupCommit:
 
     def _release(self, group: Sequence[_Submission], took_s: float) -> None:
         """On the loop, record a commit's duration, and run the callbacks of its now durable submissions in order."""
-        if took_s > 0:
+        if took_s > 0:  # It is 0 if the group had no records, which says nothing about the disk.
             self.meter.observed[SYNC_DURATION].append(took_s)
             if took_s < _QUICK_COMMIT_S:
                 self._quick_commits += 1

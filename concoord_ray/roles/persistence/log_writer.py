@@ -33,20 +33,21 @@ class StoredLog:
     """
 
     def __init__(self, boot: Boot, snapshots: SnapshotFiles, schedule: SnapshotSchedule) -> None:
+        """Open the log files in the directory of ``snapshots``. After a gap, ``schedule`` provides a snapshot."""
         #: The error if the directory was removed and cannot be created again. Otherwise empty.
         self.fault = ""
         self._ensemble = boot.ensemble
-        self._max_bytes = boot.config.max_log_bytes
+        self._max_bytes = boot.config.max_log_bytes  # The limit on ``_waiting_bytes``.
         self._snapshots = snapshots
         self._schedule = schedule
         self._files = LogFiles(snapshots.directory)
-        self._lock = asyncio.Lock()
+        self._lock = asyncio.Lock()  # Serializes the calls of ``write``.
         #: The slots that wait to be written, their size, and the slot after the last slot added.
         self._waiting: list[Decided] = []
         self._waiting_bytes = 0
         self._next_slot = 0
-        self._written_at_s = 0.0
-        self._synced_at_s = 0.0
+        self._written_at_s = 0.0  # When the last write began.
+        self._synced_at_s = 0.0  # When the last fsync began. Most writes skip it, to spare the disk.
         #: The slot of the durable snapshot for which old log files were last deleted.
         self._dropped_at_slot = 0
 
@@ -86,7 +87,7 @@ class StoredLog:
             if syncs:
                 self._synced_at_s = now_s
             needs_snapshot = await asyncio.to_thread(self._write, waiting, self._schedule.durable_slot, must_sync=syncs)
-            if needs_snapshot:
+            if needs_snapshot:  # The earlier files are gone, so only a snapshot can cover the slots before these.
                 self._schedule.is_missing = True
                 self._schedule.want(first_slot)
 
@@ -97,7 +98,7 @@ class StoredLog:
         """
         was_removed = bool(self.fault) or not (self._snapshots.is_intact and self._files.is_intact)
         if was_removed and not self._recreate_directory():
-            return False
+            return False  # The slots are dropped. A later call that recreates the directory asks for a snapshot.
         values: list[bytes] = []
         size_bytes = 0
         for decided in waiting:
@@ -107,9 +108,9 @@ class StoredLog:
                 self._files.append(Segment(self._ensemble, decided.slot + 1 - len(values), tuple(values)))
                 values = []
                 size_bytes = 0
-        if durable_slot != self._dropped_at_slot:
+        if durable_slot != self._dropped_at_slot:  # There is a new snapshot on disk.
             self._dropped_at_slot = durable_slot
-            self._files.drop_below(self._snapshots.oldest_slot)
+            self._files.drop_below(self._snapshots.oldest_slot)  # The older snapshot is a fallback, and needs its log.
         if must_sync:
             self._files.sync()
         return was_removed

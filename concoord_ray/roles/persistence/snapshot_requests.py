@@ -5,7 +5,8 @@ without a standby (``rollback_point``), and callers of ``ReplicaRole.snapshot``,
 periodic **dry run** checks that the state can still be pickled. It is not written to the disk.
 
 A snapshot's ``faults`` name objects that could not be pickled; a **fault record** in the log then quarantines them. A
-state is **in doubt** if it has diverged from the leader's and the log has not reported that yet.
+state is **in doubt** if it has diverged from the leader's and the log has not reported that yet. A **repair** replaces
+a divergent state with the leader's.
 """
 
 from __future__ import annotations
@@ -56,12 +57,11 @@ class SnapshotRequests:
         self.last_size_bytes = 0
         self._store = store
         self._process_outputs = process_outputs
-        self._requests: list[_SnapshotRequest] = []
-        self._attempt: _SnapshotAttempt | None = None
-        #: The earliest time to retry a failed snapshot. It would fail again until the state changes, as by a fault
-        #: record.
+        self._requests: list[_SnapshotRequest] = []  # The callers that wait for a snapshot.
+        self._attempt: _SnapshotAttempt | None = None  # The snapshot that is being taken, if any.
+        #: The earliest time to retry a failed snapshot, which would probably fail again on the same state.
         self._not_before_s = 0.0
-        #: All fault records that were executed are below this slot.
+        #: All executed fault records are below this slot. An earlier snapshot's faults may be resolved already.
         self._fault_record_slot = 0
 
     def request(self, slot: int) -> asyncio.Future[ChunkedBytes]:
@@ -100,7 +100,7 @@ class SnapshotRequests:
         attempt = self._attempt
         assert attempt is not None
         self._attempt = None
-        if _is_useless(result, core):
+        if _is_useless(result, core):  # The state is known to be wrong, or is in doubt while there is a leader.
             pass  # The requests keep waiting, for a snapshot of the correct state.
         elif isinstance(result, SnapshotFailed):
             self._record_failure(core, str(result), ())
@@ -113,13 +113,14 @@ class SnapshotRequests:
         self, core: ReplicaCore, archiver: Archiver | None, snapshot: Snapshot, attempt: _SnapshotAttempt
     ) -> None:
         """Pass a snapshot to waiting callers and, if it is complete and trusted, to the archive, peers and disk."""
-        # A fault record after this snapshot may have resolved its faults, so the next attempt need not back off.
+        # Report faults and back off, unless a fault record that came after this snapshot may have resolved them.
         if snapshot.faults and snapshot.slot >= self._fault_record_slot:
             self._record_failure(core, str(snapshot.faults[0]), snapshot.faults)
         if (
             core.state.differs_from_leader and core.replica.election.leader is not None
         ):  # This replica's next repair may be minutes away, so do not let callers wait for it.
             self._fail_requests(ConcoordError("an object differs between the replicas, and the leader's state counts"))
+        # A caller gets it only if the slots that it needs had been checked against the leader's digests.
         self._answer_requests(snapshot.data, min(snapshot.slot, attempt.checked_slot))
         if snapshot.faults or snapshot.is_in_doubt:  # It is only good for a backup or a recovery.
             return

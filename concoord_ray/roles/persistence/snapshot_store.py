@@ -1,7 +1,9 @@
 """Write a replica's snapshots to its disk in the background, and find the snapshot to start from.
 
 With the setting ``storage=`` the files are synced to the user's directory, along with the decided log, and a write
-error ends the replica. Without it they are unsynced in Ray's temporary directory, and disk faults are tolerated.
+error ends the replica. Without it they are unsynced in Ray's temporary directory, and disk faults are tolerated. A
+recovered ensemble starts from a **bootstrap** snapshot, which is provisional until the first view (membership) is
+decided.
 """
 
 from __future__ import annotations
@@ -54,6 +56,7 @@ class SnapshotStore:
                 return SnapshotFiles(directory, ensemble=boot.ensemble)
             return TempSnapshots(directory, ensemble=boot.ensemble)
 
+        # There are several if Ray once restarted this replica while its old process still had a directory locked.
         self._files = open_most_recent(boot.data_directory(process.temp_dir), open_files)
         self._check_interval_s = boot.config.disk_retry_s
         self._ticked_at_s = time.monotonic()
@@ -64,7 +67,7 @@ class SnapshotStore:
         self._boot = boot
         #: With ``storage=``, the log files, once the first view is decided.
         self._log: StoredLog | None = None
-        self._fail_stop = fail_stop
+        self._fail_stop = fail_stop  # Ends the replica if a disk task raises.
         #: The tasks that use the disk. ``_disk_lock`` serializes the snapshot tasks, in order.
         self._tasks: set[asyncio.Task[None]] = set()
         self._disk_lock = asyncio.Lock()
@@ -89,7 +92,7 @@ class SnapshotStore:
         """
         if isinstance(self._files, TempSnapshots) and self.fault:
             has_lasted = self._ticked_at_s - self._was_healthy_at_s > _DISK_RETRIES * self._check_interval_s
-            progress = replica.progress.make_report(replica.view.epoch)
+            progress = replica.progress.make_report(replica.view.epoch)  # ``contradicts_log``: the state is wrong.
             if (has_lasted or is_long(replica.learner.log_bytes, self._boot.config)) and not progress.contradicts_log:
                 return max(self.schedule.durable_slot, progress.applied_slot)
         return self.schedule.durable_slot
@@ -127,7 +130,7 @@ class SnapshotStore:
         if self._log is not None and self._log.is_due(now_s):
             self._start_task(self._log.write(now_s))
         if isinstance(self._files, TempSnapshots):
-            if self._tasks:
+            if self._tasks:  # A disk operation is in progress, and may hang.
                 self._files.temp_dir.check_stall()
             elif now_s - self._checked_at_s >= self._check_interval_s:
                 self._checked_at_s = now_s
@@ -147,13 +150,13 @@ class SnapshotStore:
         """
         files = self._files
         known = None
-        if bootstrap is not None and header(bootstrap).next_slot == files.reach:
-            known = (files.reach, bootstrap)
+        if bootstrap is not None and header(bootstrap).next_slot == files.reach:  # No file is newer than it.
+            known = (files.reach, bootstrap)  # The slot and the content, as ``begin`` returns them.
         if isinstance(files, SnapshotFiles):
-            newest = files.begin(known)
+            newest = files.begin(known)  # This makes a provisional bootstrap snapshot final.
             log = StoredLog(self._boot, files, self.schedule)
             log.resume(0 if newest is None else newest[0])
-            self._log = log  # Only now, since the loop uses it at once.
+            self._log = log  # Only after ``resume``: this runs on a thread, and the event loop uses it at once.
         else:
             newest = known or files.begin()
         if newest is None:
@@ -220,7 +223,7 @@ class SnapshotStore:
             if not (was_removed or self._is_removed()):
                 raise
             logger.warning("%s was removed while a snapshot was written", self.directory)  # ``StoredLog`` repairs it.
-        return True
+        return True  # Also after a removal: the log writer will notice that, and request another snapshot.
 
     def _is_removed(self) -> bool:
         return isinstance(self._files, SnapshotFiles) and not self._files.is_intact

@@ -87,11 +87,12 @@ class MemoryGrowth:
         self._harmless_bytes = max(_HARMLESS_BYTES, _SNAPSHOT_FACTOR * first.used_bytes if is_pickling else 0)
 
     def add(self, use: MemoryUse) -> str:
-        """Add a measurement. Return the cause for a fault record if the code has allocated too much, else ""."""
-        taken_bytes = use.used_bytes - self._first.used_bytes
+        """Add a measurement of running user code. Return why it must be killed for its allocations, or else ""."""
+        taken_bytes = use.used_bytes - self._first.used_bytes  # The growth since the code began.
         self._max_left_bytes = max(self._max_left_bytes, use.left_bytes)
         if taken_bytes < self._harmless_bytes or self._max_left_bytes < _SCARCE_BYTES:
-            return ""
+            return ""  # It has allocated little, or the node was nearly full all along, which is not its fault.
+        # Stop it once it has taken more than is left. That leaves a margin even if several replicas share the node.
         if use.left_bytes >= min(taken_bytes, _PLENTY_BYTES):
             return ""
         return (
@@ -138,11 +139,12 @@ def left_bytes() -> int:
 def limit_bytes() -> int:
     """Return the memory usage at which the kernel's OOM killer acts: the machine's total, or a lower cgroup limit."""
     limits = [_sum_of("MemTotal:", _read(f"{_PROC}/meminfo")) << 10]
+    # Each line of this file is "id:controllers:/path". The controllers are "memory" in cgroups v1, and empty in v2.
     local_groups = re.findall(r"(?m)^\d+:(?:memory)?:/(.*)", _read(f"{_PROC}/self/cgroup"))
     for leaf in map(PurePosixPath, local_groups):
-        for group in (leaf, *leaf.parents):
+        for group in (leaf, *leaf.parents):  # The limit of any ancestor applies too.
             for files in _CGROUP_FILES:
-                in_root = Path(_CGROUP, files.limit)
+                in_root = Path(_CGROUP, files.limit)  # The limit file of the root group, whose name each group repeats.
                 limit = _read_limit(str(in_root.parent / group / in_root.name))
                 if limit is not None:
                     limits.append(limit)

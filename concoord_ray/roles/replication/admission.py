@@ -1,7 +1,8 @@
 """Admission control: decide whether the leader accepts a call, replies ``Busy``, or refuses the call as too large.
 
 Accepted but unfinished work is bounded, by the ``Backlog`` for commands and by ``reads`` for reads. A client that gets
-``Busy`` retries a little later. A call's **route** lists the clients that wait for its reply.
+``Busy`` retries a little later. A call's **route** lists the clients that wait for its reply. A **parked** call has
+been executed, but blocks, as for a lock.
 """
 
 from __future__ import annotations
@@ -74,12 +75,13 @@ class Admission:
         outbox: ClientOutbox,
         size_limit: SizeLimit,
     ) -> None:
+        """Store the queues that accepted calls join (``backlog``, ``reads``), and the limits that guard them."""
         self._max_log_bytes = config.max_log_bytes
-        self._learner = learner
+        self._learner = learner  # It holds the decided log, whose size is limited too.
         self._backlog = backlog
         self._reads = reads
         self._routes = routes
-        self._outbox = outbox
+        self._outbox = outbox  # The messages to clients.
         self._size_limit = size_limit
 
     def admit(self, client: Member, message: Request | Read) -> None:
@@ -101,7 +103,7 @@ class Admission:
                 routes[call_id] = [client]
                 self._reads.add(entry, size_bytes)
         elif size_bytes > self._size_limit.small_bytes and not self._size_limit.check(size_bytes):
-            self._outbox.send(client, self._size_limit.make_refusal(call_id, "it", size_bytes))
+            self._outbox.send(client, self._size_limit.make_refusal(call_id, "it", size_bytes))  # "it" is the call.
         elif self._backlog.is_full_for(size_bytes) or self._learner.log_bytes >= self._max_log_bytes:
             # The log fills up while it is retained for a lagging replica. Commands then wait until that replica has
             # caught up or left the view, which bounds memory without dropping slots that are still needed (Rule P14).

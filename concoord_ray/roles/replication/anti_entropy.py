@@ -47,8 +47,9 @@ class AntiEntropy:
     """
 
     def __init__(self, config: Config) -> None:
+        """Begin with no divergence known. Every replica has this state; only the leader proposes from it."""
         self.digests = UnloggedDigests(config)
-        #: The executor's ``Applied.differences``. While there are any, it executes slots but no reads.
+        #: The objects' states that the executor has found divergent. While there are any, it executes no reads.
         self.differences: tuple[FaultRecord, ...] = ()
         #: The warnings for the status.
         self.notices: tuple[Divergence, ...] = ()
@@ -60,7 +61,7 @@ class AntiEntropy:
         #: The objects whose local replies differed from the leader's, until the log schedules their full checksum.
         self._divergent_replies: dict[int, None] = {}
         self._report_interval_s = config.heartbeat_interval_s / 2
-        self._report_at_s = 0.0
+        self._report_at_s = 0.0  # The earliest time to notify the leader again.
         #: The variables (globals, class attributes, caches) that this process has already warned about.
         self._warned_of: set[str] = set()
 
@@ -110,11 +111,11 @@ class AntiEntropy:
         has_divergent_reply = False
         for event in applied.events:
             match event:
-                case ObjectDiverged(new_details=FaultRecord() as fault):
+                case ObjectDiverged(new_details=FaultRecord() as fault):  # It adds to an earlier report.
                     self.queue_divergences([fault])
-                case NoticesChanged(notices):
+                case NoticesChanged(notices):  # The status warnings about divergent objects.
                     self._update_notices(notices, replica)
-                case SystemStateDiverged(variables=variables):
+                case SystemStateDiverged(variables=variables):  # Globals, class attributes or caches differ.
                     self._warn_of(variables)
                 case ReplyDiverged(object_id):
                     self._divergent_replies[object_id] = None
@@ -166,13 +167,13 @@ class AntiEntropy:
         slot = replica.leader.next_slot
         applied_slot = replica.progress.applied_slot
         if differences := self._take_unlogged():
-            self._checksums.discard(fault.objects[0] for fault in differences)
+            self._checksums.discard(fault.objects[0] for fault in differences)  # A report makes a checksum needless.
             return {"differences": differences}
         fields: dict[str, Any] = {}
         if self.differences:  # This leader's state is in doubt, so followers must not be compared against it.
             return fields
         if checksum_ids := self._checksums.take(slot, now_s):
-            fields["examines"] = checksum_ids
+            fields["examines"] = checksum_ids  # The wire name for the objects to checksum.
         is_last_comparison_done = self._comparing_slot < applied_slot
         if may_compare and is_last_comparison_done:
             self._comparing_slot = slot
@@ -184,7 +185,8 @@ class AntiEntropy:
 
         ``stopping_fault``, which blocks the executor, is included if a divergence may have caused it (Rule R24).
         """
-        if replica.progress.contradicts_log:  # Even deterministic objects diverge in such a state (Rule R23).
+        # A state with calls that the log has since skipped is wrong: even deterministic objects diverge (Rule R23).
+        if replica.progress.contradicts_log:
             return
         faults = list(self.differences[:_MAX_REPORTED])
         if stopping_fault is not None and may_follow_from_divergence(stopping_fault):
@@ -196,7 +198,7 @@ class AntiEntropy:
             return
         self._report_at_s = now_s + self._report_interval_s
         applied_slot = replica.progress.applied_slot
-        if replica.is_leader:  # ``QuarantineProposer`` handles the leader's own divergent states.
+        if replica.is_leader:  # It only queues checksums: ``QuarantineProposer`` handles its divergent states.
             self._checksums.add(replies, applied_slot)
         elif replica.election.leader is not None:
             report = Differences(applied_slot, tuple(faults), replies)

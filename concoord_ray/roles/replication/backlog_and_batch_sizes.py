@@ -65,6 +65,7 @@ class Backlog:
     """
 
     def __init__(self, config: Config) -> None:
+        """Create an empty backlog. A command counts until it is applied, so the limits bound every later queue."""
         #: The entries that wait to be proposed, and their size.
         self.waiting: list[Entry] = []
         self._waiting_bytes = 0
@@ -73,7 +74,7 @@ class Backlog:
         #: The number and the size of the waiting and the proposed entries together.
         self._n_entries = 0
         self._size_bytes = 0
-        self._max_entries = config.max_queued_commands
+        self._max_entries = config.max_queued_commands  # Above these two limits, clients are told to retry later.
         self._max_bytes = config.max_queued_bytes
         self._max_batch_bytes = min(_MAX_BATCH_BYTES, config.max_payload_bytes)
 
@@ -106,9 +107,9 @@ class Backlog:
             entries = entries[:n_fitting]
             size_bytes = running_totals[n_fitting - 1]
             if n_fitting < len(running_totals):  # The byte limit was hit, so these sessions may be sending bulk data.
-                self._move_to_back(set(map(_affected_session, entries)))
+                self._move_to_back(set(map(_affected_session, entries)))  # Let other sessions' entries go first.
         self._waiting_bytes -= size_bytes
-        self._proposed.append(_ProposedBatch(slot, len(entries), size_bytes))
+        self._proposed.append(_ProposedBatch(slot, len(entries), size_bytes))  # They count as backlog until applied.
         return tuple(entries)
 
     def _move_to_back(self, sessions: set[int]) -> None:

@@ -49,20 +49,21 @@ class Lag:
     """Measures how far one follower's executor is behind the leader's, and chooses the remedy."""
 
     def __init__(self, replica: Replica, config: Config) -> None:
+        """Prepare to measure one follower's lag at each heartbeat, and to choose between the two remedies."""
         #: The size of this replica's last snapshot.
-        self.state_bytes = 0
+        self.state_bytes = 0  # It gives a first estimate of how long a skip takes.
         self._replica = replica
         self._config = config
         #: The leader's applied slots that this replica has not reached. The age of the first is this replica's lag.
         self._samples: deque[_ProgressSample] = deque(maxlen=_MAX_SAMPLES)
-        self._heartbeats_behind = 0
+        self._heartbeats_behind = 0  # +1 for each heartbeat at which it is behind, else -1: a debounce of the lag.
         #: This replica's applied slot at the last heartbeat, and when that last changed.
         self._applied_slot = 0
         self._moved_at_s = -math.inf
-        self._skip_above: int | None = None
-        #: The lag that was left when the last snapshot had been restored.
+        self._skip_above: int | None = None  # While it wants to skip ahead: the slot that a snapshot must exceed.
+        #: The lag that was left when the last snapshot had been restored, which measures how long a skip takes.
         self._snapshot_s = 0.0
-        self._was_restoring = False
+        self._was_restoring = False  # Whether it was fetching or loading a snapshot at the last heartbeat.
         #: The used part of the pause budget: the pauses requested, less the refill since.
         self._paused_s = 0.0
 
@@ -82,9 +83,9 @@ class Lag:
         """Measure the lag and choose a remedy, on a heartbeat of a leader that has applied up to ``leaders_slot``."""
         replica = self._replica
         lag_s = self._measure(leaders_slot, now_s)
-        is_restoring = replica.is_behind or self._applied_slot < replica.learner.first_slot
+        is_restoring = replica.is_behind or self._applied_slot < replica.learner.first_slot  # From a snapshot.
         if self._was_restoring and not is_restoring:
-            self._snapshot_s = lag_s
+            self._snapshot_s = lag_s  # The lag right after a restore measures how long a skip takes.
         self._was_restoring = is_restoring
         # The supervisor handles an executor that is stuck or still starting. Neither remedy would help it.
         is_moving = now_s - self._moved_at_s < _SKIP_ELECTIONS * self._config.election_timeout_s
@@ -94,7 +95,7 @@ class Lag:
     def _measure(self, leaders_slot: int, now_s: float) -> float:
         """Update ``is_lagging``, and return the lag: the age of the oldest leader's slot not yet applied here."""
         progress = self._replica.progress
-        samples = self._samples
+        samples = self._samples  # The leader's applied slots, each with the time when a heartbeat first reported it.
         if progress.applied_slot != self._applied_slot:
             self._applied_slot = progress.applied_slot
             self._moved_at_s = now_s
@@ -109,7 +110,7 @@ class Lag:
             lag_s = 0.0
             known_slot = progress.applied_slot
             self._heartbeats_behind = max(self._heartbeats_behind - 1, 0)
-        progress.is_lagging = self._heartbeats_behind > _HEARTBEATS
+        progress.is_lagging = self._heartbeats_behind > _HEARTBEATS  # Debounced: a brief lag does not count.
         if leaders_slot > known_slot:
             samples.append(_ProgressSample(leaders_slot, now_s))
         return lag_s
@@ -121,14 +122,14 @@ class Lag:
         """
         snapshot_s = max(self._snapshot_s, self.state_bytes / _SNAPSHOT_BYTES_PER_S)
         tolerated_s = 2 * snapshot_s
-        if not is_long(self._replica.learner.log_bytes, self._config):  # A full log would stop all commands.
+        if not is_long(self._replica.learner.log_bytes, self._config):  # Else skip sooner: a full log stops commands.
             tolerated_s += _SKIP_ELECTIONS * self._config.election_timeout_s
         if lag_s <= tolerated_s:
             self._skip_above = None
         elif needs_remedy and self._skip_above is None:
             # Another follower will supply the snapshot, and is about where the leader was a few heartbeats ago.
             recent = self._samples[max(0, len(self._samples) - _HEARTBEATS)]
-            self._skip_above = recent.slot - 1
+            self._skip_above = recent.slot - 1  # This requests a snapshot beyond that slot.
         wants_pauses = needs_remedy and self._skip_above is None
         self._ask_for_pauses(allowed_s=_PAUSE_BUDGET_S + 3 * snapshot_s if wants_pauses else 0.0)
 

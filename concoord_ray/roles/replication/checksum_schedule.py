@@ -78,7 +78,7 @@ class ChecksumSchedule:
             return ()
         object_id = next(iter(queue))
         del queue[object_id]
-        self._record(object_id, slot)
+        self._record(object_id, slot)  # Remember it, so that the object's next checksum counts as repeated.
         self._slot = slot
         self._began_s = now_s
         return (object_id,)

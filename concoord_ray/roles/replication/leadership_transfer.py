@@ -54,14 +54,14 @@ class Stall:
     def tick(self, now_s: float) -> None:
         """Hand the leadership to the peer that is furthest ahead, if this replica leads and its executor is stuck."""
         replica = self._replica
-        if self.slot is None or not replica.is_leader:
+        if self.slot is None or not replica.is_leader:  # ``slot`` is where the executor is stuck, if it is.
             self._overtaken_at_s = None
             return
         ahead = replica.progress.replicas_beyond(self.slot, replica.view)
         if not ahead:  # The slot is slow everywhere, so another leader would not help.
             self._overtaken_at_s = None
         elif self._overtaken_at_s is None:
-            self._overtaken_at_s = now_s
+            self._overtaken_at_s = now_s  # Allow a grace period, since the leader may be just about to finish.
         elif now_s - self._overtaken_at_s >= _GRACE * replica.election.backoff.timeout_s:
             furthest = max(ahead, key=lambda peer: (ahead[peer].applied_slot, peer.index))
             if replica.hand_over(furthest.index, now_s):
@@ -91,10 +91,11 @@ class SlowLink:
     def tick(self, now_s: float) -> None:
         """Pause and then hand over, if this replica leads and a peer is much nearer to a majority."""
         replica = self._replica
-        self._check_recovery()
+        self._check_recovery()  # Clear the slow-link mark if the latest ping was fast.
         nearer = self._compare_links(now_s) if replica.is_leader else []
         untried = [other.member for other in nearer if now_s >= self._not_before_s.get(other.member, now_s)]
-        # The leader's own traffic may be what slows its pings, so it proposes nothing while it measures again.
+        # A peer is skipped for a while after a hand-over to it: the leadership has come back, presumably for a reason.
+        # For any other peer, pause proposals, so that the pings are measured again without this leader's own traffic.
         if not replica.is_pausing:
             self._paused_at_s = self._quiet_at_s = now_s
         replica.is_pausing = bool(untried)
@@ -115,14 +116,14 @@ class SlowLink:
         If there are any, mark this leader's link as slow.
         """
         replica = self._replica
-        local_s = replica.quorum_check.times.quantile_s(0, now_s)  # The quickest sample.
+        local_s = replica.quorum_check.times.quantile_s(0, now_s)  # The fastest recent round trip to a majority.
         if local_s == math.inf:  # There are too few samples.
             return []
         nearer = sorted(
             _NearerReplica(report.majority_s, peer)
             for peer, report in replica.progress.reports.items()
-            if _SLOW_FACTOR * report.majority_s + NEAR_S < local_s
-            and not report.contradicts_log
+            if _SLOW_FACTOR * report.majority_s + NEAR_S < local_s  # ``NEAR_S`` ignores negligible differences.
+            and not report.contradicts_log  # A replica whose state is known to be wrong must not lead.
             and replica.view.has(peer)
         )
         if nearer:
@@ -137,11 +138,11 @@ class SlowLink:
         """Hand over once the link has stayed slow without any traffic. Abandon the pause if it lasts too long."""
         replica = self._replica
         timeout_s = replica.election.backoff.timeout_s
-        measuring_s = _GRACE * timeout_s + 2 * self._slow_s
+        measuring_s = _GRACE * timeout_s + 2 * self._slow_s  # A grace period, plus two slow round trips.
         if replica.leader.slots_in_flight or not replica.has_caught_up(to.index):
-            self._quiet_at_s = now_s
+            self._quiet_at_s = now_s  # There is still traffic: proposals, or the successor's catch-up.
         if now_s - self._quiet_at_s >= measuring_s and replica.hand_over(to.index, now_s):
-            self._not_before_s[to] = now_s + _COOLDOWN_S
+            self._not_before_s[to] = now_s + _COOLDOWN_S  # If the leadership comes back, do not retry at once.
             logger.warning("%s hands over to replica %d: %s", replica.me, to.index, replica.slow_link)
         elif now_s - self._paused_at_s >= _PAUSE_ELECTIONS * timeout_s + 2 * measuring_s:
             replica.quorum_check.times.samples_s.clear()  # This ends the pause, until there are enough samples again.

@@ -1,4 +1,8 @@
-"""Forward the text that timers and parked calls print, since no reply carries it (``protocol.printed_text``)."""
+"""Forward to clients the text that user code prints when no reply carries it (``protocol.printed_text``).
+
+That is the output of timers and of **parked** calls, which block, as for a lock. The leader sends it to the client that
+renews the session's lease, or else prints it.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ class OutputRelay:
     """Sends output that no reply carries to its session's client, or else to the leader's console."""
 
     def __init__(self, replica: Replica, outbox: ClientOutbox) -> None:
-        #: Output that no client will show. The role drains it.
+        #: Output that no client will show. The replica's process takes it from here, and prints it.
         self.for_console: deque[bytes] = deque()
         self._replica = replica
         self._outbox = outbox
@@ -29,7 +33,7 @@ class OutputRelay:
         #: The output that waits for a session's next renewal, and its size.
         self._held: dict[int, list[bytes]] = {}
         self._held_bytes = 0
-        #: The output of the slots below this one is already forwarded. A fault record may re-execute those slots.
+        #: The output of the slots below this one is already forwarded, and is not repeated if a rollback reruns them.
         self._next_slot = 0
 
     def record_renewal(self, session: int, client: Member) -> None:

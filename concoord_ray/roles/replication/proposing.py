@@ -10,8 +10,9 @@ Most batches carry the commands that wait in the ``Backlog``. Replicated time ad
 - fault records, which quarantine objects whose code has crashed or hung (``quarantine_proposals``);
 - the digests, comparisons and reports by which ``anti_entropy`` detects divergent replicas.
 
-**Adopted** slots are those that a new leader has inherited from earlier leaders in phase 1. An entry may be proposed
-any number of times, by any leader. The executor executes it once (Rule R2).
+**Adopted** slots are those that a new leader has inherited from earlier leaders in phase 1. A **horizon** defers later
+deadlines to later slots, so that a burst of them does not delay calls. An entry may be proposed any number of times, by
+any leader. The executor executes it once (Rule R2).
 """
 
 from __future__ import annotations
@@ -68,7 +69,8 @@ class Batcher:
         entropy: Callable[[int], bytes],
         generation: int,
     ) -> None:
-        #: Whether the run is being stopped, so that comparisons are not delayed. The role sets it.
+        """Connect the sources of batches (listed in the module docstring) to the leader of ``replica``."""
+        #: Whether the ensemble is being stopped, so that state comparisons are proposed at once. The role sets it.
         self.is_stopping = False
         self.timer_slices = TimerSlices()
         self.outbox_schedule = OutboxSchedule()
@@ -78,14 +80,14 @@ class Batcher:
         self._reads = reads
         self._clock = clock
         self._anti_entropy = anti_entropy
-        self._fault_records = fault_records
-        self._stall = stall
-        self._entropy = entropy
-        self._min_token = generation
+        self._fault_records = fault_records  # Says which fault records are due.
+        self._stall = stall  # Says whether the executor is stuck.
+        self._entropy = entropy  # Returns random bytes, which seed user code's randomness in a slot.
+        self._min_token = generation  # Fencing tokens begin here, above those from before a recovery.
 
-        # The executor's last results, which go into the next batch. ``Batch`` explains them.
-        self.last_token = 0
-        self._over_quota_sessions: tuple[int, ...] = ()
+        # The executor's last results, which go into the next batch.
+        self.last_token = 0  # The last fencing token issued.
+        self._over_quota_sessions: tuple[int, ...] = ()  # They have too many unacknowledged replies.
         self._horizon_ns: int | None = None
         #: The slot and the object of each call that has raised in the slots from ``_raised_from_slot`` on.
         self._raised: dict[tuple[int, int], None] = {}
@@ -142,7 +144,7 @@ class Batcher:
     def _may_propose_commands(self) -> bool:
         """Return whether another slot of commands may be proposed now. Three rules can delay it:
 
-        - The slots in flight are limited in bytes. A large slot uses all the bandwidth, so no slot follows until it is
+        - The slots in flight are limited in bytes. A large slot uses all the bandwidth, so none follows until it is
           decided.
         - A slot costs the members much more than a small call in it, so a busy leader accumulates calls until its last
           batch is executed. It does not if the acceptors are far away, since that would add a round trip to those
@@ -188,7 +190,7 @@ class Batcher:
         """Store the executor's results that go into the next batch, or that determine when it is proposed."""
         self._next_deadline_ns = applied.next_deadline_ns
         self.last_token = applied.last_token
-        self._horizon_ns = None
+        self._horizon_ns = None  # Each result repeats the conditions that still hold, so clear these four first.
         self._over_quota_sessions = ()
         if self.outbox_schedule.pending:
             self.outbox_schedule.on_executed(applied.next_slot, self._replica.leader.next_slot)
@@ -200,12 +202,12 @@ class Batcher:
                     self._raised[fault.slot, fault.objects[0]] = None
                 case DeadlineBurst(horizon_ns):
                     self._horizon_ns = horizon_ns
-                case SliceWanted(candidates, next_prompt_ns):
+                case SliceWanted(candidates, next_prompt_ns):  # Repeated timers are waiting for a time slice.
                     self.timer_slices.set_candidates(candidates, applied.next_slot)
-                    self._next_deadline_ns = next_prompt_ns
-                case ObjectEntries(entries):
+                    self._next_deadline_ns = next_prompt_ns  # The next deadline that needs no slice.
+                case ObjectEntries(entries):  # An outbox batch.
                     self.outbox_schedule.pending = entries
-                case SessionsOverQuota(sessions):
+                case SessionsOverQuota(sessions):  # Their calls are refused until they acknowledge replies.
                     self._over_quota_sessions = sessions
         # A batch lists all calls that have raised in a range of slots, so that a replay can be checked against it (Rule
         # R24). These slots are left out of the range if the list is too long, or if this replica has stamped nothing.
@@ -218,7 +220,7 @@ class Batcher:
     def flush(self, now_s: float, wall_ns: int) -> None:
         """Propose all that is due, in as few slots as the limits allow, and advance the pending reads."""
         leader = self._replica.leader
-        if not leader.is_leading or self._replica.is_ending:
+        if not leader.is_leading or self._replica.is_ending:  # An ending replica has stopped serving for good.
             return
         if self.timer_slices.candidates:  # Before the commands, which might otherwise use every free slot.
             self._propose_slice_if_due(now_s, wall_ns)
@@ -227,7 +229,7 @@ class Batcher:
         while self._backlog.waiting and self._may_propose_commands():
             self._propose_stamped(self._backlog.take_batch(leader.next_slot), now_s, wall_ns)
         if self._next_deadline_ns is not None:
-            is_due = self._fired_until_ns < self._next_deadline_ns <= self._clock.now_ns(now_s)
+            is_due = self._fired_until_ns < self._next_deadline_ns <= self._clock.now_ns(now_s)  # Due, but unfired.
             if is_due and self._may_stamp():
                 self._propose_stamped((), now_s, wall_ns)
         if self._stall.slot is not None and self._stall.needs_slot and self._may_stamp():
@@ -240,7 +242,9 @@ class Batcher:
     def propose_maintenance(self, now_s: float, wall_ns: int) -> None:
         """Propose the fault records, comparisons and reports that are due, even if the backlog or the log is full.
 
-        Call it after ``ReplicaCore.tick``.
+        Call it after ``ReplicaCore.tick``. Calls may be blocked until a fault record or report is logged, so no limit
+        may delay that. A comparison makes all replicas digest their states. At a stop it is due at once, so that the
+        saved state is checked.
         """
         if self._may_propose():
             self._propose_fault_records(now_s, wall_ns)
@@ -291,20 +295,20 @@ class Batcher:
         stamp_ns = self._clock.now_ns(now_s)
         horizon_ns = self._horizon_ns
         digests = self._anti_entropy.digests
-        has_digests = digests.unchecked and applied_slot >= leader.adopted_below  # As in ``propose_digests``.
+        has_digests = digests.unchecked and applied_slot >= leader.adopted_below  # Adopted slots may carry them.
         batch = Batch(
             stamp_ns=stamp_ns,
             wall_ns=wall_ns,
             entries=entries,
-            crowded=self._over_quota_sessions,
+            crowded=self._over_quota_sessions,  # The wire name for sessions whose calls all replicas must refuse.
             applied_below=applied_slot,
             last_token=max(self.last_token, self._min_token),
-            checked_slots=applied_slot - self._raised_from_slot,
+            checked_slots=applied_slot - self._raised_from_slot,  # The number of slots that ``raised`` covers.
             raised=tuple(self._raised),
             entropy=self._entropy(ENTROPY_BYTES),
             digests=digests.take() if has_digests else (),
             horizon_ns=horizon_ns,
-            turn=time_slice,
+            turn=time_slice,  # The wire name for the objects whose repeated timers fire.
             **fields,
         )
         self._raised_from_slot = applied_slot

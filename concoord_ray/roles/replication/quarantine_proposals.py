@@ -2,7 +2,8 @@
 
 A crash or hang of user code (a **fault**) does not by itself settle a call's outcome, since it may happen on one node
 only. The executor blocks at the fault. If a peer gets past that slot, the leader steps down in its favour. Otherwise
-the leader logs a **fault record**, which makes every replica skip the call and quarantine its object.
+the leader logs a **fault record**, which makes every replica skip the call and quarantine its object. **Adopted** slots
+are those that a new leader has inherited from earlier leaders, which may have answered their calls.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ class QuarantineProposer:
     """Tracks the faults that one replica has found, until they are in the log as fault records."""
 
     def __init__(self, replica: Replica, config: Config) -> None:
+        """Track the faults that this replica finds, until they are in the log as fault records."""
         #: The fault that blocks this replica's executor, and since when.
         self.fault: FaultRecord | None = None
         self.fault_at_s = 0.0
@@ -36,7 +38,7 @@ class QuarantineProposer:
         self._config = config
         #: This replica's last leadership, as epoch and ballot, and when it began.
         self._leadership: tuple[int, Ballot] | None = None
-        self._leads_since_s = math.inf
+        self._leads_since_s = math.inf  # A new leader waits for its peers' progress before it proposes a record.
         #: Whether this leadership has proposed a record of ``fault``.
         self._is_proposed = False
         #: Faults that block no executor, such as those that snapshots find.
@@ -55,6 +57,7 @@ class QuarantineProposer:
             self.fault = fault
             self.fault_at_s = now_s
             self._is_proposed = False
+            # Publish the blocked slot in this replica's progress. A fault in a read or a snapshot blocks no slot.
             self._replica.progress.stopped_slot = NEVER if fault is None or fault.slot == OUTSIDE_LOG else fault.slot
 
     def report(self, fault: FaultRecord) -> None:
@@ -93,13 +96,13 @@ class QuarantineProposer:
         # An adopted slot that is not decided yet may carry an earlier leader's fault record.
         if self._replica.learner.next_slot < leader.adopted_below:
             return ()
-        due = self._reported
+        due = self._reported  # Faults that snapshots have found. They are due at once.
         self._reported = []
         if self.fault is not None and not self._is_proposed and self._has_waited(self.fault, now_s):
             if not self._differences:
                 self._is_proposed = True
                 due.append(self.fault)
-            elif self._replica.progress.applied_slot >= leader.next_slot:
+            elif self._replica.progress.applied_slot >= leader.next_slot:  # Only then are all divergences known.
                 self._is_proposed = True
                 contradictions = [fault for fault in self._differences if fault.kind is FaultKind.REPLY]
                 due += contradictions or self._differences
@@ -113,12 +116,12 @@ class QuarantineProposer:
         """Return whether the peers have had enough time to execute the slot of ``fault`` successfully.
 
         Waiting may avoid a quarantine. It would gain nothing if the fault is outside the log (in a read or snapshot),
-        or is missing code for a call that cannot have been answered.
+        or is missing code in an entry that cannot have been answered: that entry is normally just refused.
         """
         if fault.slot == OUTSIDE_LOG:
             return True
-        if fault.slot >= self._answered_below():
-            if fault.is_missing_code and fault.entry != BEFORE_ENTRIES:
+        if fault.slot >= self._answered_below():  # No leader has answered this slot, so peers may be executing it now.
+            if fault.is_missing_code and fault.entry != BEFORE_ENTRIES:  # In an entry, not in a timer or a load.
                 return True
             if now_s - self.fault_at_s < _GRACE_HEARTBEATS * self._config.heartbeat_interval_s:
                 return False
@@ -131,11 +134,11 @@ class QuarantineProposer:
         A caller may rely on a call that was answered. So if a leader has probably executed the calls, ``keeps_calls``
         has them retained, to run when the object is resumed (Rule R22).
         """
-        answered_below = self._answered_below()
+        answered_below = self._answered_below()  # Any leader may have answered the calls below this slot.
         if fault.slot == OUTSIDE_LOG:  # It skips nothing, and applies from the slot that carries it.
             return replace(fault, slot=self._replica.leader.next_slot, entry=BEFORE_ENTRIES)
         if fault.slot >= answered_below or fault.kind in (FaultKind.STATE, FaultKind.CHECK):
-            return fault
+            return fault  # No skipped call was answered, or the kind (a report, an abandoned digest) skips none.
         if fault.kind is FaultKind.REPLY:  # It was found by a leader's digest of the reply, so that call has run.
             return replace(fault, answered_below=answered_below, keeps_calls=True)
         learner = self._replica.learner
@@ -143,6 +146,7 @@ class QuarantineProposer:
         if fault.kind is FaultKind.CONSTRUCTOR and has_raised(fault, batches):  # No caller has received the object.
             return fault
         was_executed = self._replica.progress.reached_slot > fault.slot or _shows_execution(batches, fault.slot)
+        # Missing code may be missing only here, or only since a restart, so the calls have probably been executed.
         return replace(fault, answered_below=answered_below, keeps_calls=was_executed or fault.is_missing_code)
 
 

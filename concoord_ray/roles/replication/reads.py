@@ -73,7 +73,7 @@ class Reads:
         self._awaiting_round: list[Reading] = []
         #: Whether a read in ``_awaiting_round`` was pipelined behind writes.
         self._follows_writes = False
-        self._round: _Round | None = None
+        self._round: _Round | None = None  # The confirmation round in flight, if any.
         self._awaiting_barrier: deque[_Round] = deque()
         self._awaiting_capacity: deque[Reading] = deque()
         #: The role takes these reads, and has them executed after every decision that is in ``replica.outputs`` now.
@@ -124,11 +124,11 @@ class Reads:
         """Advance reads to their next stage, and begin a confirmation round if one is needed."""
         replica = self._replica
         if self._round is not None and replica.quorum_check.confirmed_nonce >= self._round.nonce:
-            self._awaiting_barrier.append(self._round)
+            self._awaiting_barrier.append(self._round)  # A majority has confirmed the leadership for these reads.
             self._round = None
         while self._awaiting_barrier and self._awaiting_barrier[0].barrier <= replica.learner.next_slot:
             self._awaiting_capacity.extend(self._awaiting_barrier.popleft().readings)
-            self._is_backpressured = False
+            self._is_backpressured = False  # The new reads may be for clients whose connections are not full.
         if self._awaiting_capacity and not self._is_backpressured:
             self._dispatch_reads()
         if self._awaiting_round and self._round is None and replica.may_confirm:
@@ -190,11 +190,11 @@ class Reads:
             n_untried -= 1
             reading = queue.popleft()
             call_id = (reading.entry.session, reading.entry.seq)
-            if call_id not in self.unanswered:  # An earlier leadership of this replica has run it, and it is answered.
+            if call_id not in self.unanswered:  # A duplicate from an earlier leadership has been answered meanwhile.
                 continue
             if self._has_capacity_for(call_id):
                 self._running.add(call_id)
                 self.ready.append(reading)
             else:
                 queue.append(reading)
-        self._is_backpressured = len(queue) > 0
+        self._is_backpressured = len(queue) > 0  # Only reads for full connections remain, so do not rescan yet.

@@ -3,7 +3,8 @@
 The core does no I/O. ``roles.replica`` (the **role**) feeds it messages and ticks, passes decided slots and then reads
 to the executor process, and hands the results back to ``executed`` and ``answer``. So user code never holds up
 heartbeats, elections or the log. A call's **route** lists the clients that wait for its reply. A **gateway** is a
-per-node actor that makes calls on behalf of clients. **Adopted** slots are those inherited from earlier leaders.
+per-node actor that makes calls on behalf of clients. **Adopted** slots are those inherited from earlier leaders. A
+**fault record** is a log entry that skips a call which crashed or hung, and quarantines its object.
 """
 
 from __future__ import annotations
@@ -77,8 +78,8 @@ class ReplicaCore:
         The slots that this replica proposes raise the fencing token counter to at least ``generation``.
         """
         self.replica = replica
-        self.clock = EnsembleClock(now_s)
-        self.quarantined: tuple[Quarantine, ...] = ()
+        self.clock = EnsembleClock(now_s)  # Replicated time, which stamps the batches.
+        self.quarantined: tuple[Quarantine, ...] = ()  # The quarantined objects, for the status.
         self._config = config
         self._ticked_at_s = now_s
 
@@ -87,19 +88,19 @@ class ReplicaCore:
         self.anti_entropy = anti_entropy
 
         # Leadership transfer.
-        self.stall = Stall(replica)
+        self.stall = Stall(replica)  # Hands over if the executor is stuck.
         self._slow_link = SlowLink(replica)
 
         # Clients.
         self.outbox = ClientOutbox()
         self.leases = Leases(now_s)
-        self.announcer = Announcer(replica, self.outbox, config, now_s)
-        self.output = OutputRelay(replica, self.outbox)
+        self.announcer = Announcer(replica, self.outbox, config, now_s)  # Tells clients who leads.
+        self.output = OutputRelay(replica, self.outbox)  # Forwards the text that user code prints.
         self._routes = ReplyRoutes(self.outbox)
 
         # The path of a call from its arrival to the log or the executor.
         self._size_limit = SizeLimit(config, now_s)
-        self._backlog = Backlog(config)
+        self._backlog = Backlog(config)  # The commands that are accepted, and not yet executed.
         self.reads = Reads(replica, config, self._routes.has_capacity_for)
         self._admission = Admission(
             config,
@@ -218,19 +219,19 @@ class ReplicaCore:
 
     def receive_peer(self, source: Member, message: Message | StateMessage | Differences, now_s: float) -> None:
         """Dispatch a message from an acceptor or another replica, and then check for a leadership change."""
-        if type(message) is P2b or type(message) is Pong:
+        if type(message) is P2b or type(message) is Pong:  # The hot path: an acceptor's vote, or a ping's reply.
             self.replica.receive(source, message, now_s)
             # A P2b or Pong never begins a leadership. So if this replica leads, it led before, and nothing has changed.
             if self.replica.leader.is_leading:
                 return
-        elif isinstance(message, _STATE_MESSAGES):
+        elif isinstance(message, _STATE_MESSAGES):  # A snapshot transfer, or a follower's failed snapshot.
             self.state.receive(source, message, now_s)
-        elif isinstance(message, Differences):
+        elif isinstance(message, Differences):  # A follower reports divergent objects.
             self.anti_entropy.receive(message, self.replica)
         else:
             self.replica.receive(source, message, now_s)
             if isinstance(message, Heartbeat) and source == self.replica.election.leader:
-                self.clock.set(message.time_ns, now_s)
+                self.clock.set(message.time_ns, now_s)  # Follow the leader's clock, to continue it after a failover.
                 self.state.lag.record_heartbeat(message.applied_slot, now_s)
         self._check_leadership(now_s)
 
@@ -239,11 +240,11 @@ class ReplicaCore:
         if self.replica.is_ending:  # Do not answer calls: clients will retry them with the members that take over.
             self.announcer.notify_leadership(client)
             if type(message) is KeepAlive:
-                self.announcer.notify_hand_over(client, message, now_s)
+                self.announcer.notify_hand_over(client, message, now_s)  # Ask the client to wait out a hand-over.
         elif not self.replica.leader.is_leading:
             self.announcer.notify_leadership(client)
             if type(message) is KeepAlive and message.session == NO_SESSION:
-                self.replica.receive_probe(now_s)
+                self.replica.receive_probe(now_s)  # The client hears no leader. If that goes on, start an election.
         elif type(message) is Request or type(message) is Read:
             if client.role is _CLIENT:  # A call that a gateway sends does not show that the session's process lives.
                 self.leases.renew(message.entry.session, now_s)
@@ -256,14 +257,14 @@ class ReplicaCore:
         if message.session == NO_SESSION:  # The sender only asks whether the leader is alive.
             self.outbox.send(client, Kept(NO_SESSION, message.sent_ns))
             return
-        self.leases.record_caller(message)
+        self.leases.record_caller(message)  # Its library release and its use of limits, for the status.
         is_open = self.leases.renew(message.session, now_s)
         # A leader that is cut off from the acceptors must not confirm a lease. Another replica may lead by now, and may
         # expire the session while its client still relies on its locks.
         silence_s = now_s - self.replica.majority_heard_at_s
         if is_open and silence_s <= _HEARD_HEARTBEATS * self._config.heartbeat_interval_s:
             self.outbox.send(client, Kept(message.session, message.sent_ns))
-            self.output.record_renewal(message.session, client)
+            self.output.record_renewal(message.session, client)  # Printed text of the session now goes here.
 
     # The executor's results.
 
@@ -272,10 +273,10 @@ class ReplicaCore:
         replica = self.replica
         progress = replica.progress
         progress.applied_slot = applied.next_slot
-        progress.reached_slot = max(progress.reached_slot, applied.next_slot)
-        if applied.time_ns > self.clock.now_ns(now_s):
+        progress.reached_slot = max(progress.reached_slot, applied.next_slot)  # It survives rollbacks.
+        if applied.time_ns > self.clock.now_ns(now_s):  # A new leader must not stamp times before those in the log.
             self.clock.set(applied.time_ns, now_s)
-        if self.reads.awaiting_time:
+        if self.reads.awaiting_time:  # Reads that ask for the time wait for a slot with a fresh timestamp.
             self.reads.requeue_postponed(applied.next_slot)
         self._backlog.discard_applied(applied.next_slot)
         self.batcher.executed(applied)
@@ -301,23 +302,23 @@ class ReplicaCore:
                     self.leases.grant(session, ttl_ns / 1e9, now_s)
                 case SessionEnded(session):
                     self.leases.remove(session)
-                case SliceExecuted(n_timers, took_ns, n_answers):
+                case SliceExecuted(n_timers, took_ns, n_answers):  # A slot of repeated timers: pace the next one.
                     self.batcher.timer_slices.on_slice_executed(n_timers, took_ns, n_answers, self.clock.now_ns(now_s))
-                case PollersSeen():
+                case PollersSeen():  # Some objects poll with timers, which the status mentions.
                     self.batcher.timer_slices.record_polling(event)
-                case Resized(size, slot):
+                case Resized(size, slot):  # The log asks for other numbers of acceptors and replicas.
                     self.replica.membership.resize(size, slot)
                 case QuarantinesChanged(quarantined):
                     self.quarantined = quarantined
-                case FaultRecordsExecuted(records, is_late):
+                case FaultRecordsExecuted(records, is_late):  # ``is_late``: skipped calls had already run here.
                     self.state.on_fault_records(records, applied.next_slot, is_late=is_late, now_s=now_s)
-                case SystemStateDiverged(slot):
+                case SystemStateDiverged(slot):  # Sessions, tokens, time or variables differ from the leader's.
                     self.state.on_divergence(slot)
-                case ObjectDiverged(slot, is_first):
+                case ObjectDiverged(slot, is_first):  # ``is_first``: it is newly reported, so repair without backoff.
                     self.state.on_divergence(slot, is_first=is_first)
-                case SnapshotLoaded():
+                case SnapshotLoaded():  # If this was the repair of a divergence, start the backoff before the next.
                     self.state.repairs.end(now_s)
-        self.output.executed(applied)
+        self.output.executed(applied)  # Forward the text that timers and blocked calls have printed.
 
     def answer(self, reply: Reply | Reading) -> None:
         """Send a reply to every client that asked for it.
@@ -334,9 +335,10 @@ class ReplicaCore:
         size_bytes = len(reply.payload)
         if self.reads.unanswered:
             self.reads.mark_answered(call_id, size_bytes)
+        # Only a read's result can exceed a frame here: the executor has already limited the replies to commands.
         if size_bytes > self._size_limit.small_bytes and not self._size_limit.check(size_bytes):
             reply = self._size_limit.make_refusal(call_id, "the result of this read", size_bytes)
-        departed = self._routes.departed
+        departed = self._routes.departed  # Disconnected clients, which are removed from the routes lazily.
         for client in route:
             if not departed or client not in departed:
                 self.outbox.messages.append((client, reply))
@@ -352,15 +354,15 @@ class ReplicaCore:
         if now_s - self._ticked_at_s > self._config.election_timeout_s:
             self.leases.renew_all(now_s)  # This process was paused, so it could not have heard the clients' renewals.
         self._ticked_at_s = now_s
-        self._size_limit.tick(now_s)
-        self.replica.time_ns = self.clock.now_ns(now_s)
+        self._size_limit.tick(now_s)  # Lets the peak call size in the status expire.
+        self.replica.time_ns = self.clock.now_ns(now_s)  # Heartbeats carry this time to the followers.
         self.replica.tick(now_s)
-        self.state.tick(now_s)
+        self.state.tick(now_s)  # Fetch or serve snapshots; step down if the state is at fault.
         self.anti_entropy.tick(self.replica, self.state.fault_records.fault, now_s)
-        self.stall.tick(now_s)
+        self.stall.tick(now_s)  # This and the next may hand the leadership to a faster replica.
         self._slow_link.tick(now_s)
         self._check_leadership(now_s)
-        self.batcher.propose_overdue_digests(now_s)
+        self.batcher.propose_overdue_digests(now_s)  # For the followers' divergence checks, if no batch took them.
         if self.is_serving and now_s >= self.leases.next_expiry_s:
             self._expire_sessions(now_s)
 

@@ -1,4 +1,8 @@
-"""Decide when a replica takes a snapshot for its disk."""
+"""Decide when a replica takes a snapshot for its disk: mainly once the log has grown by the last snapshot's size.
+
+Writing snapshots then costs no more than writing the log. Each slot counts with a fixed overhead, since even a small
+slot costs a commit and a replay. Age also makes a snapshot due, the sooner the smaller the state is.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +64,7 @@ class SnapshotSchedule:
     """
 
     def __init__(self, config: Config) -> None:
+        """Derive the thresholds from ``config``, and start counting growth and age from zero."""
         #: The effects of every slot below this one are on disk.
         self.durable_slot = 0
         #: A snapshot is due until ``durable_slot`` has reached this one.
@@ -67,9 +72,9 @@ class SnapshotSchedule:
         #: Whether the last snapshot was removed or could not be written, and now fits (``disk.temp_storage``).
         self.is_missing = False
         self._is_writing = False
-        self._has_log_files = bool(config.storage)
-        self._min_growth_bytes = config.snapshot_log_bytes
-        self._max_growth_bytes = config.max_log_bytes // _PARTS_OF_FULL_LOG
+        self._has_log_files = bool(config.storage)  # Then every disk must be able to restore the ensemble.
+        self._min_growth_bytes = config.snapshot_log_bytes  # Less growth of the log never makes a snapshot due.
+        self._max_growth_bytes = config.max_log_bytes // _PARTS_OF_FULL_LOG  # This much does, for a state of any size.
         self._slot_overhead_bytes = config.snapshot_log_bytes // _LOG_SLOTS
         #: The size and the age of the last snapshot.
         self._last_bytes = 0
@@ -118,27 +123,26 @@ class SnapshotSchedule:
         """Return whether this replica should write a snapshot now, to bound the log and the replay after a restart.
 
         Pickling delays calls, so a leader with enough followers takes only the few snapshots that its own log files
-        (``storage=``) need (Rule R15). The class docstring explains each trigger.
+        (``storage=``) need (Rule R15).
         """
         applied_slot = replica.progress.applied_slot
         view = replica.view
         if self._is_writing:
             return False
-        if self.is_missing:
+        if self.is_missing:  # The file was lost, so write it again even if no slot is new.
             return applied_slot >= self.durable_slot
         if applied_slot <= self.durable_slot:
             return False
-        is_wanted = self.durable_slot < self.wanted_slot
-        if view.is_last:  # The log grows no more, and callers wait for the leader's snapshot for the archive.
+        is_wanted = self.durable_slot < self.wanted_slot  # Requested, as after a fault record or at a stop.
+        if view.is_last:  # The ensemble is ending. An optional snapshot would delay the final one, for the archive.
             return is_wanted
         is_old = self._age_s * _AGEING_BYTES_PER_S >= max(self._last_bytes, _MIN_AGEING_BYTES)
-        is_too_soon = self._value_bytes >= _BULK_BYTES and self._age_s < _BULK_INTERVAL_S
+        is_too_soon = self._value_bytes >= _BULK_BYTES and self._age_s < _BULK_INTERVAL_S  # Bulk data: rate-limit.
         growth = 0.0 if is_too_soon else self._log_bytes / max(self._last_bytes, self._min_growth_bytes)
         if replica.is_leader and replica.progress.count_reporting(view) >= COPIES:
             return self._has_log_files and (is_wanted or is_old or growth >= _LEADER_GROWTH)
-        is_filling_up = (
-            self._value_bytes >= self._max_growth_bytes
-        )  # Without overhead per slot, like ``max_log_bytes``.
+        is_filling_up = self._value_bytes >= self._max_growth_bytes  # A full log would stop all commands.
+        # A view change waits until earlier views are on disk, and a restart needs the log to continue the snapshot.
         is_needed_for_restart = self.durable_slot < max(view.first_slot, replica.learner.first_slot)
         return is_wanted or is_old or growth >= 1 or is_filling_up or is_needed_for_restart
 
@@ -147,7 +151,7 @@ class SnapshotSchedule:
 
         Slots that were decided after the snapshot was taken count towards the next snapshot.
         """
-        is_newer = slot > self.durable_slot or (self.is_missing and slot == self.durable_slot)
+        is_newer = slot > self.durable_slot or (self.is_missing and slot == self.durable_slot)  # Or a lost file.
         if self._is_writing or not is_newer:
             return False
         self._is_writing = True

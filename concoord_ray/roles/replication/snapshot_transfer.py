@@ -5,7 +5,8 @@ picks any replica that answers, and requests one chunk at a time. So a large sna
 other messages need, and the sender need not track the receivers' progress. The sender takes a snapshot unless it has
 one that is new enough, and drops it when nobody has pulled for a while. The leader is asked last: it has other work.
 
-``above`` is always the slot that a snapshot must be beyond to be useful to the receiver.
+``above`` is always the slot that a snapshot must be beyond to be useful to the receiver. A sender gives each snapshot a
+``number``, so that chunks of two snapshots are never mixed. A receiver's first pull accepts ``_ANY`` number.
 """
 
 from __future__ import annotations
@@ -117,8 +118,9 @@ class SnapshotSink:
     """The receiving side: pulls a snapshot for a replica that is behind."""
 
     def __init__(self, config: Config) -> None:
+        """Create the receiving side, with no transfer in progress."""
         self._interval_s = config.retransmit_interval_s
-        self._source: Member | None = None
+        self._source: Member | None = None  # The replica that is being pulled from, if any.
         #: The source's number of the snapshot that is arriving, and its bytes so far.
         self._number = _ANY
         self._received = ChunkedBytes()
@@ -171,7 +173,7 @@ class SnapshotSink:
         elif chunk.offset == 0 and chunk.number != self._number:  # The source has a new snapshot: restart.
             self._discard_chunks()
             return None, self._ask(above, now_s)
-        if not self._is_next(chunk):
+        if not self._is_next(chunk):  # A duplicate, stale or malformed chunk.
             return None, []
         # Adapt the retry timeout to this chunk's latency. It was first requested when the previous chunk arrived.
         took_s = min(now_s - self._heard_at_s, _SILENT_INTERVALS * self._interval_s)

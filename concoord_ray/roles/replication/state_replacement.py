@@ -50,16 +50,17 @@ class StateReplacement:
     """
 
     def __init__(self, replica: Replica, config: Config) -> None:
-        #: A snapshot that the executor has to restore before it executes any further slot. The role takes it.
+        """Create the parts that detect the five reasons for a snapshot, and the two ends of its transfer."""
+        #: A snapshot that the executor has to restore before any further slot. ``roles.replica`` takes it from here.
         self.to_restore: ChunkedBytes | None = None
-        self.fault_records = QuarantineProposer(replica, config)
+        self.fault_records = QuarantineProposer(replica, config)  # Knows the fault that blocks the executor.
         self.lag = Lag(replica, config)
-        #: Schedules dry-run snapshots, and records why the last snapshot failed, if it did.
+        #: Schedules dry-run snapshots, which test that the state can be pickled, and records the last failure.
         self.dry_runs = DryRunSchedule()
         self._replica = replica
         self._config = config
-        self._source = SnapshotSource()
-        self._sink = SnapshotSink(config)
+        self._source = SnapshotSource()  # Serves this replica's snapshots to peers.
+        self._sink = SnapshotSink(config)  # Pulls a peer's snapshot.
         #: While this replica contradicts the log: the lowest ``Snapshot.slot`` that repairs its state (else 0), and the
         #: time since which it has known no leader.
         self._consistent_from = 0
@@ -99,14 +100,14 @@ class StateReplacement:
         """Handle a peer's snapshot transfer message, or a follower's report of a fault in taking a snapshot."""
         if isinstance(message, SnapshotPull):
             self._send_all([(source, self._answer_pull(source, message, now_s))])
-        elif isinstance(message, SnapshotComing):
+        elif isinstance(message, SnapshotComing):  # The peer is still taking the snapshot.
             self._sink.extend_timeout(source, now_s)
         elif isinstance(message, SnapshotChunk):
             snapshot, pulls = self._sink.receive(source, message, self._useful_above(), now_s)
             self._send_all(pulls)
             if snapshot is not None:
                 self.restore_if_useful(snapshot.data, now_s)
-        elif message.kind is FaultKind.CACHE:  # This quarantines nothing, so the leader need not reproduce it.
+        elif message.kind is FaultKind.CACHE:  # An unpicklable cached result is only evicted, so trust the follower.
             self.fault_records.report(message)
         else:  # A follower's snapshot has failed, maybe only on its node. Try to reproduce the failure here.
             self.dry_runs.request()
@@ -122,13 +123,13 @@ class StateReplacement:
         self.dry_runs.retry()  # The object that made snapshots fail may be quarantined now.
         chooses_other_state = any(record.source not in (None, replica.me) for record in fault_records)
         if is_late or chooses_other_state:
-            self._consistent_from = next_slot
+            self._consistent_from = next_slot  # This sets ``contradicts_log``, until a snapshot from this slot on.
             self._leaderless_since_s = now_s
             self._source.drop()  # The snapshot that it is sending may have the wrong state too.
-            # This cannot wait for ``tick``, since the same executor results may lead to a divergence report.
+            # This cannot wait for ``tick``: these executor results would first be misreported as a divergence.
             replica.progress.contradicts_log = True
             replica.election.is_barred = True
-            if replica.is_leader or replica.leader.is_scouting:  # Its answers may be wrong.
+            if replica.is_leader or replica.leader.is_scouting:  # Its answers may be wrong, so stop any campaign too.
                 replica.abdicate(now_s)
 
     def on_divergence(self, slot: int, *, is_first: bool = False) -> None:
@@ -148,9 +149,9 @@ class StateReplacement:
         self.dry_runs.tick(replica, now_s)
         self.fault_records.tick(now_s)
         if replica.is_leader:
-            self.leaders_state_from = 0  # The leader's state is authoritative.
+            self.leaders_state_from = 0  # The leader's state is authoritative, so cancel any repair.
             self.repairs.end(now_s)
-            # A peer has executed the slot that blocks this leader, so it can continue without a quarantine (Rule R21).
+            # A peer has executed the slot that blocks this leader, so let it lead and avoid a quarantine (Rule R21).
             if self.fault_records.has_peer_passed_fault():
                 replica.abdicate(now_s)
         if self.contradicts_log:
@@ -164,9 +165,9 @@ class StateReplacement:
         replicas with a correct state may be lost, and waiting for them would stop every other object too.
         """
         replica = self._replica
-        if replica.is_leader:  # The last branch has let it campaign, and it has won.
+        if replica.is_leader:  # The ``elif`` at the end has let it campaign at an earlier tick, and it has won.
             logger.critical("%s leads with its own state of quarantined objects: no other replica has led", replica.me)
-            self._consistent_from = 0
+            self._consistent_from = 0  # This clears ``contradicts_log``.
             self.fault_records.report(FaultRecord(objects=(), method="", cause="", source=replica.me))
         elif replica.election.leader is not None:  # That leader's snapshot will repair this replica.
             self._leaderless_since_s = now_s
@@ -192,12 +193,12 @@ class StateReplacement:
         """
         replica = self._replica
         self.dry_runs.failed(failure, replica.progress.applied_slot, now_s)
-        self._send_all(self._source.refuse_waiting())  # They can then ask another replica.
+        self._send_all(self._source.refuse_waiting())  # Peers that wait for the snapshot can then ask another replica.
         if replica.is_leader:
-            for fault in faults[:_MAX_FAULT_RECORDS]:
+            for fault in faults[:_MAX_FAULT_RECORDS]:  # The next snapshot finds the remainder.
                 self.fault_records.report(fault)
         elif faults and replica.election.leader is not None:
-            self._send_all([(replica.election.leader, faults[0])])
+            self._send_all([(replica.election.leader, faults[0])])  # One suffices to make the leader try.
 
     def _answer_pull(self, receiver: Member, pull: SnapshotPull, now_s: float) -> SnapshotChunk | SnapshotComing:
         """Answer a peer's request for a snapshot chunk. Refuse unless this replica has, or soon will, that state."""
@@ -220,11 +221,11 @@ class StateReplacement:
         """
         replica = self._replica
         header = snapshot_header(snapshot)
-        view = following_view(header.extra) or replica.view
+        view = following_view(header.extra) or replica.view  # The snapshot's last slot may have changed the view.
         only_lags = self._only_lags()
         may_go_back = self.contradicts_log or self._stopped_slot() is not None or self.differs_from_leader or only_lags
-        self.lag.record_snapshot()
-        if only_lags and header.gaps:  # The snapshot omits data that replaying the log would still produce.
+        self.lag.record_snapshot()  # Stop asking to skip ahead, even if this snapshot is rejected below.
+        if only_lags and header.gaps:  # It omits unpicklable data, which replaying the log would still produce.
             return
         # If the snapshot is beyond the log, the log continues from it. Otherwise the slots after it are executed again.
         is_accepted = replica.install(view, header.next_slot, now_s)
@@ -273,11 +274,11 @@ class StateReplacement:
         if (stopped_slot := self._stopped_slot()) is not None:
             return stopped_slot
         if not self._replica.is_behind:
-            if self.lag.skip_above is not None:
+            if self.lag.skip_above is not None:  # It lags, and wants to skip ahead.
                 return self.lag.skip_above
-            if self.leaders_state_from:
+            if self.leaders_state_from:  # It diverges: the snapshot must be from after the divergence.
                 return self.leaders_state_from - 1
-        return self._replica.learner.next_slot
+        return self._replica.learner.next_slot  # It is behind: any snapshot beyond its log helps.
 
     def _stopped_slot(self) -> int | None:
         """Return the slot that this follower cannot execute, if any."""

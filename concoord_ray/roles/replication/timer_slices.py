@@ -66,11 +66,11 @@ class TimerSlices:
         The slice fired ``n_timers`` timers in ``took_ns``, and answered ``n_answers`` calls. Its cost is paid off by a
         pause, as in a token bucket. The next slice gets as many timers as should fit into its target length.
         """
-        paid_until_ns = max(self._paused_until_ns, now_ns - took_ns - _MAX_CREDIT_NS)
+        paid_until_ns = max(self._paused_until_ns, now_ns - took_ns - _MAX_CREDIT_NS)  # Idle time is capped credit.
         # A timer that completes a call is not background work. Calls that sleep twice would otherwise be throttled.
         background = max(0.0, 1 - n_answers / n_timers)
-        paid_until_ns += int(background * (took_ns + _SLOT_NS) / _SHARE)
-        self._paused_until_ns = min(paid_until_ns, now_ns + _MAX_PAUSE_NS)
+        paid_until_ns += int(background * (took_ns + _SLOT_NS) / _SHARE)  # ``_SLOT_NS``: consensus overhead.
+        self._paused_until_ns = min(paid_until_ns, now_ns + _MAX_PAUSE_NS)  # Or one slow timer would block all.
         # Behind a long queue of calls, or with slow acceptors, slices are rare. Lengthen them to maintain their share.
         waited_ns = now_ns - self._began_ns - took_ns
         length_ns = max(_SLICE_NS, int(_SHARE * waited_ns))

@@ -23,12 +23,12 @@ class UnloggedDigests:
     """A replica's digests of the slots for which the log has none yet, and the time of the next comparison."""
 
     def __init__(self, config: Config) -> None:
-        #: This replica's digests, by slot, in order.
+        """Begin with an empty buffer, and no comparison due."""
+        #: This replica's digests, by slot, in order, until they are checked against the leader's in the log.
         self.unchecked: dict[int, SlotDigests] = {}
-        #: The ensemble time at which states should be compared, None if no object awaits a comparison; and the first
-        #: slot that awaits one, or else the next slot.
+        #: The ensemble time at which states should be compared, or None if no object awaits a comparison.
         self.compare_at_ns: int | None = None
-        self._uncompared_slot = -1
+        self._uncompared_slot = -1  # The first slot whose effects no comparison has covered yet.
         #: For each unchecked comparison slot, the first slot whose effects that comparison covers.
         self._compared_from: dict[int, int] = {}
         #: This leadership has proposed the digests below this slot. Later digests wait since ``_waiting_since_s``.
@@ -41,7 +41,7 @@ class UnloggedDigests:
         """Buffer the executor's new digests, and drop the digests that it has checked against the leader's."""
         while self.unchecked:
             oldest_slot = next(iter(self.unchecked))
-            if oldest_slot >= applied.unchecked_slot:
+            if oldest_slot >= applied.unchecked_slot:  # The log has the leader's digests below that slot.
                 break
             del self.unchecked[oldest_slot]
             self._compared_from.pop(oldest_slot, None)
@@ -49,7 +49,7 @@ class UnloggedDigests:
             if digests.slot >= applied.unchecked_slot:
                 self.unchecked[digests.slot] = digests
                 self._waiting_since_s = min(self._waiting_since_s, now_s)
-                if digests.states:
+                if digests.states:  # A comparison. The slots that it covers stay unverified until it is checked.
                     self._compared_from.setdefault(digests.slot, self._uncompared_slot)
         self.compare_at_ns = applied.compare_at_ns
         self._uncompared_slot = applied.next_slot if applied.compare_at_ns is None else applied.uncompared_slot
@@ -85,10 +85,10 @@ class UnloggedDigests:
             if slot < self._proposed_below:
                 continue
             digests = self.unchecked[slot]
-            capacity -= len(digests.by_object) + len(digests.states)
+            capacity -= len(digests.by_object) + len(digests.states)  # It counts digests, not bytes.
             if capacity < 0 and (taken or not is_alone):
                 return tuple(taken)  # The remainder waits for the next batch.
             taken.append(digests)
             self._proposed_below = slot + 1
-        self._waiting_since_s = inf
+        self._waiting_since_s = inf  # No digest is left waiting for a batch.
         return tuple(taken)

@@ -71,24 +71,28 @@ class ExecutorProcess:
         """Create the socket pair and the marker. The process itself is started by ``spawn`` or a parent's ``fork``."""
         #: For a forked process, 0 until the response ``Forked`` has arrived.
         self.pid = 0
-        self._receiver = receiver
+        self._receiver = receiver  # Called with each response, and with None when the process has died.
         self._loop = asyncio.get_running_loop()
-        self._socket, self._other_end = socket.socketpair()
+        self._socket, self._other_end = socket.socketpair()  # The replica's end, and the end for the new process.
         self._socket.setblocking(False)  # noqa: FBT003
         self._file = _marker_file()
-        self._spawned: subprocess.Popen[bytes] | None = None
+        self._spawned: subprocess.Popen[bytes] | None = None  # None for a fork.
         self._parser = FrameParser()
-        self._unsent: list[memoryview] = []
-        self._stream: Iterator[ExecutorRequest] = iter(())
+        self._unsent: list[memoryview] = []  # Encoded requests that the socket has not accepted yet.
+        self._stream: Iterator[ExecutorRequest] = iter(())  # Further requests, encoded only as the socket drains.
         #: The process's CPU time at the last ``measure_starved_s``.
         self._cpu_s = 0.0
-        self.is_open = True
+        self.is_open = True  # Until ``kill``.
         self._loop.add_reader(self._socket.fileno(), self._read)
 
     def spawn(self, boot: Boot) -> None:
-        """Start a new interpreter with an empty state. ``kill_all`` ends it and all its forks."""
+        """Start a new interpreter with an empty state. ``kill_all`` ends it and all its forks.
+
+        All executors of an ensemble get the same hash seed, so that they iterate over sets of strings in the same
+        order. ``_ONE_THREAD`` turns off the thread pools of numerical libraries, which would not survive a fork.
+        """
         descriptors = self._other_end.fileno(), self._file
-        with CONSOLE.pipe_to(1) as stdout, CONSOLE.pipe_to(2) as stderr:
+        with CONSOLE.pipe_to(1) as stdout, CONSOLE.pipe_to(2) as stderr:  # Relayed to this process's own streams.
             self._spawned = subprocess.Popen(
                 [sys.executable, "-u", "-S", "-c", _PROGRAM, *map(str, (*descriptors, _SANDBOX_FOLDER, *sys.path))],
                 stdin=subprocess.PIPE,
@@ -100,22 +104,22 @@ class ExecutorProcess:
             )
         self._other_end.close()
         self.pid = self._spawned.pid
-        make_expendable(self.pid)
+        make_expendable(self.pid)  # If memory runs out, the kernel kills the executor rather than the replica.
         assert self._spawned.stdin is not None
-        self._spawned.stdin.write(pickle.dumps((boot.ensemble, boot.config)))
+        self._spawned.stdin.write(pickle.dumps((boot.ensemble, boot.config)))  # The executor reads this at startup.
 
     def fork(self) -> ExecutorProcess:
         """Ask the executor process, which must be idle, to fork. Return the new process.
 
         A fork serves as a rollback standby or takes a snapshot, and gets its socket and marker by descriptor passing.
-        The original process responds with ``Forked``. Then call ``on_forked`` on the new process, or else ``kill``.
+        Once the original process responds with ``Forked``, call ``on_forked`` on the result, or ``kill`` if it failed.
         """
         child = ExecutorProcess(self._receiver)
         try:
             socket.send_fds(self._socket, [frames(encode_message(Fork()))], [child._other_end.fileno(), child._file])
         except OSError as error:
             child.kill()
-            if not isinstance(error, ConnectionError):  # ``_read`` reports a death.
+            if not isinstance(error, ConnectionError):  # That means the executor has died, which ``_read`` reports.
                 raise
         return child
 
@@ -125,9 +129,10 @@ class ExecutorProcess:
         self._other_end.close()  # Only now: on macOS, a socket that is closed while in transit can arrive dead.
 
     def send(self, request: ExecutorRequest) -> None:
-        """Send a request to the executor process, which must be idle. What would block is sent in the background."""
+        """Send a request. The process must be idle, so the socket has space. ``_write`` sends what does not fit."""
         if type(request) is Execute and request.values and not request.reads and len(request.values[-1]) > LARGE_BYTES:
-            # Attach the large value to avoid a copy. Without reads, the remainder of a job fits into one frame.
+            # The job's last log value is large, so it is sent as an attachment, which avoids copying it into the
+            # message. Only ``head`` must then fit into one frame, and with reads it might not.
             head = encode_message(msgspec.structs.replace(request, values=request.values[:-1]))
             self._unsent += map(memoryview, cut(Attached(head, request.values[-1]), LARGEST_FRAME_BYTES))
             self._loop.add_writer(self._socket.fileno(), self._write)
@@ -192,7 +197,7 @@ class ExecutorProcess:
         """End the process. The receiver is not called for it again. Safe to repeat."""
         if self.is_open:
             self.is_open = False
-            if self.pid:
+            if self.pid:  # Still 0 for a fork that is not confirmed. That exits when its socket is closed.
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(self.pid, signal.SIGKILL)
             self._loop.remove_reader(self._socket.fileno())
@@ -210,14 +215,14 @@ class ExecutorProcess:
             self._spawned = None
 
     def _write(self) -> None:
-        """Send as much as the socket accepts: first the unsent data, and then the next request of the stream."""
+        """When the socket is writable, send ``_unsent``, or else the next of the requests passed to ``stream``."""
         if not self._unsent:
             request = next(self._stream, None)
             if request is None:
                 self._loop.remove_writer(self._socket.fileno())
                 return
             self._unsent.append(memoryview(frames(encode_message(request))))
-        with contextlib.suppress(BlockingIOError, ConnectionError):  # ``_read`` reports a death.
+        with contextlib.suppress(BlockingIOError, ConnectionError):  # If the process has died, ``_read`` reports it.
             sent = self._socket.sendmsg(self._unsent)
             while self._unsent and sent >= len(self._unsent[0]):
                 sent -= len(self._unsent.pop(0))
@@ -251,5 +256,5 @@ def _marker_file() -> int:
     else:
         descriptor, path = tempfile.mkstemp()
         os.unlink(path)
-    os.write(descriptor, bytes(SIZE_BYTES))
+    os.write(descriptor, bytes(SIZE_BYTES))  # A marker of zeros means that no user code is running.
     return descriptor

@@ -38,7 +38,7 @@ async def replay(boot: Boot, saved: SavedState, replayed: Callable[[int], None] 
 
     ``boot`` gives the settings if ``saved`` has none. ``replayed`` is called with the number of slots executed so far.
     A fault in an object only quarantines that object. Any other fault raises SnapshotUnusable or SnapshotFailed.
-    Raises ConfigurationError if the log is for another Python.
+    Raises ConfigurationError if the log contains bytecode for another version of Python.
     """
     saved.check_python()
     run = _Replay(replace(boot, ensemble=saved.ensemble, config=saved.config or boot.config), saved)
@@ -46,7 +46,7 @@ async def replay(boot: Boot, saved: SavedState, replayed: Callable[[int], None] 
         run.begin()
         while not run.result.done():
             await asyncio.wait([run.result], timeout=_TICK_INTERVAL_S)
-            run.fail_stop.step(run.tick)
+            run.fail_stop.step(run.tick)  # An exception in the tick ends up in ``run.result``.
             replayed(min(max(0, run.applied_slot - saved.first_slot), len(saved.values)))
         return bytes(run.result.result())
     finally:
@@ -84,13 +84,14 @@ class _Replay:
         if supervisor.fault is not None:
             self._append_slot(self._with_retained_calls(supervisor.fault))
         elif self.applied_slot == self._next_slot and not self._is_saving and not self.result.done():
-            # Quarantine the objects whose replayed replies differ from the leader's digests in the log.
+            # The log has digests of the replies that the leader gave. If a replayed reply differs, the state
+            # contradicts what a caller was told, so its object is quarantined.
             contradictions = [fault for fault in self._anti_entropy.differences if fault.kind is FaultKind.REPLY]
             if contradictions:
                 self._append_slot(*map(self._with_retained_calls, contradictions))
             else:
                 self._is_saving = True
-                supervisor.take_snapshot(self._taken, holds_up_calls=True)
+                supervisor.take_snapshot(self._taken, holds_up_calls=True)  # Urgent, so not at background priority.
 
     def _with_retained_calls(self, fault: FaultRecord) -> FaultRecord:
         """Mark ``fault`` so that the calls that it skips are retained, since any saved call may have been answered.
@@ -98,11 +99,11 @@ class _Replay:
         ``fault`` is returned unchanged if it is after the saved log, or in a constructor that raised on the leader too.
         """
         saved = self._saved
-        if fault.slot >= saved.next_slot or fault.kind is FaultKind.CHECK:  # These skip no call.
+        if fault.slot >= saved.next_slot or fault.kind is FaultKind.CHECK:  # A failed checksum skips no call either.
             return fault
         later = map(decode_outline, saved.values[fault.slot - saved.first_slot :])
         if fault.kind is FaultKind.CONSTRUCTOR and has_raised(fault, later):
-            return fault
+            return fault  # Its caller got an error, so no acknowledged effect is lost.
         return replace(fault, answered_below=saved.next_slot, keeps_calls=True)
 
     def _append_slot(self, *fault_records: FaultRecord) -> None:

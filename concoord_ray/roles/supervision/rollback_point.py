@@ -37,7 +37,7 @@ class RollbackPoint:
     """
 
     def __init__(self) -> None:
-        self.slot = 0
+        self.slot = 0  # The standby or the snapshot has the effects of all slots below this one.
         self.standby: ExecutorProcess | None = None
         self.snapshot: ChunkedBytes | None = None
         #: The decided values from ``slot`` on, and the fault records that apply to those slots.
@@ -47,11 +47,11 @@ class RollbackPoint:
         self.needs_standby = True
         #: Whether a snapshot is needed, since no fork can be the standby and the rollback point is too old or gone.
         self.wants_snapshot = False
-        #: Whether the snapshot that is being taken may become the rollback point. Not if its slots are rolled back.
+        #: Whether the snapshot in progress may become the rollback point. A rollback, which undoes slots, clears this.
         self.awaits_snapshot = False
-        #: The objects of ``snapshot`` that have made a restore crash or hang.
+        #: The ids of the objects in ``snapshot`` whose unpickling has crashed or hung. The next restore skips them.
         self._unloadable: list[int] = []
-        #: How far the executor is ahead of its last fork, in time and in bytes of log. Time counts from the first slot.
+        #: The time since the executor ran its first slot after its last fork, and the bytes of log that it ran since.
         self._ahead_s = 0.0
         self._ahead_bytes = 0
 
@@ -130,7 +130,7 @@ class RollbackPoint:
         self.standby = standby
         self.snapshot = snapshot
         self.wants_snapshot = False
-        self._unloadable = []
+        self._unloadable = []  # These were the objects to skip when restoring the previous snapshot.
 
     def reset(self, slot: int, snapshot: ChunkedBytes) -> None:
         """Reset the rollback point to a snapshot that replaces the executor's state, and drop the whole log."""

@@ -2,7 +2,9 @@
 
 A **group** is the unit of pickling: one object, or built-in locks and conditions that share state. As in Redis, calls
 continue meanwhile, and a ``__getstate__`` cannot harm the state. But a fork does not inherit a library's threads, and
-polars waits for them for ever. So once a fork has got stuck, the executor takes the snapshots itself.
+polars waits for them for ever. So once a fork has got stuck, the executor takes the snapshots itself. (The executor is
+the replica's child process that runs user code.) A state is **in doubt** while it diverges from the leader's and the
+log has not reported that. Its snapshot is delayed, and is then only good for a recovery.
 """
 
 from __future__ import annotations
@@ -35,22 +37,23 @@ class SnapshotTaker:
     def __init__(self, timeout_s: float) -> None:
         #: The function that gets the snapshot. None while no snapshot is wanted.
         self.on_taken: OnTaken | None = None
-        #: Whether no call is served until the snapshot is taken.
+        #: Whether calls are stopped until the snapshot is taken. If so, the fork does not lower its CPU priority.
         self.holds_up_calls = False
         #: The process that pickles the state. None between attempts.
         self.process: ExecutorProcess | None = None
-        self.watchdog = Watchdog(timeout_s)
+        self.watchdog = Watchdog(timeout_s)  # Detects pickling that hangs or uses too much memory.
         #: The warnings of libraries while the last snapshot was pickled.
         self.warnings: list[str] = []
         #: Whether the executor's last fork was missing a library's threads, and whether any fork got stuck as a result.
         self.fork_misses_threads = False
         self.needs_threads = False
-        #: For how long the executor's state has been in doubt, counting from the last snapshot at most.
+        #: For how long the state has been in doubt. It restarts with each snapshot, so that each one is delayed.
         self.in_doubt_s = 0.0
-        self._is_fork = True
-        self._is_in_doubt = False
-        self._data = ChunkedBytes()
-        #: The crashes and hangs in earlier attempts at this snapshot, and in earlier snapshots. Both go into ``Save``.
+        self._is_fork = True  # Whether ``process`` is a fork, and not the executor itself.
+        self._is_in_doubt = False  # Whether the state was in doubt when this attempt began.
+        self._data = ChunkedBytes()  # The pieces of the snapshot that have arrived.
+        #: The crashes and hangs in earlier attempts at this snapshot, and in earlier snapshots. The former groups are
+        #: left out. The latter are tried again, unless they are still frozen by a quarantine.
         self._faults: list[FaultRecord] = []
         self._earlier_faults: list[FaultRecord] = []
 

@@ -4,10 +4,12 @@ The executor is a child process that runs all user code, one request at a time (
 execute some slots and then some reads. When the executor is lost, its **standby** (a sleeping fork with an earlier
 state, see ``rollback_point``) replaces it and replays the log up to the slot at fault. There it waits for a **fault
 record** (a log entry that skips the call and quarantines its object), or for a peer's snapshot. Code that hangs or uses
-too much memory is killed (``watchdog``), and then treated like code that has crashed.
+too much memory is killed (``watchdog``), and then treated like code that has crashed. Reads are not in the log, so
+their faults have the slot ``OUTSIDE_LOG``. The **rollback point** is the standby's state, or else a snapshot.
 
-A state is **in doubt** while it diverges from the leader's and the log has not reported that. It gets neither a standby
-nor a snapshot (``snapshot_fork``), since a fault record may yet undo the calls that have diverged (Rule R27).
+A state is **in doubt** while it diverges from the leader's (``_anti_entropy.differences``) and the log has not reported
+that. It gets neither a standby nor, at first, a snapshot (``snapshot_fork``), since a fault record may yet undo the
+calls that have diverged (Rule R27).
 """
 
 from __future__ import annotations
@@ -85,14 +87,15 @@ class ExecutorStatus:
         self.is_starting = True
         #: The "Class.method" that has been running for more than a moment, else empty.
         self.executing = ""
-        #: The slot that the executor has not got past for an election timeout, else None.
+        #: The slot at which the executor has been stuck for an election timeout, else None. If a peer has executed that
+        #: slot, a stuck leader hands over to it.
         self.stuck_slot: int | None = None
-        #: At the last fork: how near the state was to its limits, and the executor's memory, or 0 if that is unknown.
+        #: At the last fork: how near the state was to limits such as ``max_objects``, and the executor's memory or 0.
         self.usage = Usage()
         self.used_bytes = 0
-        #: The sizes in the last snapshot that was taken or restored.
+        #: The largest objects, with their sizes, in the last snapshot that was taken or restored.
         self.sizes = Sizes()
-        self.slow_log = SlowLog(slow_method_s)
+        self.slow_log = SlowLog(slow_method_s)  # A sampling profiler. A call is slow from ``slow_method_s`` on.
 
 
 class Supervisor:
@@ -114,17 +117,17 @@ class Supervisor:
         #: The fault that waits for a fault record. Until then neither the fault's slot nor any read is executed.
         self.fault: FaultRecord | None = None
         self.status = ExecutorStatus(boot.config.slow_method_s)
-        self.pace = Pace()
-        #: Whether further jobs report the replies of their slots. A new leader misses no reply that it needs: it
-        #: proposes each call that it accepts, so a later job returns that call's reply.
+        self.pace = Pace()  # Throttles a leader's executor, so that a slower replica can catch up.
+        #: Whether jobs return the replies of their slots. Only a leader needs them, for its clients. A job that is
+        #: already running at an election has no call that the new leader must answer, since it proposes those later.
         self.wants_replies = False
         self.rollback = RollbackPoint()
-        self._anti_entropy = anti_entropy
+        self._anti_entropy = anti_entropy  # Tracks where this replica's state diverges from the leader's.
         self._boot = boot
         self._done = done
-        self._receiver = partial(fail_stop.step, self._receive)
+        self._receiver = partial(fail_stop.step, self._receive)  # An exception in ``_receive`` stops the replica.
         self._watchdog = Watchdog(boot.config.method_timeout_s)
-        self._deaths = Deaths()
+        self._deaths = Deaths()  # The executor's deaths since it last made progress.
         self._snapshots = SnapshotTaker(boot.config.method_timeout_s)
         #: The reads that the executor has not answered, in order. The running job's reads come first.
         self._reads: list[Reading] = []
@@ -174,10 +177,11 @@ class Supervisor:
         rollback = self.rollback
         for decided in decisions:
             rollback.log.append(decided.value)
-            batch = decode_outline(decided.value)
+            batch = decode_outline(decided.value)  # Only the metadata: the executor decodes the commands.
             self._anti_entropy.decided(batch)
             for record in batch.fault_records:
                 self._apply_fault_record(record)
+            # A call that raised only here needs no fault record once the log reports that its object has diverged.
             if self.fault is not None and is_reported(self.fault, [batch]):
                 self.fault = None
         self._reads += reads
@@ -187,7 +191,8 @@ class Supervisor:
     def restore(self, snapshot: ChunkedBytes) -> None:
         """Replace the state by a snapshot, in a new process unless the executor is still unused.
 
-        The next decision passed to ``execute`` must be for the snapshot's slot.
+        A used executor may be busy or hung, and its standby has the old state, so both are killed. The next decision
+        passed to ``execute`` must be for the snapshot's slot.
         """
         is_fresh = self._activity is _IDLE and self.rollback.standby is None and self._next_slot == 0
         described = header(snapshot)
@@ -219,20 +224,20 @@ class Supervisor:
 
     def tick(self, now_s: float) -> None:
         """Stop user code that runs too long or uses too much memory, refresh the standby, and apply throttling."""
-        elapsed_s = min(now_s - self._ticked_at_s, _MAX_TICK_S)
+        elapsed_s = min(now_s - self._ticked_at_s, _MAX_TICK_S)  # A pause of the whole node must not look like a hang.
         self._ticked_at_s = now_s
         self._watch_executor(elapsed_s)
         self._watch_snapshot(elapsed_s)
         self._update_status(elapsed_s)
         self._deaths.warn_if_due(now_s)
-        if self._is_in_doubt:
+        if self._is_in_doubt:  # A snapshot waits only briefly for the doubt to end, since no leader may be left.
             self._snapshots.in_doubt_s += elapsed_s
             self._advance()
         else:
             self._snapshots.in_doubt_s = 0.0
-        if self.rollback.age(elapsed_s):
+        if self.rollback.age(elapsed_s):  # True if the standby is now so far behind that a new one is due.
             self._advance()
-        if self.pace.is_in_effect:
+        if self.pace.is_in_effect:  # The leader is throttled, so that a slower replica can catch up.
             self.pace.count(elapsed_s, is_working=self._activity is _EXECUTING)
             self._advance()
 
@@ -265,15 +270,17 @@ class Supervisor:
     def _update_status(self, elapsed_s: float) -> None:
         """Sample which user code is running, for the status, the slow log and the detection of a stuck leader."""
         status = self.status
-        position = self._watchdog.position
+        position = self._watchdog.position  # What the executor was running at this tick; None if it is idle.
         running_s = self._watchdog.running_s
         if position is None:
             status.executing = ""
             status.stuck_slot = None
         else:
+            # A leader then yields to a peer that is ahead.
             is_stuck = running_s >= self._boot.config.election_timeout_s
             status.executing = position.activity if running_s >= _EXECUTING_REPORT_S else ""
             status.stuck_slot = self._slot_to_overtake(position) if is_stuck else None
+        # A wait for a CPU (``starved_s``) does not make a method slow, and a restore is no call, so neither counts.
         starved_s = 0.0 if position is None else self._executor.measure_starved_s(elapsed_s)
         status.slow_log.sample(None if self._needs_restore else position, running_s, elapsed_s, starved_s)
 
@@ -302,11 +309,11 @@ class Supervisor:
         if self._needs_restore:
             self._activity = Activity.RESTORING
             self._executor.stream(self.rollback.restore_requests())
-        elif self.rollback.needs_standby and self._may_fork_standby():
+        elif self.rollback.needs_standby and self._may_fork_standby():  # Before a job, which may need the rollback.
             self._fork(Activity.FORKING_STANDBY)
-        elif self._snapshots.on_taken is not None and self._may_begin_snapshot():
+        elif self._snapshots.on_taken is not None and self._may_begin_snapshot():  # ``on_taken`` means one is wanted.
             self._begin_snapshot()
-        elif not self.pace.is_paused and (job := self._next_job()) is not None:
+        elif not self.pace.is_paused and (job := self._next_job()) is not None:  # Throttling delays only jobs.
             self._activity = _EXECUTING
             self._job = job
             self._executor.send(job)
@@ -363,7 +370,7 @@ class Supervisor:
         end_slot = self._reported_slot if first_slot < self._reported_slot else log_end
         if self.fault is not None and self.fault.slot != OUTSIDE_LOG:
             end_slot = min(end_slot, self.fault.slot)
-        values = rollback.take_job_values(first_slot, end_slot)
+        values = rollback.take_job_values(first_slot, end_slot)  # As many slots as fit into one request.
         reaches_log_end = first_slot + len(values) == log_end
         may_read = reaches_log_end and self.fault is None and not self._anti_entropy.differences
         reads = self._reads.copy() if may_read else []
@@ -373,8 +380,8 @@ class Supervisor:
             values=values,
             fault_records=rollback.fault_records,
             reads=reads,
-            freezes_gc=self._deaths.has_died_collecting,
-            sampled=self.status.slow_log.take_sampled(),
+            freezes_gc=self._deaths.has_died_collecting,  # After a crash in the collector, leave old garbage alone.
+            sampled=self.status.slow_log.take_sampled(),  # The objects and sessions whose names the slow log needs.
             wants_replies=self.wants_replies,
         )
 
@@ -390,7 +397,7 @@ class Supervisor:
             self.rollback.lose_standby()
         elif type(response) is Forked:
             self._forked(response)
-        elif type(response) is RequestFailed:
+        elif type(response) is RequestFailed:  # The request raised, and left the executor's state undefined.
             self._stop_at(response.fault)
         elif process is self._executor:
             self._died()
@@ -409,18 +416,18 @@ class Supervisor:
         self._activity = _IDLE
         self._job = None
         self._needs_restore = False
-        if response.names is not None:
+        if response.names is not None:  # The names of the objects and sessions that the slow log has sampled.
             self.status.slow_log.learn_names(*response.names)
         if applied is not None:
             self._next_slot = applied.next_slot
-            if applied.events or self._anti_entropy.differences:
+            if applied.events or self._anti_entropy.differences:  # A divergence may have begun or ended.
                 self._anti_entropy.record_divergences(applied.differences, self.rollback.slot)
             if not is_replay:
                 self._reported_slot = applied.next_slot
-        if self._deaths.count and (response.replies or not is_replay):  # A mere replay is no progress.
+        if self._deaths.count and (response.replies or not is_replay):  # Progress, unlike a replay, resets the count.
             self._deaths.clear()
             self._watchdog.clear_last_death()
-            self.rollback.needs_standby = True
+            self.rollback.needs_standby = True  # Move the standby past the work in which the executor has died.
         self._done(None if is_replay else applied, self._finish_reads(response.replies) if response.replies else [])
 
     def _finish_reads(self, replies: list[Reply | None]) -> list[Reply | Reading]:
@@ -439,7 +446,10 @@ class Supervisor:
         memory = self.memory_use()
         self.status.is_starting = False
         self.status.usage = response.usage
-        if response.is_trimmed:  # Otherwise freed memory would count, and its later release would look like a deletion.
+        # ``is_trimmed``: the executor has returned its freed memory to the OS, which it does at a limited rate.
+        # Otherwise that memory would count as used, and its later release would look like a deletion. So the
+        # measurement is then left to another fork (``needs_another``).
+        if response.is_trimmed:
             self.status.used_bytes = 0 if memory is None else memory.used_bytes
         if not response.pid:
             child.kill()
@@ -448,7 +458,7 @@ class Supervisor:
         child.on_forked(response.pid)
         misses_threads = response.has_threads  # A fork does not inherit a library's threads, and may hang without them.
         self._snapshots.fork_misses_threads = misses_threads
-        if is_for_snapshot:
+        if is_for_snapshot:  # If no fork can be the standby, this snapshot becomes the rollback point instead.
             self.rollback.awaits_snapshot = misses_threads and not self._is_in_doubt
             self._snapshots.begin(child, is_fork=True, is_in_doubt=self._is_in_doubt)
             return
@@ -462,14 +472,15 @@ class Supervisor:
     def _receive_snapshot(self, process: ExecutorProcess, response: ExecutorResponse | None) -> None:
         """Handle a response of the process that takes a snapshot, or None if it has died or hangs.
 
-        A complete snapshot becomes the rollback point if no fork can serve as the standby.
+        A complete snapshot becomes the rollback point if no fork can serve as the standby (``awaits_snapshot``), unless
+        it omits objects that could not be pickled (``faults``), or the rollback point has already passed it.
         """
         snapshot = self._snapshots.receive(process, response)
         if snapshot is not None:
             self.status.sizes = header(snapshot.data).sizes
             if self.rollback.awaits_snapshot and not snapshot.faults and snapshot.slot >= self.rollback.slot:
                 self.rollback.move_to(snapshot.slot, snapshot=snapshot.data)
-        if process is self._executor and type(response) is not Piece:
+        if process is self._executor and type(response) is not Piece:  # It was pickling without a fork, and is done.
             self._activity = _IDLE
             if snapshot is None:  # The executor has died or hangs, or an error has left its state undefined.
                 self._roll_back()
@@ -480,13 +491,13 @@ class Supervisor:
         """Find the first call that raised here but not on the leader, unless the log reports its object as divergent.
 
         That is a fault, because the caller was told that the call succeeded. It may raise here because a library has
-        changed (Rule R24).
+        changed (Rule R24). If the object is known to have diverged, that explains the error, so it is no new fault.
         """
-        if not self.rollback.has_state:  # The call could not be undone.
+        if not self.rollback.has_state:  # Without a standby or a snapshot, the call could not be undone.
             return None
         for raised in applied.events_of(CallRaised):
             fault = raised.fault
-            had_returned = has_raised(fault, self._batches_after(fault.slot)) is False
+            had_returned = has_raised(fault, self._batches_after(fault.slot)) is False  # None: the log does not say.
             if had_returned and not is_reported(fault, self._batches_after(fault.slot)):
                 return fault
         return None
@@ -518,7 +529,7 @@ class Supervisor:
         self._roll_back()
 
     def _apply_fault_record(self, record: FaultRecord) -> None:
-        """Make the executor apply a fault record at its earlier ``record.slot``. Roll back if that slot has started.
+        """Make the executor apply a fault record at the earlier slot that it blames. Roll back if that has started.
 
         If no rollback reaches that slot, the executor will report the record as late, and the replica then needs a
         peer's snapshot (Rule R23).
@@ -529,13 +540,13 @@ class Supervisor:
         rollback.fault_records = [*rollback.fault_records, record]
         fault = self.fault
         if fault is not None and (record.slot <= fault.slot or record.objects == fault.objects):
-            self.fault = None
-        if record.slot < self._sent_below():
+            self.fault = None  # The record covers the pending fault, or changes the history that led to it.
+        if record.slot < self._sent_below():  # The executor has already been given that slot.
             if not rollback.has_state:
                 return
-            self._snapshots.abandon()
+            self._snapshots.abandon()  # A snapshot in progress may include the effects that are now undone.
             self._roll_back()
-        self._reported_slot = min(self._reported_slot, record.slot)
+        self._reported_slot = min(self._reported_slot, record.slot)  # The results change, so report them again.
 
     def _roll_back(self) -> None:
         """Replace the executor by its standby. Without one, start a new process from the snapshot, or from slot 0."""
@@ -543,7 +554,7 @@ class Supervisor:
         if rollback.standby is not None:
             self._kill_executor()
             self._executor = rollback.standby
-            rollback.lose_standby()
+            rollback.lose_standby()  # It is the executor now, and has to fork a new standby.
             self._activity = _IDLE
             self._job = None
             self._child = None
@@ -553,7 +564,7 @@ class Supervisor:
             self._spawn()
         else:
             raise RuntimeError("the executor process and its standby have both died")
-        rollback.awaits_snapshot = False
+        rollback.awaits_snapshot = False  # A snapshot in progress may be ahead of the state, so is no rollback point.
         self._next_slot = rollback.slot
         self._anti_entropy.rolled_back()
 

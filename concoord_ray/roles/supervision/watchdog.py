@@ -34,7 +34,7 @@ class Watchdog:
         self.position: Position | None = None
         self.running_s = 0.0
         self._timeout_s = timeout_s
-        #: The slot and object id at which the process has last died.
+        #: The slot and object id at which the process has last died. Only a second death there is blamed on the code.
         self._last_death: tuple[int, int] | None = None
         self._is_hung = False
         #: Whether the garbage collector has been running since the first half of the timeout. If so, a hang is in the
@@ -47,15 +47,17 @@ class Watchdog:
     def must_stop(self, process: ExecutorProcess, elapsed_s: float, *, limits_memory: bool = True) -> bool:
         """Sample a busy process. Return whether to kill it, as it has exceeded the timeout or uses too much memory."""
         position = process.position()
-        has_moved = self.position is None or self.position.step != position.step
+        has_moved = self.position is None or self.position.step != position.step  # Each new call increments ``step``.
         self.position = position
         self.running_s = 0.0 if has_moved else self.running_s + elapsed_s
+        # For ``blame``: a hang is the garbage collector's only if that has run for the last half of the timeout.
         is_early = self.running_s < self._timeout_s / 2
         self._was_collecting = position.is_collecting and (self._was_collecting or is_early)
         is_user_code = bool(position.object_id)
+        # Internal work gets a generous timeout too, since a thread that user code has started may block it.
         timeout_s = self._timeout_s if is_user_code else max(self._timeout_s, _INTERNAL_TIMEOUT_S)
         self._is_hung = self.running_s > timeout_s
-        if limits_memory and is_user_code:
+        if limits_memory and is_user_code:  # ``limits_memory`` is False during a restore, which may need any amount.
             self._measure_memory(process, position, has_moved=has_moved)
         return self._is_hung or bool(self._memory_cause)
 
@@ -96,7 +98,7 @@ class Watchdog:
             is_in_collector = self._was_collecting if is_hung else position.is_collecting
         self.reset()
         if not position.object_id or (may_collect and is_in_collector):
-            return None
+            return None  # No user code was running, or only the collector.
         if is_hung:
             return position.fault(f"did not return within method_timeout_s={self._timeout_s:g}")
         death = (position.slot, position.object_id)

@@ -2,7 +2,8 @@
 
 Every replica executes every slot, so only the leader counts and logs what happens in a slot, to avoid duplicates.
 **Ensemble time** is the replicated monotonic clock, which stands still while no replica runs. An **audit line** records
-who has made a deletion, an upgrade or the like.
+who has made a deletion, an upgrade or the like. ``leader.adopted_below`` ends the slots that a leader has inherited
+from its predecessors. A **view** is the ensemble's membership, and *scouting* is phase 1 of Paxos.
 """
 
 from __future__ import annotations
@@ -58,10 +59,10 @@ class ReplicaMonitor:
     """The metrics and events of one replica. ``sent`` and ``executed`` are on the path of every call."""
 
     def __init__(self, boot: Boot, *, is_restarted: bool) -> None:
-        #: The size of the last snapshot. The role sets it.
+        #: The size of the last snapshot. The replica sets it.
         self.snapshot_bytes = 0
         self._boot = boot
-        self._is_restarted = is_restarted
+        self._is_restarted = is_restarted  # Whether Ray has restarted this actor. Its first election is then a warning.
         self._meter = Meter(
             metrics.ELECTIONS,
             metrics.CALLS,
@@ -72,24 +73,25 @@ class ReplicaMonitor:
         )
         #: Replies since the last measurement, by outcome.
         self._replies = [0] * (max(Outcome) + 1)
-        self._time_ns = 0
-        self._waiters = 0
-        self._busy_s = 0.0
-        self._quarantined: Sequence[Quarantine] = ()
+        self._time_ns = 0  # The ensemble time of the last executed slot.
+        self._waiters = 0  # The number of calls that wait in objects.
+        self._busy_s = 0.0  # The executor's total busy time that the meter has already counted.
+        self._quarantined: Sequence[Quarantine] = ()  # This and the next two: the last values seen, to log changes.
         self._view: View | None = None
         self._last_leader: Member | None = None
         #: Whether this replica leads. Unlike ``Replica.is_leader``, it stays True during phase 1 after a view change.
         self._leads = False
-        #: The last known wall time minus ensemble time, and whether this replica has seen a leader advance the latter.
+        #: To detect clock jumps: the last wall time minus ensemble time, and whether any leader has been seen running.
         self._offset_ns: int | None = None
         self._has_seen_leader = False
-        self._jumps: tuple[_Jump, ...] = ()
-        #: The notices about ended objects, plus one, each with its ensemble time. A follower may have to show them.
+        self._jumps: tuple[_Jump, ...] = ()  # The recent clock jumps, for the status.
+        #: Status notices, with their ensemble times, about objects that ended with unfinished calls. Followers record
+        #: them too, as they may lead later. The one extra entry reveals that the list has overflowed.
         self._ends: deque[tuple[int, str]] = deque(maxlen=_MAX_END_NOTICES + 1)
         #: The ``Audited`` lines that an earlier leader was to log, by session and seq. If this replica has to answer
         #: such a call, that leader may have died before logging the line, so it is logged then.
         self._unlogged: dict[tuple[int, int], str] = {}
-        #: The hour of ensemble time of the last audit line, and the lines of that hour, by action and caller.
+        #: To rate-limit audit warnings: the current hour of ensemble time, and its line counts by action and caller.
         self._audit_hour = 0
         self._audits: Counter[tuple[str, str]] = Counter()
 
@@ -108,7 +110,8 @@ class ReplicaMonitor:
     def sent(self, messages: list[ToClient]) -> None:
         """Count the replies, by outcome, and the ``Busy`` refusals in messages that are going to clients.
 
-        Also log the deferred audit line of an answered call, which the previous leader may not have logged.
+        A follower retains audit lines in ``_unlogged``. If it later answers such a call as the leader, the previous
+        leader may have died before logging the line, so the line is logged here.
         """
         for _, message in messages:
             if type(message) is Reply:
@@ -121,7 +124,7 @@ class ReplicaMonitor:
                 self._meter.counts[metrics.REFUSALS, "Busy"] += 1
 
     def executed(self, core: ReplicaCore, applied: Applied, now_s: float) -> None:
-        """Record the metrics and events of executed slots. Call this before ``ReplicaCore.executed``."""
+        """Record the metrics and events of executed slots. Call this before ``core`` advances its ``applied_slot``."""
         if logger.isEnabledFor(logging.DEBUG):
             _log_slots(core.replica, core.applied_slot, applied.next_slot)
         self._waiters = applied.waiters
@@ -132,38 +135,39 @@ class ReplicaMonitor:
         is_local_proposal = self._leads and applied.next_slot > core.replica.leader.adopted_below
         for event in applied.events:
             match event:
-                case Audited():
+                case Audited():  # A follower retains the line, in case the leader dies before logging it.
                     self._log_or_defer_audit(event, applied.wall_ns, is_local_proposal=is_local_proposal)
-                case Expiry() if is_local_proposal:
+                case Expiry() if is_local_proposal:  # A client's session has expired.
                     self._log_expiry(event)
-                case EndedUnfinished():
+                case EndedUnfinished():  # An object ended with unfinished calls. Every replica lists it in its status.
                     self._record_object_end(event, applied, is_local_proposal=is_local_proposal)
-                case OutlivedJob() if is_local_proposal:
+                case OutlivedJob() if is_local_proposal:  # An unnamed object still works after its Ray job ended.
                     log_event(EventKind.OBJECT_STAYS, self._boot.name, event.text)
                 case TimerRaised() if is_local_proposal:
                     self._log_timer_error(event)
         if not is_local_proposal:
-            if is_stamped:
+            if is_stamped:  # Track the leader's offset, so that ``check_clock`` can compare with it after an election.
                 self._offset_ns = applied.wall_ns - applied.time_ns
             return
         observed = self._meter.observed
         if is_stamped:
             observed[metrics.COMMIT_DURATION].append(core.clock.age_s(applied.time_ns, now_s))
         if applied.waited_s:
+            # How long calls waited in locks, queues and so on.
             observed[metrics.WAIT_DURATION].extend(applied.waited_s)
         if applied.held_s:
-            observed[metrics.HOLD_DURATION].extend(applied.held_s)
+            observed[metrics.HOLD_DURATION].extend(applied.held_s)  # How long locks and permits were held.
 
     def check_clock(self, core: ReplicaCore, now_s: float, wall_ns: int) -> None:
         """Report if the leader's wall clock has jumped since the last call, or differs from the previous leader's.
 
         A jump is a change in the offset of wall time from ensemble time. A period in which all replicas were stopped
-        changes the offset too, but is no jump.
+        increases the offset too. So a forward jump counts only if this process has seen a leader running before.
         """
         replica = core.replica
         if self._jumps and now_s - self._jumps[0].noticed_at_s > _JUMP_NOTICE_S:
-            self._jumps = self._jumps[1:]
-        if not replica.is_leader or core.applied_slot < replica.leader.adopted_below:
+            self._jumps = self._jumps[1:]  # The status has shown the oldest jump for long enough.
+        if not replica.is_leader or core.applied_slot < replica.leader.adopted_below:  # Its clock may be behind.
             if replica.election.leader not in (None, replica.me):
                 self._has_seen_leader = True
             return
@@ -187,11 +191,13 @@ class ReplicaMonitor:
     def watch(self, replica: Replica, quarantined: Sequence[Quarantine]) -> None:
         """Log elections, view changes and quarantines since the last call."""
         if replica.view is not self._view:
+            # A view that ``is_last`` only marks that the ensemble stops, and is no change of members.
             if self._leads and self._view is not None and not replica.view.is_last:
                 log_event(EventKind.VIEW_CHANGE, self._boot.name, _describe_view_change(self._view, replica.view))
             self._view = replica.view
         if replica.is_leader and not self._leads:
             self._log_election(replica)
+        # A leader repeats phase 1 after each view change. That must not be logged as another election.
         self._leads = replica.is_leader or (self._leads and replica.leader.is_scouting)
         self._last_leader = replica.election.leader or self._last_leader
         if self._leads and quarantined is not self._quarantined:
@@ -202,7 +208,7 @@ class ReplicaMonitor:
         self._quarantined = quarantined
 
     def measure(self, core: ReplicaCore | None, memory: MemoryUse | None) -> Meter:
-        """Update the meter and return it. ``core`` is None until the replica knows its first view."""
+        """Update and return the metrics for the next export to Ray. ``core`` is None until the first view is known."""
         meter = self._meter
         if core is None:
             return meter
@@ -228,9 +234,10 @@ class ReplicaMonitor:
                 metrics.MEMORY_LEFT: memory.left_bytes,
             }
         meter.gauges = {(metric, ""): float(value) for metric, value in gauges.items()}
-        if replica.is_leader:
+        if replica.is_leader:  # Only the leader knows its peers' progress.
             applied_slots = {peer.index: progress.applied_slot for peer, progress in replica.progress.reports.items()}
             applied_slots[replica.me.index] = core.applied_slot
+            # Label by ordinal, which a replacement shares with its predecessor. The newer member's value wins.
             for index, slot in sorted(applied_slots.items()):
                 meter.gauges[metrics.LAG, str(ordinal_of(index))] = max(0, replica.learner.next_slot - slot)
         return meter
@@ -253,7 +260,10 @@ class ReplicaMonitor:
             del self._unlogged[next(iter(self._unlogged))]
 
     def _log_audit(self, line: str) -> None:
-        """Log an audit line as a warning, or at INFO level once its caller has repeated the action often this hour."""
+        """Log an audit line as a warning, or at INFO level once its caller has repeated the action often this hour.
+
+        Ray prints warnings in the driver, which a program that deletes objects in a loop would otherwise flood.
+        """
         hour = self._time_ns // _HOUR_NS
         if hour != self._audit_hour:
             self._audit_hour = hour

@@ -4,7 +4,8 @@ An ensemble executes one call at a time, so a slow method delays the calls of al
 that would slow down each of them. Instead the supervisor reads the executor's marker (a shared record of the running
 method) at every tick, as a sampling profiler does. So times are exact to about one tick.
 
-Only the time in which a call computes or sleeps makes it slow. A wait for a CPU is no fault of its class.
+Only the time in which a call computes or sleeps makes it slow. A wait for a CPU (being *starved*) is no fault of its
+class. Samples are summed in *periods* of five seconds, of which the last six form a sliding window.
 """
 
 from __future__ import annotations
@@ -69,16 +70,16 @@ class SlowLog:
     def __init__(self, slow_method_s: float) -> None:
         #: The time for which the executor has been busy since it started.
         self.busy_s = 0.0
-        #: The slow method that is running, or that has just returned; or ``_STARVED``; else empty.
+        #: What holds up calls, for clients: the slow method that runs or has just returned, ``_STARVED``, or empty.
         self.blocker = ""
-        self._slow_method_s = slow_method_s
+        self._slow_method_s = slow_method_s  # A call is slow from this duration on.
         self._periods = deque([_Period()], maxlen=_PERIODS)
-        self._since_slow_s = 0.0
-        #: For how long the running call has computed or slept, and how much of that is counted in ``slow_s``.
+        self._since_slow_s = 0.0  # The time since ``blocker`` was last set, so that it can be cleared after a while.
+        #: For how long the running call has computed or slept, and how much of that its period has already counted.
         self._active_s = 0.0
         self._counted_s = 0.0
-        self._lines: deque[str] = deque(maxlen=_LISTED)
-        #: The object ids and sessions of the samples since the last ``take_sampled``.
+        self._lines: deque[str] = deque(maxlen=_LISTED)  # Warnings about slow methods that are yet to be logged.
+        #: An ordered set of the newly sampled (object id, session) pairs, whose names the executor will be asked for.
         self._sampled: dict[tuple[int, int], None] = {}
 
     def sample(self, position: Position | None, running_s: float, elapsed_s: float, starved_s: float = 0.0) -> None:
@@ -94,21 +95,21 @@ class SlowLog:
         period.length_s += elapsed_s
         self._since_slow_s += elapsed_s
         active_s = elapsed_s - starved_s
-        if running_s:
+        if running_s:  # The same call as at the previous tick.
             self._active_s += active_s
         else:
             self._active_s = self._counted_s = 0.0
         if position is not None:
             self.busy_s += elapsed_s
             period.busy_s += elapsed_s
-        if position is not None and position.object_id:
+        if position is not None and position.object_id:  # User code is running.
             period.times_s[_name_of(position)] += elapsed_s
             period.calls_s[position.object_id, position.session] += elapsed_s
-            self._sampled[position.object_id, position.session] = None
+            self._sampled[position.object_id, position.session] = None  # The executor will be asked for their names.
             # A call begins and ends between ticks, so on average it takes one tick longer than it is seen to run.
             if running_s and self._active_s + active_s >= self._slow_method_s:
                 self._add_slow(position, max(self._active_s + active_s, self._counted_s))
-            elif running_s - self._active_s >= self._slow_method_s:
+            elif running_s - self._active_s >= self._slow_method_s:  # The call is late only for lack of a CPU.
                 self.blocker = _STARVED
                 self._since_slow_s = 0.0
         if self._since_slow_s > _BLOCKER_LINGER_S:
@@ -148,7 +149,7 @@ class SlowLog:
             by_method += period.times_s.items()
             for (object_id, session), time_s in period.calls_s.items():
                 by_object.append((object_names.get(object_id, f"object {object_id}"), time_s))
-                if session:
+                if session:  # 0 for work without a caller, such as a timer.
                     by_session.append((session_names.get(session, f"session {session}"), time_s))
         methods = tuple(
             MethodTime(self._with_object_name(name), share, self._longest_s(name))
@@ -169,11 +170,11 @@ class SlowLog:
         method = _name_of(position)
         self.blocker = self._with_object_name(method)
         self._since_slow_s = 0.0
-        period.slow_s[method] += duration_s - self._counted_s
+        period.slow_s[method] += duration_s - self._counted_s  # Earlier ticks have counted part of this call.
         period.longest_s[method] = max(duration_s, period.longest_s.get(method, 0.0))
         self._counted_s = duration_s
         slow_s = sum(recent.slow_s[method] for recent in self._periods)
-        # A class's first constructor also imports the libraries that the class needs.
+        # Discount a constructor's longest call, since the first one also imports the libraries that its class needs.
         counted_s = slow_s - self._longest_s(method) if position.kind is FaultKind.CONSTRUCTOR else slow_s
         if counted_s >= _REPORT_FROM_S and not any(method in recent.reported for recent in self._periods):
             period.reported.add(method)

@@ -79,12 +79,13 @@ class FutureState(NamedTuple):
 def state_of(future: Any) -> FutureState:
     """Return a future's private fields, for pickling or inspection, without marking its exception as retrieved."""
     callbacks = [callback for callback, _context in future._callbacks or ()]
+    # Each callback's context variables, or None for a library's callback that does not need them.
     contexts = [context_to_retain(callback, context) for callback, context in future._callbacks or ()]
     return FutureState(
         future._state,
         future._result,
         future._exception,
-        future._log_traceback,
+        future._log_traceback,  # Whether the exception is still unretrieved.
         future._cancel_message,
         callbacks,
         contexts,
@@ -205,7 +206,8 @@ def waits_for(future: Any) -> list[Any]:
 def woken_by(future: Any) -> list[Any]:
     """Return the objects that asyncio's done callbacks on a future refer to, which are those that it may wake.
 
-    An example is the future of a ``gather`` that waits for this future. Callbacks from outside asyncio are ignored.
+    An example is the future of a ``gather`` that waits for this future. ``refused_awaits`` follows these links to find
+    out who waits for a future. Callbacks from outside ``asyncio.tasks`` are ignored.
     """
     woken: list[Any] = []
     for callback in state_of(future).callbacks:
@@ -247,7 +249,7 @@ class _IdleLoop:
 @functools.cache
 def failed_assumption() -> str:
     """Self-test this module against the running Python. Return a description of what fails, or "" if all passes."""
-    loop = _IdleLoop()
+    loop = _IdleLoop()  # A stub: futures need a running loop, but a real one would open sockets.
     try:
         outer = get_running_loop()
         set_running_loop(loop)
@@ -264,8 +266,8 @@ def _probe_futures(loop: Any) -> dict[str, bool]:
     """Exercise this module's helpers for futures, and return by name whether each works on this Python."""
     future = loop.create_future()
     future.add_done_callback(print)
-    future.mark = 1
-    outer = swap_current_task(loop, future)
+    future.mark = 1  # An arbitrary attribute, for ``attributes_of`` to find.
+    outer = swap_current_task(loop, future)  # Any object can stand in for a task here.
     current = asyncio.current_task(loop)
     swap_current_task(loop, outer)
     outcomes = {
@@ -276,7 +278,7 @@ def _probe_futures(loop: Any) -> dict[str, bool]:
     }
     gathered = asyncio.gather(future)
     with contextlib.closing(asyncio.wait([future])) as waiting:
-        waiter = waiting.send(None)
+        waiter = waiting.send(None)  # The internal future on which ``asyncio.wait`` suspends.
         return outcomes | {
             "children_of": children_of(gathered) == [future],
             "waits_for": waits_for(future) == [waiter],
@@ -289,11 +291,12 @@ def _probe_coroutines() -> dict[str, bool]:
     outcomes: dict[str, bool] = {}
 
     def generate() -> Iterator[object]:
-        yield outcomes
+        yield outcomes  # Gives the generator a closure cell, for ``closure_of`` to find.
 
     manager = contextlib.contextmanager(generate)()
     outcomes["GENERATOR_MANAGERS"] = type(manager) in GENERATOR_MANAGERS and all(GENERATOR_MANAGERS)
     outcomes["closure_of"] = closure_of(manager.gen)[0].cell_contents is outcomes
+    # ``anext`` with a default must refer to the iterator's awaitable, here None, and then to the default.
     outcomes["ANEXT_WITH_DEFAULT"] = gc.get_referents(anext(_Exhausted(), 1)) == [None, 1]
     sleeping: Any = asyncio.sleep(0)
     with contextlib.closing(sleeping):

@@ -1,7 +1,7 @@
 """The admission queue of an object with ``max_concurrency``: calls that have arrived, but may not start yet.
 
-A call **counts** against the limit until its task ends. A read or a release does not count. It is queued only behind
-earlier calls of the same session (its *line*), and overtakes the calls of all other sessions.
+A call **counts** against the limit until its task ends. A read or a release (as of a lock) does not count. It is queued
+only behind earlier calls of the same session (its *line*), and overtakes the calls of all other sessions.
 
 ``calls.queued_calls`` enqueues calls, and executes them when they are admitted.
 
@@ -36,7 +36,7 @@ class QueuedCall:
 
     command: Call
     counts: bool
-    #: Whether the method is marked ``@acquires``, so that the call is cancelled when its caller ends.
+    #: Whether the method is marked ``@acquires``, so that the call is cancelled when its caller ends. A saved name.
     takes: bool
     #: The session whose later reads and releases must wait for this call, or 0 for none.
     line: int
@@ -51,7 +51,7 @@ class CallQueue(Primitive, Owned):
     _AFTER_CANCELLATION = "This call was still queued, by max_concurrency, and has done nothing."
 
     def __init__(self, owner: Any, limit: int, n_under_way: int) -> None:
-        """``owner`` is the object's ``Tasks``."""
+        """``owner`` is the object's set of tasks. ``n_under_way`` calls are in progress already, and count."""
         self.owner = owner
         self.object_id = owner.object_id
         #: The object's ``max_concurrency``; 0 if an upgrade has lifted it.
@@ -59,9 +59,9 @@ class CallQueue(Primitive, Owned):
         self._n_under_way = n_under_way
         #: The calls that count, in order of arrival, preceded by non-counting calls that are first in their line.
         self.calls: OrderedDict[QueuedCall, None] = OrderedDict()
-        #: The calls of each ``QueuedCall.line``, in order of arrival.
+        #: By session: its queued calls, in order of arrival. Both containers use ``OrderedDict`` as an ordered set.
         self.lines: dict[int, OrderedDict[QueuedCall, None]] = {}
-        self._waiters = WaitQueue()
+        self._waiters = WaitQueue()  # Parks the calls, so that they can time out or be cancelled like any waiter.
 
     @property
     def is_full(self) -> bool:
@@ -82,8 +82,8 @@ class CallQueue(Primitive, Owned):
 
         If the session's next call is a read or release, it has nothing left to wait for, so it moves to the front.
         """
-        self.calls.pop(call, None)
-        if call.line:
+        self.calls.pop(call, None)  # A read or release is in ``calls`` only once it is first in its line.
+        if call.line:  # The session's number, or 0 if no later call has to wait for this one.
             line = self.lines[call.line]
             del line[call]
             if not line:
@@ -91,7 +91,7 @@ class CallQueue(Primitive, Owned):
             elif not (following := next(iter(line))).counts:
                 self.calls[following] = None
                 self.calls.move_to_end(following, last=False)
-        self._advance_soon()
+        self._advance_soon()  # Schedule the start of the new first call, if it may start.
 
     def set_limit(self, limit: int) -> None:
         """Apply the limit of an upgrade. Calls in progress continue, even if they exceed the new limit."""

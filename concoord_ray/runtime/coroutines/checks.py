@@ -50,7 +50,8 @@ _REWRITERS = {
 def async_functions(cls: type, is_users: Callable[[FunctionType], bool]) -> list[FunctionType]:
     """Return the user-defined functions with async code among a class's methods and, transitively, their helpers.
 
-    Other classes are left out, since they may have async methods that only callers use.
+    A helper is a function that a method names as a global or in its closure. The methods of other classes are left out,
+    since only callers may use those. ``is_users`` distinguishes the user's functions from those of libraries.
     """
     todo = [member for base in cls.__mro__ for member in without_additions(vars(base)).values()]
     reached: dict[FunctionType, None] = {}  # A set with a fixed order.
@@ -77,7 +78,8 @@ def _named_by(function: FunctionType) -> Iterator[object]:
 def shared_primitives(cls: type, user_functions: Iterable[FunctionType]) -> Iterator[str]:
     """Yield a sentence for each primitive of asyncio that is a class attribute, or a variable of these functions.
 
-    Such a variable is stored with the code that all objects share, whereas a waiting task must belong to one object.
+    Globals, closure variables and class attributes are stored with the code that all objects of the class share,
+    whereas a task that waits in a lock, event or queue must belong to one object.
     """
     variables = {name: value for base in cls.__mro__ for name, value in vars(base).items()}
     for function in user_functions:
@@ -87,7 +89,8 @@ def shared_primitives(cls: type, user_functions: Iterable[FunctionType]) -> Iter
         names = [instruction.argval for instruction in instructions if instruction.opname == "LOAD_GLOBAL"]
         variables |= {name: function.__globals__.get(name) for name in names}
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-            # Another decorator may have a variable of the same name. An empty cell has no referent.
+            # Record only primitives, or a decorator's variable of the same name could hide one. Unlike
+            # ``cell_contents``, ``get_referents`` does not raise for an empty cell.
             if any(issubclass(type(value), _PRIMITIVES) for value in gc.get_referents(cell)):
                 variables[name] = cell.cell_contents
     for name, value in variables.items():
@@ -137,10 +140,11 @@ def _has_source_file(code: CodeType) -> bool:
 def source_mismatches(code: CodeType) -> Iterator[str]:
     """Yield a sentence for each function in ``code`` that must be recompiled, but no longer matches its source file."""
     if not _has_source_file(code):
-        return
+        return  # Missing source is reported by other checks.
     for part in nested_code(code):
+        # Replicas recompile the functions that await or yield. ``read_source`` is None if no text gives this bytecode.
         if is_resumable(part) and (can_suspend(part) or part.co_flags & YIELDS) and read_source(part) is None:
-            yield _rewritten(part) or (
+            yield _rewritten(part) or (  # Prefer to name a tool, such as beartype, that has rewritten the bytecode.
                 f"The source text of {part.co_name} does not match the code that this process has: {part.co_filename}:"
                 f"{part.co_firstlineno}. The file was edited after it was imported, or an import hook has changed the "
                 f"code. Replicas compile the text, so reload the module or restart the program. If Python was "
@@ -162,12 +166,12 @@ def refusals(user_functions: Iterable[FunctionType], *, uses_asyncio: bool) -> I
 
 def _refusals_of(code: CodeType, *, uses_asyncio: bool) -> Iterator[str]:
     """Yield the reasons why one function cannot be suspended: a thread, missing source, or unsupported syntax."""
-    linecache.checkcache(code.co_filename)
-    source = attached_source(code) or read_source(code)
+    linecache.checkcache(code.co_filename)  # The file may have been edited since it was cached.
+    source = attached_source(code) or read_source(code)  # Code that was sent by value carries its source.
     if source is not None:
-        yield from _awaits_of_threads(source)
+        yield from _awaits_of_threads(source)  # ``run_in_executor``, which replicas never support.
     if not uses_asyncio:
-        return
+        return  # Nothing can then suspend the function, so it needs no source and may use any syntax.
     where = f"{code.co_filename}:{code.co_firstlineno}"
     if code.co_name == "<genexpr>":
         yield f"A generator expression with an await cannot be suspended: {where}. Write a list comprehension."

@@ -20,6 +20,9 @@ becomes a loop in a nested function, whose variables have cells such as ``x$3`` 
 
 In the code templates, ``our_x`` stands for ``$x``, and upper-case names are placeholders. ``$support`` holds runtime
 helpers. ``runtime.tail_calls`` recognizes the ``$`` names when it analyses what a method does with a call's result.
+``_emit`` outputs a template that a resumption skips, ``_emit_awaiting`` one that holds already compiled awaits, and
+``_expand`` compiles a template as if the user had written it. ``_value`` emits an expression's awaits and returns what
+remains of it. ``sites`` lists the awaits so far, so ``len(self.sites)`` is the number of the latest one.
 
 A generator is compiled in the same way. Each ``yield`` counts as an await, here and in ``syntax``.
 
@@ -108,8 +111,8 @@ def _compile_program(source: AsyncSource, *, guards_loops: bool) -> Program:
     """Run the compiler's passes. ``guards_loops`` wraps each ``for`` in a ``try`` that drops its iterator on exit."""
     function = source.parse()
     variables = local_variables(function) | set(source.free_variables)
-    resumable_results = ResumableResults(function)
-    rewriter = ForClosure(function)
+    resumable_results = ResumableResults(function)  # Finds the calls whose generators may have to survive an await.
+    rewriter = ForClosure(function)  # Adapts the body to a function whose variables are all nonlocal cells.
     rewriter.generic_visit(function)
     compiler = _Statements(function, guards_loops=guards_loops)
     step = step_function("step", compiler.block(function.body), variables, rewriter.globals, function)
@@ -145,7 +148,8 @@ def compile_original(source: AsyncSource) -> CodeType:
 def _with_constants_of(original: CodeType, code: CodeType, source: AsyncSource) -> CodeType:
     """Attach the source lines to compiled code, and substitute the original bytecode for its nested functions.
 
-    Snapshots refer to the original bytecode by name, so that another version of Python can load a stored lambda.
+    Snapshots refer to the original bytecode by name, so that another version of Python can load a stored lambda. A
+    recompiled function is replaced only if its *twin* in ``original`` is unambiguous, unlike two lambdas on one line.
     """
     originals = _nested_functions(original)
     twins: dict[CodeType, CodeType] = {}
@@ -163,10 +167,8 @@ def _with_constants_of(original: CodeType, code: CodeType, source: AsyncSource) 
         constants = (
             twins.get(part) or with_twins(part) if type(part) is CodeType else part for part in outer.co_consts
         )
-        is_generated = outer.co_varnames[:1] in (
-            ("$frame",),
-            ("$items",),
-        )  # The function, or one of its comprehensions.
+        # The function itself, or one of its comprehensions. The lines let tracebacks show the source.
+        is_generated = outer.co_varnames[:1] in (("$frame",), ("$items",))
         lines = [source.as_constant()] if is_generated and has_source(original) else []
         return outer.replace(co_consts=(*constants, *lines))
 
@@ -182,6 +184,7 @@ def _nested_functions(code: CodeType) -> dict[tuple[Any, ...], list[CodeType]]:
     _, *inner = nested_code(code)
     alike: dict[tuple[Any, ...], list[CodeType]] = {}
     for nested in sorted(inner, key=lambda nested: nested.co_firstlineno):
+        # Lambdas and comprehensions share names such as "<lambda>", so they need more to tell them apart.
         names = (nested.co_varnames, nested.co_names) if nested.co_name.startswith("<") else ()
         alike.setdefault((nested.co_name, nested.co_freevars, names), []).append(nested)
     return alike
@@ -260,6 +263,7 @@ class _Emitter:
         is_read = {name: reads for line, column, name, reads in reversed(self._mentions) if (line, column) >= end}
         read_later = frozenset(name for name in is_read if is_read[name])
         number = len(self.sites) + 1
+        # Record which saved values and variables are live here, and whether this is in an ``except`` or ``finally``.
         self.sites[number] = AwaitSite(at.lineno, frozenset(self._needed), read_later, self._is_cleanup)
         result = self._new_saved(at)
         template = f"""
@@ -305,7 +309,7 @@ class _Expressions(_Emitter):
             return self._suspension_point(node)
         if isinstance(node, (ast.BoolOp, ast.IfExp)):
             return self._conditional(node)
-        if isinstance(node, ast.Compare) and awaits(*node.comparators[1:]):
+        if isinstance(node, ast.Compare) and awaits(*node.comparators[1:]):  # ``a < b < await c`` short-circuits too.
             return self._chain(node)
         if isinstance(node, COMPREHENSIONS):
             return self._comprehension(node)
@@ -313,7 +317,7 @@ class _Expressions(_Emitter):
             node.generators[0].iter = self._value(node.generators[0].iter)
         elif isinstance(node, ast.NamedExpr):
             node.value = self._value(node.value)
-        elif isinstance(node, _EAGER):
+        elif isinstance(node, _EAGER):  # An expression that always evaluates all its operands, such as a call.
             self._operands(node)
         else:
             raise Unsupported("an await in this kind of expression", node.lineno)
@@ -341,7 +345,7 @@ class _Expressions(_Emitter):
             node.value = self._save(expression("[*ITEMS]", node, ITEMS=node.value))
         elif isinstance(node, ast.keyword):
             node.value = self._save(node.value if node.arg else expression("{**ITEMS}", node, ITEMS=node.value))
-        elif isinstance(node, ast.FormattedValue):
+        elif isinstance(node, ast.FormattedValue):  # A field of an f-string: save its text, and insert that.
             return ast.FormattedValue(self._save(ast.copy_location(ast.JoinedStr([node]), node)), -1, None)
         else:
             saved = self._new_saved(node)
@@ -359,7 +363,7 @@ class _Expressions(_Emitter):
         if isinstance(node, ast.Dict):  # The tree has all keys before all values, but Python evaluates pair by pair.
             pairs = list(zip(node.keys, node.values, strict=True))
             operands = [part for pair in pairs for part in pair if part is not None]
-            unpacked = [value for key, value in pairs if key is None]
+            unpacked = [value for key, value in pairs if key is None]  # ``**x`` is copied now, as ``x`` may change.
         last = max(index for index, operand in enumerate(operands) if awaits(operand))
         replaced = {}
         for operand in operands[:last]:
@@ -397,12 +401,13 @@ class _Expressions(_Emitter):
     def _comprehension(self, node: Any) -> _SavedValue:
         """Compile a comprehension with an await as nested loops, and return the saved container that they fill."""
         result = self._new_saved(node)
+        # The loop variables get their own cells, such as ``x$3``, so that they do not overwrite an outer ``x``.
         keys = {name: f"{self._cell_keys.get(name, name)}${self._n_saved}" for name in sorted(loop_variables(node))}
         if isinstance(node, ast.DictComp):
             self._emit("RESULT = {}", node, RESULT=result)
             body = statements("RESULT.__setitem__(KEY, VALUE)", node, RESULT=result, KEY=node.key, VALUE=node.value)
         elif isinstance(node, ast.SetComp):
-            self._emit("RESULT = {*()}", node, RESULT=result)
+            self._emit("RESULT = {*()}", node, RESULT=result)  # Not ``set()``, a name that the user may shadow.
             body = statements("RESULT.add(ITEM)", node, RESULT=result, ITEM=node.elt)
         else:
             self._emit("RESULT = []", node, RESULT=result)
@@ -412,7 +417,7 @@ class _Expressions(_Emitter):
                 body = statements("if TEST: BODY", test, TEST=test, BODY=body)
             statement = ast.AsyncFor if loop.is_async else ast.For
             body = [ast.copy_location(statement(loop.target, loop.iter, body, []), node)]
-        self.comprehension_loops[body[0]] = keys
+        self.comprehension_loops[body[0]] = keys  # A later pass moves this loop into a nested function.
         self._statement(body[0])
         return result
 
@@ -479,13 +484,13 @@ class _Statements(_Expressions):
         """Compile ``x += await y``. As in Python, the target is read, and so saved, before the await."""
         target = node.target
         if not isinstance(target, ast.Name):
-            target.value = self._save(target.value)
+            target.value = self._save(target.value)  # ``a`` and ``i`` in ``a[i] += ...`` are evaluated only once.
         if isinstance(target, ast.Subscript):
             target.slice = self._save(target.slice)
         current = self._new_saved(node)
         self._emit("CURRENT = TARGET", node, CURRENT=current, TARGET=target)
         update = statements("CURRENT += VALUE", node, CURRENT=current, VALUE=self._value(node.value))[0]
-        update.op = node.op
+        update.op = node.op  # The template's ``+=`` stands for any operator.
         self._emit("UPDATE; TARGET = CURRENT", node, UPDATE=[update], TARGET=target, CURRENT=current)
 
     def _compile_if(self, node: ast.If) -> None:
@@ -510,7 +515,8 @@ class _Statements(_Expressions):
 
     def _compile_while(self, node: ast.While) -> None:
         """Compile ``while``. A resumption enters the body without the test, which may have become false meanwhile."""
-        # A test with an await becomes statements, so it moves into the body. Its ``break`` would skip the ``else``.
+        # A test with an await compiles to statements, so it moves into the body. A ``break`` skips a loop's ``else``,
+        # so the flag ``IS_OVER`` runs the user's ``else`` instead.
         if awaits(node.test):
             template = """
                 IS_OVER = False
@@ -538,7 +544,8 @@ class _Statements(_Expressions):
     def _iterating(self, node: ast.For | ast.AsyncFor, function: str) -> Iterator[_SavedValue]:
         """Emit a saved iterator around the loop that is compiled in the ``with`` block, and yield that saved value.
 
-        ``function`` is "iter" or "aiter". The iterator is dropped when the loop exits, which closes a generator.
+        ``function`` is "iter" or "aiter". ``resumable`` makes a native generator picklable. The iterator is dropped
+        when the loop exits, which closes a generator as Python would.
         """
         with self._saved_value_scope():
             items = self._value(node.iter)
@@ -546,15 +553,15 @@ class _Statements(_Expressions):
         template = f"ITERATOR = our_support.resumable([our_support.{function}(ITEMS)])"
         self._emit(template, node, ITERATOR=iterator, ITEMS=items)
         outer_keys = self._cell_keys
-        keys = self.comprehension_loops.pop(node, {})
+        keys = self.comprehension_loops.pop(node, {})  # If this loop is a comprehension: the cells of its variables.
         self._cell_keys = outer_keys | keys
         with self._collecting() as loop:
             yield iterator
         self._cell_keys = outer_keys
-        if keys:  # A comprehension's scope begins here, after its first iterable.
+        if keys:  # Mark the part to move into a nested function. As in Python, the first iterable stays outside.
             loop = statements("if our_at <= LAST: LOOP", node, LAST=len(self.sites), LOOP=loop)
             self.comprehension_loops[loop[0]] = keys
-        if self._guards_loops:
+        if self._guards_loops:  # Drop it on an exception too. Off only if the code would exceed 20 nested blocks.
             self._plain_finally(node, loop, statements("ITERATOR = None", node, ITERATOR=iterator))
         else:
             self._block += loop
@@ -593,7 +600,11 @@ class _Statements(_Expressions):
             self._expand(template, node, ITERATOR=iterator, IS_OVER=self._new_saved(node), **parts)
 
     def _compile_with(self, node: ast.With | ast.AsyncWith) -> None:
-        """Desugar ``with`` or ``async with`` as in PEP 343, so that its manager is saved across suspensions."""
+        """Desugar ``with`` or ``async with`` as in PEP 343, so that its manager is saved across suspensions.
+
+        ``resumable`` makes the generator inside a ``@contextmanager`` picklable. ``special`` looks a method up in the
+        class. The first lookup of ``__aexit__`` serves only to fail before entering, as Python does, if it is missing.
+        """
         item = node.items[0]
         body = node.body
         if len(node.items) > 1:
@@ -633,7 +644,7 @@ class _Statements(_Expressions):
         if node.finalbody:
             final = node.finalbody
             node.finalbody = []
-            protected = self.block([node] if node.handlers else node.body)
+            protected = self.block([node] if node.handlers else node.body)  # Recurses, now without the ``finally``.
             if awaits(*final):
                 self._awaiting_finally(node, protected, final)
             else:
@@ -667,7 +678,7 @@ class _Statements(_Expressions):
         error = self._new_saved(node)
         for handler in node.handlers:
             body = handler.body
-            if handler.name:  # Python would unbind the name at the ``return`` of a suspension.
+            if handler.name:  # Python would unbind ``as NAME`` at a suspension's ``return``, so bind it by hand.
                 template = """
                     NAME = ERROR
                     try: BODY
@@ -687,7 +698,7 @@ class _Statements(_Expressions):
             handler.type = expression(template, handler, LAST=len(self.sites), CLASS=caught)
         template = "if FIRST < our_at <= LAST: raise ERROR"
         node.body[:0] = statements(template, node, FIRST=last_in_body, LAST=len(self.sites), ERROR=error)
-        self._needed.pop()  # The awaits of the ``else`` do not need the exception.
+        self._needed.pop()  # End the lifetime of ``error``: the awaits of the ``else`` do not need it.
 
     def _plain_finally(self, node: ast.stmt, protected: list[Any], final: list[Any]) -> None:
         """Compile a ``finally`` without an await. A suspension, which sets ``$at`` to -1, must not run it."""
@@ -701,12 +712,13 @@ class _Statements(_Expressions):
     def _awaiting_finally(self, node: ast.Try, protected: list[Any], final: list[Any]) -> None:
         """Compile a ``finally`` with an await.
 
-        The exit reason of the ``try`` body (completion, raise, return, break or continue) is saved. A resumption
-        repeats that exit to reenter the ``finally``, so that control flow continues correctly after it.
+        The exit reason of the ``try`` body (completion, raise, return, break or continue) is saved in ``ENDING``. A
+        resumption repeats that exit to reenter the ``finally``, so that control flow continues correctly after it.
+        ``protected`` is the compiled body. A suspension, which sets ``$at`` to -1, must not run the ``final`` block.
         """
         last_protected = len(self.sites)
         exit_reason = self._new_saved(node)
-        recorder = _ExitRecorder(exit_reason)
+        recorder = _ExitRecorder(exit_reason)  # Makes each ``return``, ``break`` and ``continue`` set ``ENDING``.
         protected = recorder.visit(ast.Module(protected, [])).body
         jumps = [f"if ENDING[0] == {jump!r}: {jump}" for jump in sorted(recorder.jumps)]
         template = """
@@ -741,7 +753,7 @@ class _ExitRecorder(ast.NodeTransformer):
     def visit(self, node: ast.AST) -> Any:
         """Rewrite a jump out of a ``try`` body to save its kind, so that a resumed ``finally`` can repeat the jump."""
         if isinstance(node, (*SCOPES, _SuspendingReturn, ast.expr)):
-            return node
+            return node  # Nothing in a nested scope or an expression leaves the body, and a suspension is no exit.
         if isinstance(node, ast.Return):
             return statements(
                 "ENDING = 'return', VALUE; return ENDING[1]", node, ENDING=self._exit_reason, VALUE=node.value

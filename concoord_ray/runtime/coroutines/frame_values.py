@@ -4,6 +4,8 @@ Known harmless cases are replaced: a traceback by an empty one, and a dict's ite
 (``iterators``). Any other unpicklable value is unbound if the function does not appear to read it again, such as a
 leftover ``re.Match``. Otherwise the await is *refused*: it raises TypeError (``refused_awaits``). The same applies to
 the generators that a frame holds. A frame's values are its variables and its numbered temporaries (``Frame.saved``).
+``Frame.site`` says which of them are live after its await. An unbound variable is a *loss*. A *trusted* type is known
+to be picklable. A frame is *cleaning up* while it unwinds after a refusal, and is then not refused again.
 
 Checking only at snapshot time would not suffice. A snapshot that finds such a value is discarded, so that all replicas
 can drop the value in the same slot. With a steady stream of such calls, no snapshot would ever succeed. By then, the
@@ -110,10 +112,11 @@ def make_frames_picklable(frames: list[Frame]) -> RefusedAwait | None:
     unpicklable: list[_UnpicklableValue] = []
     for frame in frames:
         of_frame = _find_unpicklable(frame, frames)
-        if of_frame:  # A native generator is faster than a frame, so it is converted only when that proves necessary.
+        if of_frame:  # Native generators may be the cause. They are faster, so they are made picklable only now.
             make_variables_resumable(frame, frame.site.read_later)
             of_frame = _find_unpicklable(frame, frames)
         if (of_frame or frame.losses) and not _is_cleaning_up(frame):
+            # ``missed_variable`` is the error text for an earlier loss that the code turns out to need.
             text = next((item.text for item in of_frame if item.is_needed), frame.missed_variable)
             if text:
                 return RefusedAwait(frame, text)
@@ -135,7 +138,7 @@ def make_context_picklable(frames: list[Frame], context: Context) -> RefusedAwai
     """
     retained = []
     for variable, value in contexts.items_of(context):
-        text = _context_variable_error(users_frame(frames), variable, value)
+        text = _context_variable_error(users_frame(frames), variable, value)  # Empty if a snapshot can store it.
         if not text:
             retained.append((variable, value))
         elif not any(map(_is_cleaning_up, frames)):
@@ -174,7 +177,7 @@ def _replace_iterators(frames: list[Frame]) -> None:
                 frame.saved[key] = picklable(value, replacements)
     if not replacements:
         return
-    # A variable may alias a loop's iterator, which is now exhausted: ``for key in keys: ...``, then ``next(keys)``.
+    # Replacing an iterator exhausts it, and a variable may alias it: ``for key in keys: ...``, then ``next(keys)``.
     if _replace_variables(frames, replacements):
         # Other tasks may then share the iterator too, as in ``gather(work(keys), work(keys))``.
         call = current()
@@ -201,7 +204,7 @@ def _find_unpicklable(frame: Frame, holders: list[Frame]) -> list[_UnpicklableVa
     for name, value in _variables(frame):
         if _is_trusted(type(value)):
             continue
-        stripped = _without_tracebacks(value)  # As in the arguments of ``__aexit__``.
+        stripped = _without_tracebacks(value)  # A variable may hold one, such as an argument of ``__aexit__``.
         frame.cells[name].cell_contents = stripped
         values.append((name, stripped))
     values += frame.saved.items()
@@ -209,13 +212,13 @@ def _find_unpicklable(frame: Frame, holders: list[Frame]) -> list[_UnpicklableVa
     for key, value in values:
         if _is_trusted(type(value)):
             continue
-        found = _search(value)
+        found = _search(value)  # Its generators, and the ``opaque`` parts that only a pickler can judge.
         # An integer key is a temporary of an unfinished statement, and is therefore always needed.
         is_needed = isinstance(key, int) or key in frame.site.read_later
         if (culprit := _unpicklable_type(found.opaque)) is not None:
             unpicklable.append(_UnpicklableValue(frame, key, _error_text(frame, _described(key), culprit), is_needed))
         for inner in found.generators:
-            if inner not in holders:  # Generators may hold each other.
+            if inner not in holders:  # ``holders`` are being checked already. Generators may hold each other.
                 _replace_iterators([*holders, inner])
                 inner_unpicklable = _find_unpicklable(inner, [*holders, inner])
                 unpicklable += (item._replace(is_needed=is_needed and item.is_needed) for item in inner_unpicklable)
@@ -277,15 +280,15 @@ def _search(value: Any) -> _Found:
             inner = part
         elif kind in _MAPPINGS:
             inner = chain.from_iterable(part.items())
-        elif call.effects.is_object(call.object_id, part):
+        elif call.effects.is_object(call.object_id, part):  # The replicated object itself is in the snapshot anyway.
             continue
         elif issubclass(kind, FrameGenerator):
-            if part.frame is not None and not part.frame.is_waiting:
+            if part.frame is not None and not part.frame.is_waiting:  # One that awaits is checked with its task.
                 found.generators.append(part.frame)
             continue
         else:
-            _detach_from_thread(part)
-            inner = _parts_of(part)
+            _detach_from_thread(part)  # A special case: replaces the ``threading.local`` in tenacity's retry state.
+            inner = _parts_of(part)  # None if only a pickler can tell.
         if inner is None:
             found.opaque.append(part)
         else:
@@ -335,13 +338,13 @@ def _parts_of(value: Any) -> Any:
     kind: Any = type(value)
     if kind is CellType:
         return gc.get_referents(value)
-    if kind is Token:
+    if kind is Token:  # The result of ``ContextVar.set``. This package's pickler supports it, and these other types.
         return () if value.old_value is Token.MISSING else (value.old_value,)
     if kind is FunctionType:
         return value.__closure__, value.__defaults__, value.__kwdefaults__
     if kind in (MethodType, BuiltinMethodType):
         return (value.__self__,)
-    if kind is CoroutineType:
+    if kind is CoroutineType:  # An unstarted coroutine is pickled as a call, and a finished one as empty.
         return () if has_started(value) else (*arguments_of(value), *asyncio_private.closure_of(value))
     if issubclass(kind, BaseException) and kind.__reduce__ is BaseException.__reduce__:
         return value.args, vars(value), value.__cause__

@@ -6,6 +6,7 @@ function that ``compiler`` generates. *Native* coroutines and generators are Pyt
 A frame refers to what it awaits, so a task's frames form a chain that ends in a future or in ``NEXT_ITERATION``. A
 generator's frame is in that chain only while it awaits. At a ``yield`` it is an ordinary value. A variable that cannot
 be pickled is unbound (a *loss*), or else the await is *refused* and raises TypeError (``frame_values``).
+``NEXT_ITERATION`` is what ``sleep(0)`` awaits. A compiled function (a ``Program``) has its variables in cells.
 """
 
 from __future__ import annotations
@@ -92,8 +93,12 @@ class Definition:
         return is_imported(self.namespace)
 
     def _compile(self) -> tuple[AsyncSource | None, Program | str | None]:
-        """Compile the function, and return ``source`` and ``program``, cached for the lifetime of the bytecode."""
+        """Return and cache the source and the compiled program, which is an error text if the function cannot have one.
+
+        The program is None if the function neither awaits nor yields. The cache entry lives as long as the bytecode.
+        """
         code = self.code
+        # Code that was sent by value carries its source. Its file name refers to the sender's machine.
         source = attached_source(code) or (read_source(code) if self.is_installed else None)
         program: Program | str | None = None
         if can_suspend(code) or code.co_flags & YIELDS:
@@ -142,23 +147,23 @@ class Frame:
     )
 
     def __init__(self, definition: Definition, cells: dict[str, CellType]) -> None:
-        self.definition = definition
+        self.definition = definition  # The function's code, globals and compiled program.
         #: The function's variables, which it shares with its nested functions.
         self.cells = cells
-        self.saved = SavedValues()
+        self.saved = SavedValues()  # Temporaries by number, such as the iterator of a ``for``.
         #: The number of the most recent await, or 0 if the frame has not started.
         self.position = 0
         #: A frame, a future, ``NEXT_ITERATION`` or a ``Yield``. None unless the frame is suspended.
         self.awaited: Any = None
         #: The text of a TypeError that the current await will raise, whatever its outcome.
         self.refusal = ""
-        #: Whether an await was refused while this frame was in its task's chain.
+        #: Whether an await was refused while this frame was in its task's chain. Its cleanup may then still await.
         self.was_refused = False
         #: Whether the frame runs asyncio code from another Python version, which may fail here during its cleanup.
         self.is_foreign = False
         #: The variables that were unbound because they could not be pickled, each with the error to raise on use.
         self.losses: dict[str, str] = {}
-        self._error: BaseException | None = None
+        self._error: BaseException | None = None  # The exception to raise at the await that is being resumed.
 
     @property
     def site(self) -> AwaitSite:
@@ -209,11 +214,11 @@ class Frame:
         self._error = error
         try:
             return step(self, self.saved, _Support, self.position)
-        except StopIteration as stop:
+        except StopIteration as stop:  # As in PEP 479.
             kind = "generator" if self.definition.code.co_flags & YIELDS else "coroutine"
             raise RuntimeError(f"{kind} raised StopIteration") from stop
         except Exception as failure:
-            if self.is_foreign:
+            if self.is_foreign:  # Cancelled asyncio code from another Python version, whose cleanup may fail here.
                 raise asyncio.CancelledError from failure
             for name, text in self.losses.items():  # Explain a NameError that is caused by a lost variable.
                 if isinstance(failure, NameError) and repr(name.partition("$")[0]) in str(failure):
@@ -224,7 +229,7 @@ class Frame:
             # restored replica, and all replicas must finalize a generator at the same point.
             if self.awaited is None:
                 self.saved.clear()
-                for name in program.unshared:
+                for name in program.unshared:  # Closures may still need the other variables.
                     self.cells[name].cell_contents = None
 
     def with_cells(self, loop: FunctionType, keys: tuple[tuple[str, str], ...], at: int) -> FunctionType:
@@ -239,7 +244,7 @@ class Frame:
 
     def begin(self, awaitable: Any) -> Any:
         """Start an await. Return its value if it completes at once, and otherwise set ``awaited`` to suspend."""
-        if self.losses and self.missed_variable:
+        if self.losses and self.missed_variable:  # The code after this await needs a variable that was lost.
             # The await will be refused and its result lost, so suspend before it can consume anything.
             if type(awaitable) is CoroutineType:
                 awaitable.close()
@@ -253,10 +258,10 @@ class Frame:
                 return awaitable.result()
             self.awaited = awaitable
             return None
-        if asyncio_private.is_bare_yield(awaitable):
+        if asyncio_private.is_bare_yield(awaitable):  # ``asyncio.sleep(0)``.
             self.awaited = NEXT_ITERATION
             return None
-        if type(awaitable) is UntilYield:
+        if type(awaitable) is UntilYield:  # A request to run an async generator's frame to its next ``yield``.
             return self._run_inner(awaitable.frame, awaitable.error)
         return self._begin_other(awaitable)
 
@@ -278,8 +283,8 @@ class Frame:
 
     def yield_from(self, iterator: Any) -> Any:
         """Run one step of a ``yield from``, as in PEP 380: suspend with the next item, or return the final value."""
-        sent = None if self.awaited is None else self.awaited.result()
-        error = self._error
+        sent = None if self.awaited is None else self.awaited.result()  # On a resumption, the argument of ``send``.
+        error = self._error  # The argument of ``throw``, or GeneratorExit for ``close``.
         self.awaited = self._error = None
         if isinstance(error, GeneratorExit) and hasattr(iterator, "close"):
             iterator.close()
@@ -341,9 +346,11 @@ def frame_for(coroutine: Any) -> Frame | None:
     frame = _copy_of(coroutine)
     if frame is None:
         return None
-    if sys.version_info < (3, 11) and coroutine.cr_code is asyncio.wait.__code__:  # See ``_Support.started``.
+    # On 3.10, ``asyncio.wait`` would start its coroutines in address order, which differs between replicas.
+    if sys.version_info < (3, 11) and coroutine.cr_code is asyncio.wait.__code__:
         frame.cells["fs"].cell_contents = _Support.started(frame.cells["fs"].cell_contents)
-    if asyncio_private.CLOSE_RETAINS_ARGUMENTS:  # A generator argument would look shared, and so not be converted.
+    # Some Pythons release the arguments only on ``throw``. A generator among them is converted only if it is unshared.
+    if asyncio_private.CLOSE_RETAINS_ARGUMENTS:
         with contextlib.suppress(GeneratorExit):
             coroutine.throw(GeneratorExit)
     coroutine.close()
@@ -354,7 +361,8 @@ def frame_for(coroutine: Any) -> Frame | None:
 def _copy_of(native: Any) -> Frame | None:
     """Return a frame that is equivalent to an unstarted native coroutine or generator, or None if there can be none.
 
-    A plain generator may also have started, if it is suspended outside of any ``for``, ``with`` and ``try``.
+    A plain generator may also have started, if it is suspended outside of any ``for``, ``with`` and ``try``. Its
+    variables are then its whole state. ``bare_yields`` maps the lines of such yields to their numbers.
     """
     unstarted = asyncio_private.unstarted_frame(native)
     native_frame = unstarted or _stopped_frame(native)
@@ -363,7 +371,7 @@ def _copy_of(native: Any) -> Frame | None:
     code = native_frame.f_code
     definition: Any = Definition.of(code, native_frame.f_globals)
     if type(definition.program) is not Program:
-        return None
+        return None  # The function never suspends, or cannot be compiled.
     position = 0 if unstarted else bare_yields(definition.source).get(native_frame.f_lineno)
     if position is None:
         return None
@@ -392,14 +400,15 @@ def make_variables_resumable(frame: Frame, names: Container[str] = ()) -> None:
     """Convert the native generators in a frame's variables to picklable ones, where ``resumable`` allows it.
 
     This handles ``create_task(consume(produce()))`` in a plain method, where no compiled code has seen the generator.
-    An unstarted plain generator is converted only if the frame loops over its variable, or that is among ``names``.
+    An unstarted plain generator is faster if left native, so it is converted only if the frame loops over its variable,
+    or that variable is among ``names``. A generator to which anything else refers is never converted.
     """
     if _REPLACED.isdisjoint(map(type, gc.get_referents(*frame.cells.values()))):
-        return
+        return  # Fast path: no variable has a convertible type.
     program: Any = frame.definition.program
     for name, cell in frame.cells.items():
         if holder := gc.get_referents(cell):  # An empty cell has none.
-            cell.cell_contents = None
+            cell.cell_contents = None  # Leave ``holder`` as the only reference, since ``resumable`` counts them.
             is_wanted = name in program.looped or name in names
             cell.cell_contents = resumable(holder) if is_wanted else _resumable_unless_plain(holder)
 
@@ -417,16 +426,16 @@ def resumable(holder: list[Any]) -> Any:
     copy and the original would diverge. It is passed in a list so that its reference count reveals this.
     """
     kind = type(holder[0])
-    if issubclass(kind, _MANAGERS) and "gen" in vars(holder[0]):  # OpenTelemetry has a subclass.
+    if issubclass(kind, _MANAGERS) and "gen" in vars(holder[0]):  # A ``@contextmanager``, or OpenTelemetry's subclass.
         manager = holder[0]
         manager.gen = resumable([vars(manager).pop("gen")])
         return manager
     if kind not in _REPLACED or kind in _MANAGERS:
         return holder[0]
-    if kind is asyncio_private.ANEXT_WITH_DEFAULT:
+    if kind is asyncio_private.ANEXT_WITH_DEFAULT:  # ``anext(items, default)`` becomes an equivalent coroutine.
         return next_or_default(*gc.get_referents(holder[0]))
     if sys.getrefcount(holder[0]) > _SOLE_REFERENCE or _is_handled_specially(holder[0]):
-        return holder[0]
+        return holder[0]  # Shared, or else an old-style coroutine or ``as_completed``, which other code handles.
     if kind is ContextVar:
         return as_user_variable(holder[0])
     frame = _copy_of(holder[0])
@@ -458,15 +467,14 @@ def run_to_end(coroutine: Any) -> Any:
 
     It cannot be pickled while suspended. So if it has to wait, it is cancelled and TypeError is raised.
     """
-    location = _why_without_frame(coroutine)
-    try:
+    location = _why_without_frame(coroutine)  # For the error. It must be read while the coroutine is alive.
+    try:  # A yielded future is flagged as awaited by a task. No task will wait for it, so the flag is reset.
         asyncio_private.reset_blocking_flag(next(coroutine) if hasattr(coroutine, "__next__") else coroutine.send(None))
     except StopIteration as end:
         return end.value
     with contextlib.suppress(asyncio.CancelledError, StopIteration, StopAsyncIteration, AttributeError):
-        asyncio_private.reset_blocking_flag(
-            coroutine.throw(asyncio.CancelledError())
-        )  # Lets asyncio's classes clean up.
+        # The cancellation lets asyncio's locks and queues remove their waiter.
+        asyncio_private.reset_blocking_flag(coroutine.throw(asyncio.CancelledError()))
         coroutine.close()
     raise TypeError(f"This await has to wait, but a replicated method cannot be suspended in {location}.")
 

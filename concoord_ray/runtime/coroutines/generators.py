@@ -1,7 +1,10 @@
 """Generators that run on a picklable ``Frame``, so that snapshots can store them while they are suspended.
 
 Compiled code substitutes them for new native generators (``frames.resumable``). They have the same methods, so the
-managers of ``contextlib`` drive them as they would the original.
+managers of ``contextlib`` drive them as they would the original. A frame's ``position`` is 0 until it starts. At a
+``yield``, its ``awaited`` is a ``Yield``, which carries the yielded value out and the sent value in. ``_enter`` and
+``_leave`` bracket each run of the frame, and set ``frame`` to None once the generator has ended. ``UntilYield`` runs an
+async generator's frame to its next ``yield``. Snapshots store the text of the async functions here: do not edit it.
 """
 
 from __future__ import annotations

@@ -50,13 +50,13 @@ def picklable(value: Any, replacements: Replacements) -> Any:
         _, replacement = replacements[identity(value)]
         return replacement
     kind = type(value)
-    if kind in _FOLLOWING:
+    if kind in _FOLLOWING:  # An iterator over a dict or set.
         replacement = _following(value)
-    elif kind in WRAPPERS:
+    elif kind in WRAPPERS:  # ``enumerate``, ``zip``, ``map`` or ``filter``, which may wrap such an iterator.
         replacement = _rewrapped(value, replacements)
-    elif asyncio_private.is_as_completed(value):
+    elif asyncio_private.is_as_completed(value):  # A native generator, which cannot be pickled at all.
         replacement = _completions(value)
-    elif kind is GeneratorType and value.gi_code in _OF_ENUMS:
+    elif kind is GeneratorType and value.gi_code in _OF_ENUMS:  # So is the iterator over an enum's members.
         replacement = iter(list(value))
     else:
         return value
@@ -110,9 +110,10 @@ class FollowingIterator:
 
     def __next__(self) -> Any:
         """Return the next key, value or item, reading the live container so that changes by other calls are seen."""
-        if self._loss:
+        if self._loss:  # A snapshot found the container unpicklable, so it was dropped. This is the error text.
             raise TypeError(self._loss)
         container = self._container
+        # If a key was swapped for another, the size is unchanged, but the next key may have no value any more.
         is_value_gone = self._view != "keys" and self._keys and self._keys[0] not in container
         if len(container) != self._size or is_value_gone:
             name = "dictionary" if isinstance(container, dict) else type(container).__name__
@@ -146,7 +147,7 @@ def _following(iterator: Any) -> Iterator[Any]:
     try:
         keys, view = _remaining_keys(iterator, container)
     except RuntimeError:  # The loop has already changed the container's size, so its next iteration has to raise.
-        return FollowingIterator(container, [], "keys", size=-1)
+        return FollowingIterator(container, [], "keys", size=-1)  # No length matches -1.
     return FollowingIterator(container, keys, view, size=len(container))
 
 
@@ -158,7 +159,7 @@ def _remaining_keys(iterator: Any, container: Any) -> tuple[list[Any], _View]:
     remaining = list(iterator)
     if kind is _OF_SETS:
         return remaining, "keys"
-    n_visited = len(container) - len(remaining)
+    n_visited = len(container) - len(remaining)  # The iterator may yield values, so find the keys by position.
     if kind in _VIEW_OF_FORWARD:
         return list(dict.keys(container))[n_visited:], _VIEW_OF_FORWARD[kind]
     return list(reversed(dict.keys(container)))[n_visited:], _VIEW_OF_BACKWARD[kind]
@@ -167,8 +168,8 @@ def _remaining_keys(iterator: Any, container: Any) -> tuple[list[Any], _View]:
 def _remaining_ordered_keys(iterator: Any) -> tuple[list[Any], _View]:
     """Exhaust an OrderedDict's iterator. Return its remaining keys, and whether it yields keys, values or items.
 
-    The yielded values do not reveal the direction, since they may be equal. So this reads the iterator's referents: the
-    dict, the next key if there is one, and finally a tuple if the iterator yields items.
+    All such iterators have one type, whatever their view and direction, and values may be equal. So this reads the
+    iterator's referents: the dict, the next key if there is one, and finally a tuple if the iterator yields items.
     """
     keys: list[Any] = []
     view: _View = "keys"

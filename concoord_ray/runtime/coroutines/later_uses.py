@@ -63,13 +63,13 @@ def _accesses_in(nodes: list[ast.AST], class_name: str) -> Iterator[LaterUse]:
     """Yield a ``LaterUse`` for each called name in ``nodes``, and each required attribute of a name or ``super()``."""
     calls = {node.func: node for node in nodes if isinstance(node, ast.Call)}
     awaited = {operand for node in nodes for operand in _awaited_by(node)}
-    updated = {node.target for node in nodes if isinstance(node, ast.AugAssign)}
+    updated = {node.target for node in nodes if isinstance(node, ast.AugAssign)}  # ``x.a += 1`` also reads ``a``.
     attributes = [node for node in nodes if isinstance(node, ast.Attribute)]
     # The function does not rely on an attribute that it assigns, or tests for as in ``hasattr(self, "total")``.
     optional = {node.attr for node in attributes if isinstance(node.ctx, ast.Store) and node not in updated}
     for call in calls.values():
         if isinstance(call.func, ast.Name):
-            yield LaterUse(call.func.id, "", _arguments_of(call))
+            yield LaterUse(call.func.id, "", _arguments_of(call))  # Variable, attribute, and shape of the arguments.
             if call.func.id == "hasattr":
                 optional.update(str(name.value) for name in call.args if isinstance(name, ast.Constant))
     for node in (node for node in attributes if node.attr not in optional):
@@ -77,6 +77,7 @@ def _accesses_in(nodes: list[ast.AST], class_name: str) -> Iterator[LaterUse]:
             yield LaterUse("super", mangled(node.attr, class_name), None)
         elif isinstance(node.value, ast.Name):
             arguments = _arguments_of(calls[node]) if node in calls else None
+            # An upgrade checks that a method still accepts these arguments, and becomes async only if it is awaited.
             yield LaterUse(node.value.id, mangled(node.attr, class_name), arguments, calls.get(node) in awaited)
 
 
@@ -144,12 +145,12 @@ def _next_in(parent: Any, child: ast.AST) -> list[Any]:
     """Return the children of ``parent`` that may run after ``child``, allowing for loops and exclusive branches."""
     children = list(ast.iter_child_nodes(parent))
     if isinstance(parent, (ast.For, ast.AsyncFor, ast.While)) and child not in parent.orelse:
-        return [part for part in children if part is not getattr(parent, "iter", None)]
+        return [part for part in children if part is not getattr(parent, "iter", None)]  # The iterable runs only once.
     if isinstance(parent, _COMPREHENSIONS):
         first = parent.generators[0]
-        return [*first.ifs, *(part for part in children if part is not first)]
+        return [*first.ifs, *(part for part in children if part is not first)]  # Likewise, the first iterable.
     if isinstance(parent, ast.If) and child is not parent.test:
         return _following_siblings(parent, child)
     if isinstance(child, (ast.ExceptHandler, ast.match_case)):
-        return list(getattr(parent, "finalbody", ()))
+        return list(getattr(parent, "finalbody", ()))  # The other clauses are alternatives. Only ``finally`` follows.
     return children[children.index(child) + 1 :]

@@ -1,9 +1,10 @@
 """Drop unpicklable values that only the event loop holds, so that snapshots succeed. Their recipients get a TypeError.
 
-The loop holds values in frames, futures, callbacks, context variables and unstarted tasks. Most such values are
-consumed within one command, and need not be picklable. So they are checked only after a snapshot has failed, by a sweep
-that all replicas run in the same slot (``snapshots.cache_sweep``). Each ``_drop_`` function returns a description of
-the affected holder, or "" if it has dropped nothing.
+The replicas' loop (``LOOP``) holds values in frames (picklable coroutines), futures, callbacks, context variables and
+unstarted tasks. Most such values are consumed within one command, and need not be picklable. So they are checked only
+after a snapshot has failed, by a sweep that all replicas run in the same slot (``snapshots.cache_sweep``). The sweep
+visits each future separately, so a callback that holds only futures, such as a task's step, is not checked itself. Each
+``_drop_`` function returns a description of the affected holder, or "" if it has dropped nothing.
 """
 
 from __future__ import annotations
@@ -36,13 +37,13 @@ def drop_unpicklable(holder: Any, is_unpicklable: _Predicate) -> str:
         return holder.location if frame_values.unbind_unpicklable(holder, is_unpicklable) else ""
     if kind is Callback:
         return _drop_call(holder, is_unpicklable)
-    if kind is FollowingIterator:  # The check of its frame has skipped it, like all objects of this package.
+    if kind is FollowingIterator:  # A suspended ``for`` over a dict or set. Its frame's check skips internal types.
         return _drop_iterated(holder, is_unpicklable)
     if not issubclass(kind, asyncio_private.FUTURES) or holder.get_loop() is not LOOP:
         return ""
     if holder.done():
         return _drop_outcome(holder, is_unpicklable)
-    descriptions = [
+    descriptions = [  # A pending future or task may hold values in each of these places.
         _drop_done_callbacks(holder, is_unpicklable),
         _drop_gathered(holder, is_unpicklable),
         _drop_arguments(holder, is_unpicklable),
@@ -66,7 +67,7 @@ def _drop_call(callback: Callback, is_unpicklable: _Predicate) -> str:
     if not is_lost and not _is_context_lost(callback.context, is_unpicklable):
         return ""
     name = _name_of_callback(callback.function)
-    given = getattr(callback.function, "__self__", None), *callback.args
+    given = getattr(callback.function, "__self__", None), *callback.args  # Their waiters would otherwise hang.
     futures = [value for value in given if isinstance(value, asyncio_private.FUTURES) and not isinstance(value, Task)]
     callback.context = None
     callback.function = _fail_futures
@@ -89,7 +90,7 @@ def _drop_outcome(future: Any, is_unpicklable: _Predicate) -> str:
     text = _error_text(f"the {'exception' if has_failed else 'result'} of {name} (a {type(value).__name__})")
     reset_future(future, state._replace(result=None, exception=TypeError(text)))
     if not has_failed:
-        asyncio_private.attributes_of(future)["lost_result"] = text  # For ``_drop_gathered``.
+        asyncio_private.attributes_of(future)["lost_result"] = text  # Makes a pending ``gather`` of it raise too.
     return name
 
 
@@ -142,8 +143,8 @@ def _drop_context(task: Any, is_unpicklable: _Predicate) -> str:
     name = _name_of_future(task)
     text = _error_text(f"the context variable {lost[0].name!r} of {name}")
     task.context = contexts.context_with([(variable, value) for variable, value in items if variable not in lost])
-    if task.frames and task.frames[0].position:
-        users_frame(task.frames).refusal = text
+    if task.frames and task.frames[0].position:  # The task has started, and is suspended.
+        users_frame(task.frames).refusal = text  # The innermost await in user code will raise this as a TypeError.
     else:
         _fail_at_start(task, text)
     return name

@@ -26,20 +26,20 @@ from concoord_ray.runtime.coroutines.source import AsyncSource
 
 
 def reducer_of(value: Any) -> Callable[[Any], Any] | None:
-    """Return the reducer for a value, or None if it needs none here. Except for functions, only its class matters."""
+    """Return the reducer for a value, or None for the default. Picklers cache it by class, except for functions."""
     kind = type(value)
-    if kind is FunctionType:
+    if kind is FunctionType:  # Only those of asyncio and weakref get here. Their bytecode varies, so store the name.
         is_nested = "<locals>" in value.__qualname__
         return _reduce_closure if is_nested and _installed_code(value.__module__, value.__qualname__) else None
-    if kind in contexts.REDUCERS:
+    if kind in contexts.REDUCERS:  # The types of ``contextvars``.
         return contexts.REDUCERS[kind]
     if kind is TracebackType:
         return _reduce_traceback
-    if kind is Definition:
+    if kind is Definition:  # The code and globals of a suspended async function.
         return _reduce_definition
     if kind is CoroutineType:
         return _reduce_coroutine
-    if issubclass(kind, FrameGenerator):
+    if issubclass(kind, FrameGenerator):  # A generator that was converted to a picklable form.
         return _reduce_generator
     if issubclass(kind, asyncio_private.FUTURES):
         return _reduce_future
@@ -82,7 +82,7 @@ def _fill_future(future: Any, saved: tuple[Any, ...]) -> None:
     elif state.exception is not None:
         base.set_exception(future, state.exception)
         if not state.is_unretrieved:
-            base.exception(future)
+            base.exception(future)  # Mark it as retrieved again, so that it is not reported as unhandled.
     elif state.state == "FINISHED":
         base.set_result(future, state.result)
     for callback, context in zip(state.callbacks, state.contexts, strict=True):  # Only a pending future has any.
@@ -143,7 +143,7 @@ def _installed_code(module: str, qualname: str) -> CodeType | None:
     for name in outer.split("."):
         owner = getattr(owner, name, None)
     name = qualname.rpartition(".")[2]
-    codes = [function.__code__ for function in functions_in(owner)]
+    codes = [function.__code__ for function in functions_in(owner)]  # This looks through decorators and properties.
     if inner:
         codes = [nested for code in codes for nested in nested_code(code)]
     codes = [code for code in codes if code.co_name == name]

@@ -25,22 +25,22 @@ _PAUSE_S = 1.0
 def withdraw(refusal: RefusedAwait, frames: list[Frame], new_futures: Iterable[Any], n_refusals: int) -> None:
     """Cancel the futures of a refused await, and mark the task's frames, which must then be run with CancelledError.
 
-    ``new_futures`` were created in the task's current step. ``n_refusals`` counts its consecutive refusals, for
-    backoff.
+    ``frames`` is the task's await chain, outermost first. ``new_futures`` were created in its current step.
+    ``n_refusals`` counts its consecutive refusals: a loop that catches the TypeError would starve other calls.
     """
     innermost = frames[-1]
-    # The tasks of ``as_completed`` lead to a queue, in whose ``get`` the chain ends.
+    # ``as_completed`` waits in a queue's ``get``, and its tasks wake that queue rather than the awaited future.
     queues = [value for value in gc.get_referents(*innermost.cells.values()) if type(value) is asyncio.Queue]
     for future in [future for future in new_futures if _leads_to(future, [innermost.awaited, *queues])]:
         future.cancel()
     if innermost.definition.code is asyncio.wait_for.__code__ and innermost is not refusal.frame:
-        # Up to Python 3.11, ``wait_for`` would propagate CancelledError to the future that it was given.
+        # Up to Python 3.11, ``wait_for`` would pass CancelledError on to its future, which may be older. So close it.
         with contextlib.suppress(GeneratorExit):
             innermost.run(GeneratorExit())
-        frames[-2].awaited = NEXT_ITERATION
+        frames[-2].awaited = NEXT_ITERATION  # Unlink the closed frame, as if its caller were in ``sleep(0)``.
     for frame in frames:
-        frame.was_refused = True
-    refusal.frame.refusal = refusal.text
+        frame.was_refused = True  # Awaits in its ``except`` and ``finally`` blocks will not be refused.
+    refusal.frame.refusal = refusal.text  # The frame with the unpicklable value will raise this as a TypeError.
     if n_refusals > _REFUSALS_BEFORE_BACKOFF:
         # Back off: splice in a frame that sleeps after the inner frames have unwound, before the TypeError.
         pause: Any = frame_for(_pause_afterwards(_PAUSE_S))

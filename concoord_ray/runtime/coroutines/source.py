@@ -130,7 +130,7 @@ def read_source(code: CodeType) -> AsyncSource | None:
             free_variables=code.co_freevars,
             future_flags=code.co_flags & __future__.annotations.compiler_flag,
         )
-        try:
+        try:  # Compile it as an import, a notebook or pytest would, and compare without line numbers.
             if _behaviour(code) in map(_behaviour, _compilations(source, function, _rewriter_of(code, text))):
                 return source
         except SyntaxError:  # For example, the candidate has different nonlocal variables.
@@ -156,7 +156,11 @@ def _parse(text: str) -> ast.Module:
 
 @functools.lru_cache(maxsize=8)
 def _functions(text: str) -> dict[str, list[_FoundFunction]]:
-    """Index all functions in a file's text by name, including nested functions, with what is needed to compile each."""
+    """Index all functions in a file's text by name, including nested functions, with what is needed to compile each.
+
+    Python compiles ``a.b()`` differently if ``a`` was imported. So each function gets the imports of each unit that may
+    have been compiled as its module: the file, its top-level statement, or that statement's body (a marimo cell).
+    """
     try:
         module = _parse(text)
     except (SyntaxError, ValueError):  # The file is being edited.
@@ -223,12 +227,12 @@ def _behaviour(value: Any) -> Any:
         for step in dis.get_instructions(value):
             is_constant = step.opcode in dis.hasconst
             if step.opname == "STORE_NAME" and step.argval == "__firstlineno__":
-                steps.pop()  # The line of a nested class.
+                steps.pop()  # The previous instruction loads the line number of a nested class.
             steps.append((step.opcode, _behaviour(value.co_consts[step.arg]) if is_constant else step.argval))
         return steps, inspect.getargs(value), value.co_flags & _RESUMABLE, getattr(value, "co_exceptiontable", b"")
     if kind in (tuple, frozenset):
         return kind(map(_behaviour, value))
-    if kind is str:  # The qualified name of a nested class is a constant.
+    if kind is str:  # The qualified name of a nested class is a constant, and includes the enclosing functions.
         return value.rpartition(".<locals>.")[2]
     return hex(value) if kind is int else repr(value), kind  # ``==`` would equate 1 with 1.0, and 0.0 with -0.0.
 
@@ -239,8 +243,10 @@ def compile_inside(
     """Compile a function's syntax tree in a synthetic copy of its original scope, and return its bytecode.
 
     An outer function makes ``variables`` free variables, and an outer class reproduces the mangling of private names.
+    ``imports`` are the names that the original module imported, since Python compiles ``a.b()`` differently for them.
+    ``rewrite`` applies pytest's rewriting of ``assert``, if the original had it.
     """
-    function.name = "$inner"
+    function.name = "$inner"  # No user's name can collide with this. The real name is restored below.
     module: Any = ast.parse("class Outer:\n async def outer(): pass")
     (cls,) = module.body
     (outer,) = cls.body

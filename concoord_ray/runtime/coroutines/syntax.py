@@ -1,7 +1,11 @@
 """Syntax tree queries, code templates and auxiliary passes for the ``compiler`` of async functions.
 
 That compiler generates a resumable *step function*, whose variables are nonlocal cells in a picklable frame. It returns
-to suspend, and ``$at`` says at which await to resume. In templates, ``our_x`` stands for the internal ``$x``.
+to suspend, and ``$at`` says at which await to resume (0 while running, -1 while suspending). ``$support`` has run-time
+helpers. In templates, ``our_x`` stands for the internal ``$x``, and upper-case names are placeholders.
+
+A native generator cannot be pickled, so one that may live across an await is converted to a frame at run time, by
+``$support.resumable``. Frames are slower, so ``resumable_unless_plain`` leaves an unstarted, non-async generator alone.
 """
 
 from __future__ import annotations
@@ -142,7 +146,7 @@ def local_variables(function: FunctionNode) -> set[str]:
                 names.add(node.id)
         elif isinstance(node, ast.alias):
             names.add(node.asname or node.name.partition(".")[0])
-        elif isinstance(node, ast.GeneratorExp):
+        elif isinstance(node, ast.GeneratorExp):  # A ``:=`` inside it binds in the enclosing function.
             names.update(part.target.id for part in ast.walk(node) if isinstance(part, ast.NamedExpr))
         else:  # A definition, an ``except ... as``, or a pattern.
             bound = getattr(node, "name", None), getattr(node, "rest", None)
@@ -156,11 +160,11 @@ def mentions(function: FunctionNode) -> list[tuple[int, int, str, bool]]:
     A name that Python evaluates after the text to its right, such as an assignment's target, is placed after that text.
     """
     positions: dict[ast.AST, tuple[Any, Any]] = {}
-    updated = set()
+    updated = set()  # The targets of ``+=`` and the like, which are read as well as assigned.
     for node in ast.walk(function):
         late = node.targets if isinstance(node, ast.Assign) else []
         if isinstance(node, (ast.ListComp, ast.SetComp, ast.GeneratorExp)):
-            late = [node.elt]
+            late = [node.elt]  # It is evaluated after the ``for`` clauses.
         elif isinstance(node, ast.AugAssign):
             updated.add(node.target)
         if late and not awaits(*late):
@@ -225,7 +229,7 @@ class ForClosure(ast.NodeTransformer):
 
 
 def _looped_over(function: FunctionNode) -> list[ast.AST]:
-    """Return all subexpressions of the iterables and context managers that are in use across an await or yield."""
+    """Return the subexpressions of iterables and context managers that may hold a generator across a suspension."""
     heads: list[ast.AST] = []
     for node in (node for statement in function.body for node in nodes_in_scope(statement)):
         if isinstance(node, ast.YieldFrom):
@@ -247,15 +251,15 @@ class ResumableResults(ast.NodeTransformer):
     """
 
     def __init__(self, function: FunctionNode) -> None:
-        """Select the calls to wrap: those whose results are stored, and those that feed a loop that may suspend.
+        """Select the calls to wrap in ``resumable``: those whose results are stored, or feed a loop that may suspend.
 
         This must run before the function is compiled. It walks the assignments backwards, so that it also finds the
         calls that reach such a loop through variables, as in ``items = produce()`` followed by ``for x in items``.
         """
-        self._looped = set(_looped_over(function))
+        self._looped = set(_looped_over(function))  # The expressions that feed such a loop, or a ``with`` block.
         #: The variables that the heads of those loops use.
         self.variables = {node.id for node in self._looped if isinstance(node, ast.Name)}
-        self._retained = set(self._looped)
+        self._retained = set(self._looped)  # Those, and all expressions whose values may be stored or passed on.
         for node in reversed([node for statement in function.body for node in nodes_in_scope(statement)]):
             if isinstance(node, _RETAINING_NODES):
                 self._retained.update(ast.iter_child_nodes(node))
@@ -274,8 +278,10 @@ class ResumableResults(ast.NodeTransformer):
             return node
         if getattr(node.func, "id", "") in ("locals", "vars") and not node.args:
             return expression("our_support.without_ours(CALL)", node, CALL=node)
-        if node not in self._retained:
+        if node not in self._retained:  # Its result is neither stored nor passed on.
             return node
+        # A generator that feeds a suspending loop is always converted. The result is passed in a list, so that its
+        # reference count reveals whether it is shared. A shared generator must not be copied.
         function = "resumable" if node in self._looped else "resumable_unless_plain"
         return expression(f"our_support.{function}([CALL])", node, CALL=node)
 
@@ -314,24 +320,27 @@ class ComprehensionScopes(ast.NodeTransformer):
 
     @override
     def visit(self, node: Any) -> Any:
-        """Give a comprehension a separate scope if it awaits, or if it is inlined and shadows a frame variable."""
-        if node in self._loops:
+        """Give a comprehension a separate scope if it awaits, or if it is inlined and shadows a frame variable.
+
+        Python 3.12 inlines comprehensions, which may then overwrite a same-named nonlocal or show it in ``locals()``. A
+        lambda prevents that. Its dead branch captures the other variables, so that ``eval`` still finds them.
+        """
+        if node in self._loops:  # A comprehension with an await, which the compiler has turned into a loop.
             self._visit_inside(node, set(self._loops[node]))
             node.body = self._call_of_loop(node)
             return node
-        # An inlined comprehension that shadows a nonlocal variable may assign to it, or show it in ``locals()``.
         if not _INLINES_COMPREHENSIONS or not isinstance(node, COMPREHENSIONS) or node not in self._in_scope:
             return self.generic_visit(node)
         first = node.generators[0]
-        items = self.visit(first.iter)
-        first.iter = expression("our_items.pop()", node)  # A traceback must not keep a generator alive.
+        items = self.visit(first.iter)  # The first iterable is evaluated outside, and passed to the lambda in a list.
+        first.iter = expression("our_items.pop()", node)  # Pop it, or a traceback would keep a generator alive.
         variables = loop_variables(node)
         self._visit_inside(node, variables)
-        if variables.isdisjoint(self._visible):
+        if variables.isdisjoint(self._visible):  # It shadows nothing, so it needs no lambda.
             first.iter = items
             return node
         others = ast.Tuple([ast.Name(name, ast.Load()) for name in sorted(self._visible - variables)], ast.Load())
-        _OuterAssignments().visit(node)
+        _OuterAssignments().visit(node)  # A ``:=`` must still assign outside the lambda.
         template = "(lambda our_items: VALUE if True else OTHERS)([ITEMS])"
         return expression(template, node, VALUE=node, OTHERS=others, ITEMS=items)
 
@@ -342,8 +351,12 @@ class ComprehensionScopes(ast.NodeTransformer):
         self._visible = outer
 
     def _call_of_loop(self, loop: ast.If) -> list[Any]:
-        """Return statements that run a comprehension's loop in a nested step function, and propagate its suspension."""
-        cells = self._loops[loop]
+        """Return statements that run a comprehension's loop in a nested step function, and propagate its suspension.
+
+        The nesting lets its variables shadow the outer function's. ``$scope`` only declares them, and returns the
+        nested function. ``with_cells`` then rebinds them to cells of the frame, so that they survive a suspension.
+        """
+        cells = self._loops[loop]  # Maps each variable of the comprehension to the key of its cell in the frame.
         visible = self._visible.union(cells)
         inner = step_function("<comprehension>", loop.body, visible, self._globals - visible, loop)
         template = """

@@ -1,8 +1,10 @@
 """Picklable asyncio tasks and futures for async methods, and the parked calls that wait for those tasks.
 
-Each call of an async method is a task, whose first step runs at once. A task runs a chain of picklable ``frames``. If
-it suspends, the call is parked in its object's ``Tasks``, and gets its reply in the step in which the task ends. An
-await is *refused*, and raises TypeError, if a frame would not be picklable there (``frame_values``).
+Each call of an async method is a task, whose first step runs at once. A task runs a chain of *frames*: picklable
+coroutines, whose ``position`` is 0 until they start, and whose ``awaited`` is None unless they are suspended. If the
+task suspends, the call is *parked* (left unanswered) in its object's ``Tasks``, and gets its reply in the step in which
+the task ends. An await is *refused*, and raises TypeError, if a frame would not be picklable there (``frame_values``).
+An object's futures and tasks are numbered in order of creation, and a call is identified by the number of its task.
 
 Invariants:
 
@@ -129,14 +131,14 @@ class Task(Future, Owned):
         """Convert the coroutine to a frame if possible, inherit the context variables, and register with ``owner``."""
         super().__init__(loop=LOOP)
         self.owner = owner
-        self.number = owner.next_number()
+        self.number = owner.next_number()  # Also its hash, so that sets of tasks have one order on all replicas.
         #: The method that was called, or the function that was started.
         self.method = method
         #: The number of the call that has started this task, perhaps through other tasks; 0 if none has.
         self.starter = 0
         #: The outermost frame, or a coroutine that cannot be suspended. None once the task has ended.
         self.coroutine: Any = frame_for(coroutine) or coroutine
-        if inherited := copy_context():
+        if inherited := copy_context():  # Most tasks have no context variables, and then store no context.
             self.context = inherited
         owner.pending[self.number] = self
 
@@ -195,7 +197,8 @@ class Task(Future, Owned):
 
     def cancel_with_call(self, call: int, msg: Any = None) -> bool:
         """Cancel this task on behalf of a caller that has cancelled the call whose task has the number ``call``."""
-        # Keep the first tag: an idempotent retry may time out too, and must not cancel the cleanup's calls.
+        # A tag covers only the futures that exist now, which spares the calls that the task's cleanup will make. So
+        # keep the first tag if the call is cancelled again, as when a retry with its idempotency key times out too.
         if self.cancellation is None or self.cancellation.call != call:
             self.cancellation = _CallersCancellation(call, self.owner.last_number)
         # Become the current task, so that the awaited future finds the tag when it is cancelled.
@@ -210,10 +213,10 @@ class Task(Future, Owned):
         """Cancel the awaited future, or if that is impossible, have the next step raise CancelledError."""
         if self.done():
             return False
-        current().effects.check_tasks_writable()
+        current().effects.check_tasks_writable()  # Raises in a ``@readonly`` method.
         self._n_cancels += 1
         for frame in self.frames:
-            frame.refusal = ""  # Otherwise its await would raise TypeError instead of CancelledError.
+            frame.refusal = ""  # Otherwise a refused await would raise TypeError instead of CancelledError.
         if self._waiting is None or not self._waiting.cancel(msg=msg):
             self._must_cancel = True
             self._message = msg
@@ -256,7 +259,7 @@ class Task(Future, Owned):
     def step(self, _awaited: object = None) -> None:
         """Run the task until it ends or suspends, delivering any pending cancellation, as ``asyncio.Task`` does."""
         # ``gather`` ends with its first cancelled branch. Yield until the other branches have cancelled their outgoing
-        # calls too, so that this task's cleanup cannot send an undo before those cancellations.
+        # calls too, so that a compensating call from this task's cleanup cannot overtake those cancellations.
         if self.cancellation is not None and _is_unwinding(self._waiting):
             LOOP.call_soon(self.step)
             return
@@ -269,15 +272,15 @@ class Task(Future, Owned):
         self._waiting = None
         outer = asyncio_private.swap_current_task(LOOP, self)
         context = Context() if self.context is None else self.context
-        self.new_futures = []
+        self.new_futures = []  # Collects the futures that this step creates. A refused await cancels its share of them.
         try:
             context.run(self._advance, error, context)
         except asyncio.CancelledError as cancellation:
             NativeFuture.cancel(self, next(iter(cancellation.args), None))
         except BaseException as failure:  # User code may raise anything.
-            if is_out_of_memory(failure):
+            if is_out_of_memory(failure):  # Other replicas may have enough, so this must not become the outcome.
                 raise
-            self._waits = asyncio_private.waits_for(self)
+            self._waits = asyncio_private.waits_for(self)  # Report the failure only after these ``asyncio.wait`` calls.
             NativeFuture.set_exception(self, failure)
         finally:
             del self.new_futures
@@ -293,7 +296,7 @@ class Task(Future, Owned):
 
         If the coroutine suspends with unpicklable values, that await is refused, and the coroutine is resumed again.
         """
-        if type(self.coroutine) is not Frame:
+        if type(self.coroutine) is not Frame:  # A native coroutine, which cannot be suspended.
             if error is not None:  # The task was cancelled before it started.
                 self.coroutine.close()
                 raise error
@@ -302,12 +305,12 @@ class Task(Future, Owned):
         frame = self.coroutine
         if error is not None and not frame.position:  # Also cancelled before it started.
             raise error
-        in_asyncio = _await_of_asyncio(frame) if frame.position else None
+        in_asyncio = _await_of_asyncio(frame) if frame.position else None  # To skip the check if only asyncio advances.
         result = frame.run(error)
         while frame.awaited is not None and (refusal := self._make_picklable(context, in_asyncio)) is not None:
             in_asyncio = None
             self._n_refusals += 1
-            withdraw(refusal, self.frames, self.new_futures, self._n_refusals)
+            withdraw(refusal, self.frames, self.new_futures, self._n_refusals)  # Cancel what the await has started.
             result = frame.run(asyncio.CancelledError())
         if frame.awaited is None:
             self._finish(result)
@@ -319,7 +322,7 @@ class Task(Future, Owned):
 
         ``was_in_asyncio`` is the outermost of the asyncio frames in which the task was suspended before this step.
         """
-        if context:
+        if context:  # The task has context variables, which must be picklable too.
             retained = make_context_picklable(self.frames, context)
             if isinstance(retained, RefusedAwait):
                 return retained
@@ -330,7 +333,7 @@ class Task(Future, Owned):
         frames = self.frames
         refusal = make_frames_picklable(frames)
         if self._n_refusals and refusal is None and not any(frame.refusal for frame in frames):
-            self._n_refusals = 0
+            self._n_refusals = 0  # The task has recovered, so reset the backoff for consecutive refusals.
         return refusal
 
     def _finish(self, result: Any) -> None:
@@ -341,8 +344,8 @@ class Task(Future, Owned):
 
     def _wait_for(self, awaited: Any, context: Context) -> None:
         """Schedule the next step for when ``awaited`` is ready. If it cannot be awaited, throw an error in instead."""
-        self.n_spins = self.n_spins + 1 if awaited is NEXT_ITERATION else 0
-        if awaited is NEXT_ITERATION:
+        self.n_spins = self.n_spins + 1 if awaited is NEXT_ITERATION else 0  # Counts consecutive ``sleep(0)`` steps.
+        if awaited is NEXT_ITERATION:  # A ``sleep(0)``, which yields for one iteration of the loop.
             LOOP.call_soon(self.step)
         elif awaited is self:
             self._advance(RuntimeError(f"Task cannot await on itself: {self!r}"), context)
@@ -354,7 +357,7 @@ class Task(Future, Owned):
         else:
             awaited.add_done_callback(self.step)
             self._waiting = awaited
-            if self._must_cancel and awaited.cancel(msg=self._message):
+            if self._must_cancel and awaited.cancel(msg=self._message):  # Pass on a cancellation made during the step.
                 self._must_cancel = False
 
 
@@ -362,7 +365,7 @@ class Task(Future, Owned):
 class CallTask(Task):
     """The task of a call."""
 
-    #: Whether the method is marked ``@acquires``, so that the call is cancelled when its caller ends.
+    #: Whether the method is marked ``@acquires``, so that the call is cancelled when its caller ends. A saved name.
     takes = False
     #: Whether the call was parked. Until then, ``Tasks.call`` returns its result directly.
     was_parked = False
@@ -470,8 +473,8 @@ class Tasks(Primitive):
 
     def create_task(self, coroutine: Any, name: object, context: Context | None) -> Task:
         """Implement ``loop.create_task``: create a picklable task, link it to the current call, and schedule it."""
-        wrapped = asyncio_private.awaitable_in(coroutine)
-        if hasattr(type(wrapped), "concoord_future"):  # ``ensure_future`` of a ref, which needs no task.
+        wrapped = asyncio_private.awaitable_in(coroutine)  # Set if ``ensure_future`` has wrapped a custom awaitable.
+        if hasattr(type(wrapped), "concoord_future"):  # An outgoing call's ref supplies a future, so needs no task.
             coroutine.close()
             return cast("Task", wrapped.concoord_future())
         if not isinstance(coroutine, CoroutineType):
@@ -484,8 +487,8 @@ class Tasks(Primitive):
         task = Task(self, coroutine, coroutine.__name__)
         starter: Any = asyncio.current_task(LOOP)
         if isinstance(starter, Task):
-            task.starter = starter.starter
-            starter.new_futures.append(task)
+            task.starter = starter.starter  # The number of the call that both tasks work for.
+            starter.new_futures.append(task)  # To be cancelled if it is part of an await that gets refused.
         if context is not None:
             task.context = context
         if name is not None:
@@ -496,12 +499,13 @@ class Tasks(Primitive):
     def call(self, coroutine: Any, *, takes: bool) -> Any:
         """Run the first step of the current call's coroutine, and return its result, or ``PARKED`` if it suspends.
 
-        If the call cannot be parked, because too many calls wait or it has no caller, the task is cancelled.
+        If the call cannot be parked, because too many calls wait or it has no caller, the task is cancelled. ``takes``
+        says that the method is marked ``@acquires``, so that its task is also cancelled if the caller exits.
         """
         task = CallTask(self, coroutine, current().method)
         task.takes = takes
         if self.call_queue is not None:
-            self.call_queue.on_task_start()
+            self.call_queue.on_task_start()  # Count the call towards ``max_concurrency``.
         with running():
             task.step()
         if not task.done():
@@ -510,8 +514,9 @@ class Tasks(Primitive):
             except (Overloaded, RuntimeError) as error:
                 # Parking failed, but may be unnecessary, as in ``wait_for(queue.get(), 1)`` with an item ready.
                 current().effects.run_callbacks()
-                if task.cancel():
-                    raise (inner(error) if type(error) is Overloaded else error) from None  # The method has started.
+                if task.cancel():  # False if the callbacks have finished the task.
+                    # The method has started, so mark Overloaded as ``inner``: it must not imply "no effect".
+                    raise (inner(error) if type(error) is Overloaded else error) from None
         outcome = task.outcome()
         if type(outcome) is Raised:
             raise outcome.error
@@ -537,10 +542,10 @@ class Tasks(Primitive):
         del self.pending[task.number]
         failed = []
         if isinstance(task, CallTask):
-            failed += task.failed
+            failed += task.failed  # The reports that were deferred until this call's end.
             self._answer(task)
             if self.call_queue is not None:
-                self.call_queue.note_end()
+                self.call_queue.note_end()  # Admit the next call that waits because of ``max_concurrency``.
         if asyncio_private.is_unretrieved(task):
             starter = self.pending.get(task.starter)
             if isinstance(starter, CallTask):
@@ -554,8 +559,8 @@ class Tasks(Primitive):
         """Reply to the parked calls of a finished task, and store its outcome under its idempotency key, if any."""
         effects = current().effects
         if not task.was_parked:
-            task.outcome()  # The caller gets the exception, so it must not be reported.
-        for waiter in filter(effects.is_parked, task.waiters):
+            task.outcome()  # Mark any exception as retrieved, since ``call`` raises it to the caller directly.
+        for waiter in filter(effects.is_parked, task.waiters):  # The call, and any retries with its key.
             self._queue.remove(waiter)
             effects.answer(waiter, task.outcome())
         task.waiters = []

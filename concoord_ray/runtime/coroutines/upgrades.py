@@ -1,9 +1,10 @@
 """Carry suspended tasks across an upgrade of their class: each task finishes with the code that it started with.
 
-An upgrade leaves each frame with its old function. That function gets private globals, with the old helpers and
-constants but the new classes (``upgrades.class_replacement``). Only the frame refers to this code, so snapshots store
-it for as long as the frame exists. A frame switches to the new function only if the two are equivalent. It then no
-longer counts as running older code, and uses the new line numbers and Ray tasks.
+A task is a chain of *frames* (picklable coroutines), each with a ``Definition``: its function's code and globals. An
+upgrade leaves each frame with its old function. That function gets private globals, with the old helpers and constants
+but the new classes (``upgrades.class_replacement``). Only the frame refers to this code, so snapshots store it for as
+long as the frame exists. A frame switches to the new function only if the two are equivalent. It then no longer counts
+as running older code, and uses the new line numbers and Ray tasks.
 
 A change of Python version cancels all tasks, because their frames of asyncio's functions cannot be resumed. Otherwise
 only a task that has hung or crashed is cancelled, if it would continue with older code.
@@ -54,22 +55,22 @@ class NewCode:
 
     def adopt(self, tasks: Tasks) -> None:
         """Switch the frames whose code is unchanged to the new functions. All other frames retain their old code."""
-        tasks.may_run_older_code = False
+        tasks.may_run_older_code = False  # Lets reports of outdated tasks skip this object.
         for task in tasks.pending.values():
             for frame in all_frames(task):
                 if frame.definition not in self._equals:
                     self._equals[frame.definition] = self._find_equal(frame.definition)
                 if (equal := self._equals[frame.definition]) is not None:
                     frame.definition = equal
-                elif OLDER in frame.definition.namespace:
+                elif OLDER in frame.definition.namespace:  # The upgrade has replaced this function.
                     tasks.may_run_older_code = True
-                    # In ``helper(await other())``, the frame has looked up ``helper`` before its await.
+                    # In ``helper(await other())``, the frame has saved ``helper``, and must call its old version.
                     for key, value in frame.saved.items():
                         frame.saved[key] = self._old_helper(frame.definition.namespace, value)
 
     def _find_equal(self, old: Definition) -> Definition | None:
         """Return the new function that is equivalent to ``old``, or None if its code or its helpers have changed."""
-        if old.is_installed or old.source is None:
+        if old.is_installed or old.source is None:  # An upgrade does not replace imported code, such as asyncio's.
             return None
         candidates = self._by_name.get(old.source.name, [])
         # The class may have been renamed. So if no qualified name matches, try the same-named functions of any class.
@@ -79,7 +80,7 @@ class NewCode:
             if (source.qualname, new.module) == (old.source.qualname, old.module)
         ]
         for source, new in same_named or candidates:
-            if _meaning(source) != _meaning(old.source):
+            if _meaning(source) != _meaning(old.source):  # This ignores layout, comments and annotations.
                 continue
             behaviour = self._behaviour_of_globals(new.code, new.namespace)
             if behaviour == self._behaviour_of_globals(old.code, old.namespace):

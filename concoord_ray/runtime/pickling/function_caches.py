@@ -6,7 +6,8 @@ generate a key, or return a dict that later calls fill. So cached results are re
 store a result is re-executed as a *command* (a call that goes through the log).
 
 Results for *plain* arguments (numbers, strings, bytes, None) are shared by all objects. Other results are stored in the
-called object, under the cache's ``version``: a hash of the cached function.
+called object, under the cache's ``version``: a hash of the cached function, or ``_UNVERSIONED`` for another callable. A
+cache that a method created is itself part of one object's state, so it has version None and stores all its results.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ class CommandCache:
 
         If the result cannot be stored there, fall back to a temporary cache that lasts for the executing call only.
         """
-        call = executing()
+        call = executing()  # None outside a replicated call.
         is_shared = _is_plain((*args, *kwargs.values()))
         # Per-object results are keyed by the cache's version, so an unversioned cache can store only shared results.
         if call is None or (self.version == _UNVERSIONED and not is_shared):
@@ -81,12 +82,14 @@ class CommandCache:
         key = _make_key(args, kwargs, typed=typed)
         entries = self.entries if is_shared or self.version is None else self._entries_of_object(call)
         result = entries.get(key, _MISSING)
-        if result is _UNSTORABLE:
+        if result is _UNSTORABLE:  # An earlier call found the result unpicklable.
             return self._temporary_cache()(*args, **kwargs)
         if result is not _MISSING:
             if call.effects.is_in_log:  # A read runs on one replica, and must not change which entry is evicted next.
                 entries.move_to_end(key)
             return result
+        # A cache that has once made a snapshot fail (``was_swept``) stores nothing new. In a read, ``may_store`` may
+        # raise, so that the read is re-executed as a command.
         if self.was_swept or not call.effects.may_store():
             return self._temporary_cache()(*args, **kwargs)
 
@@ -215,13 +218,13 @@ def make_replicable(member: Any) -> Any:
 
 
 def reduce_cache(given: Any, *, is_state: bool) -> Any:
-    """Return the reduction of an ``lru_cache`` or ``CommandCache``. Cached results are included only in state."""
-    cache = make_replicable(given)
+    """Reduce a cache to a ``CommandCache``: with its results for a snapshot (``is_state``), or empty as sent code."""
+    cache = make_replicable(given)  # Converts an ``lru_cache``, and returns a ``CommandCache`` as it is.
     make, args, state = cache.__reduce__()
     if is_state:
         # A standard ``lru_cache`` is in the state only if a method created it.
         state["version"] = cache.version if cache is given else None
-        state["clears"] = cache.clears
+        state["clears"] = cache.clears  # Counts ``cache_clear`` calls, so that objects can discard results lazily.
         state["entries"] = cache.entries if cache is given else OrderedDict(_entries_of(given))
     elif type(cache.__wrapped__) is FunctionType:
         state["version"] = function_version(cache.__wrapped__)
@@ -236,7 +239,7 @@ def _entries_of(cache: Any) -> Iterator[tuple[Any, Any]]:
     """
     referents = gc.get_referents(cache)
     entries = next(part for part in reversed(referents) if type(part) is dict and part is not vars(cache))
-    if cache.cache_parameters()["maxsize"] is not None:
+    if cache.cache_parameters()["maxsize"] is not None:  # The dict then holds list nodes, and gives only the count.
         # The cache also refers to its class, and to the class of its linked list's nodes.
         referents = [part for part in referents if not (type(part) is type and part.__name__.startswith("_lru_"))]
         pairs = zip(referents[::2], referents[1::2], strict=False)

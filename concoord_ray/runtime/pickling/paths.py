@@ -45,12 +45,12 @@ class Variable(NamedTuple):
 
 def variables_used_by(cls: type) -> Iterator[Variable]:
     """Yield the variables that are sent to the replicas with a class, including those of the code that it uses."""
-    modules: set[ModuleType] = set()
+    modules: set[ModuleType] = set()  # The modules whose globals were already yielded.
     for code in code_used_by(cls):
         if type(code) is FunctionType:
             variables = variables_of(code)
             yield from _globals(str(code.__globals__.get("__name__")), variables.globals, code.__qualname__, modules)
-            for name, value in variables.bound.items():
+            for name, value in variables.bound.items():  # Parameter defaults and closure variables.
                 yield Variable(f"the variable {name!r} of {code.__module__}.{code.__qualname__}", name, value)
         elif issubclass(type(code), type):
             for name, value in vars(code).items():
@@ -86,13 +86,12 @@ def decorator_error(cls: type, culprit: Any) -> TypeError | None:
     The user never wrote the decorator's closure variables, so the error quotes the ``@`` lines of the method instead.
     """
     for wrapper in sent_functions(cls):
-        function = next(functions_in(wrapper))
+        function = next(functions_in(wrapper))  # The innermost wrapped function.
         if function is wrapper or not is_installed(wrapper.__code__.co_filename):
             continue
         captured = [value for value in variables_of(wrapper).bound.values() if value is not function]
-        variables = [
-            Variable("", "", value) for value in (*captured, *map(type, captured))
-        ]  # A local class has closures too.
+        # Search their classes too: a class that the decorator defines is sent by value, with its methods' closures.
+        variables = [Variable("", "", value) for value in (*captured, *map(type, captured))]
         if any(_search(variables, culprit, skipped=function)):
             code = function.__code__  # Its first line is that of its first decorator.
             lines = map(str.strip, linecache.getlines(code.co_filename)[code.co_firstlineno - 1 :])
@@ -113,7 +112,7 @@ def path_to(instance: Any, culprit: Any) -> str:
 
 
 def _search(roots: list[Variable], culprit: Any, skipped: Any = None) -> Iterator[tuple[Variable, str]]:
-    """Search breadth-first from the roots, and yield (root, path) for each path found to ``culprit``."""
+    """Search breadth-first, never entering ``skipped``, and yield (root, path) for each path found to ``culprit``."""
     seen = {identity(skipped), *(identity(root.value) for root in roots)}
     todo = deque((root, root.name, root.value) for root in roots)
     while todo:

@@ -61,13 +61,17 @@ def ids_of_handles(data: bytes) -> list[int]:
 def family_keys(
     handles: Iterable[Reference], methods: dict[str, int], known: tuple[FamilyKey, ...] = ()
 ) -> tuple[FamilyKey, ...]:
-    """Return the keys whose objects a command needs: ``known``, and those of ``handles`` if its class shares locks."""
+    """Return the family keys whose objects the replicas must find or create before they execute a command.
+
+    These are ``known``, and possibly the keys of the ``handles`` in the arguments. The latter count only if the flags
+    in ``methods`` mark the class as a built-in lock or condition, which gets the lock objects in place of handles.
+    """
     if not shares_locks(methods):
         return known
     keys = dict.fromkeys(known)
     for handle in handles:
         _, target = handle.concoord_reference()
-        if not isinstance(target, int):
+        if not isinstance(target, int):  # A family key, and not an object's id.
             keys[target] = None
     return tuple(keys)
 

@@ -83,18 +83,18 @@ class SampledWalk:
         return result
 
     def _walk(self, value: Any, budget: int) -> int:
-        """Replace ``tokens`` with the tokens of a value, and return how much of the budget was used."""
+        """Replace ``tokens`` with a value's tokens, or on an error with the error's type. Return the budget used."""
         self.tokens = []
-        self._on_path = {}
+        self._on_path = {}  # The objects that enclose the current value, to detect cycles.
         try:
             return self._add(value, max(1, budget))
         except BaseException as error:  # A user's metaclass raised. The tokens so far may depend on the order of a set.
-            if is_out_of_memory(error):
+            if is_out_of_memory(error):  # Other replicas may have enough memory, so this must not affect a digest.
                 raise
             self.tokens = [encode_plain(type_name(type(error)))]
             return 0
         finally:
-            self._results.clear()
+            self._results.clear()  # The memo of ``_memoized`` is valid for one walk only.
 
     def _add(self, value: Any, budget: int) -> int:
         """Add the tokens of any value, recursively. ``budget`` must be at least 1, and is never exceeded."""
@@ -102,7 +102,7 @@ class SampledWalk:
             return self._add_plain(value, budget)
         key = identity(value)
         depth = len(self._on_path)
-        if key in self._on_path:
+        if key in self._on_path:  # A cycle: the value encloses itself. Hash how many levels up it is.
             self.tokens.append(cycle_token(depth - self._on_path[key]))
             return 1
         info = self._types.of(type(value))
@@ -112,12 +112,12 @@ class SampledWalk:
 
         self._on_path[key] = depth
         left = budget - 1
-        replacement = None if self._substitute is None else self._substitute(value)
+        replacement = None if self._substitute is None else self._substitute(value)  # A hook: what to hash instead.
         if replacement is not None:
             left -= self._add_items(list, replacement, left)
-        elif info.has_only_items:
+        elif info.has_only_items:  # An exact list, tuple, dict or set, which has no attributes.
             left -= self._add_items(info.container, value, left)
-        elif info.container is None:
+        elif info.container is None:  # An ordinary object. Its parts are what its pickle would contain.
             left -= self._add_items(list, self._parts(value, info, left), left)
         else:  # The attributes get at most half, so that they cannot crowd out the items.
             left -= self._add_items(list, self._parts(value, info, left), left // 2)
@@ -139,18 +139,20 @@ class SampledWalk:
         return cost
 
     def _add_items(self, container: Any, value: Any, budget: int) -> int:
-        """Add the size of a container, and a sample of its items. ``container`` is its ``TypeInfo.container``."""
+        """Add a container's size and a sample of its items, read through its builtin base class ``container``."""
         size = container.__len__(value)
         if container is set or container is frozenset:
             return self._add_unordered(container, value, budget)
+        # Iterating over an ``OrderedDict`` hashes its keys, which may run user code. Checking for that reads all keys.
         if container is OrderedDict and (size > _SET_FACTOR * budget or not self._memoized(can_read_in_order, value)):
             return self._add_unordered(container, value, budget)
 
         self.tokens.append(encode_plain(size))
+        # A dict or deque has no random access, so only its newest ``reach`` items are sampled from.
         reach = size if container is list or container is tuple else min(size, max(budget, MAX_SCAN_ITEMS))
         # The slice is for dicts, which give two values for each index.
         items = self._sample(reach, budget, functools.partial(items_between, container, value))[:budget]
-        if _NUMBERS.issuperset(map(identity, map(type, items))):
+        if _NUMBERS.issuperset(map(identity, map(type, items))):  # A fast path, with the same result as the loop.
             self.tokens += map(plain_token, items)
             return len(items)
         left = budget
@@ -166,14 +168,15 @@ class SampledWalk:
     def _add_unordered(self, container: Any, value: Any, budget: int) -> int:
         """Add a container whose iteration order may differ between processes, such as a set.
 
-        Each member gets an equal budget and the members' tokens are sorted, so the order cannot affect the digest.
+        Each member gets an equal budget and the members' tokens are sorted, so the order cannot affect the digest. No
+        sample would be the same in all processes, so a container that exceeds the budget contributes only its size.
         """
         size: int = container.__len__(value)
         self.tokens.append(encode_plain(size))
         if size > _SET_FACTOR * budget:
             return 0
         members, plain_tokens = self._memoized(self._read_members, value, container)
-        if plain_tokens is not None:
+        if plain_tokens is not None:  # All members are plain and so cheap: allow ``_SET_FACTOR`` times the budget.
             self.tokens += plain_tokens
             return min(size, budget)
         if size > budget:

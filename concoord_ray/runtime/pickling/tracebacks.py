@@ -51,9 +51,9 @@ def original_constants(code: CodeType) -> tuple[Any, ...]:
 
 def format_traceback(error: BaseException) -> str:
     """Format an exception and its causes as Python does, but without this package's internal frames."""
-    root = traceback.TracebackException(type(error), error, error.__traceback__, limit=0)
+    root = traceback.TracebackException(type(error), error, error.__traceback__, limit=0)  # No frames yet.
     pending: list[tuple[Any, Any]] = [(root, error)]
-    for summary, exception in pending:  # The loop appends to it.
+    for summary, exception in pending:  # Give each chained exception our frames, with the attached source lines.
         frames = [
             _entry(frame, number) for frame, number in traceback.walk_tb(exception.__traceback__) if _is_shown(frame)
         ]

@@ -103,20 +103,21 @@ def describe_type(cls: type, name: str, read: Reader | None = None) -> TypeInfo:
         reduce = _reduce_to_nothing
     else:
         registered = {identity(kind): reducer for kind, reducer in copyreg.dispatch_table.items()}
+        # A snapshot gives some types an empty ``__dict__`` as a side effect, which must not change their hash.
         by_method = _reduce_without_empty_dict if issubclass(cls, _WITH_LAZY_DICT) else _reduce_by_method
-        reduce = registered.get(identity(cls), by_method)
-    base = _pickling_base(cls)
+        reduce = registered.get(identity(cls), by_method)  # By identity, so that no metaclass's ``__hash__`` runs.
+    base = _pickling_base(cls)  # The nearest base that is a container or has a ``__reduce__``.
     members = chain.from_iterable(vars(ancestor).items() for ancestor in cls.__mro__[:-1])  # The last is ``object``.
     cached = {attribute for attribute, member in members if issubclass(type(member), functools.cached_property)}
     return TypeInfo(
         token=TOKEN_MARK + encode_plain(name),
         pickled_by=type_name(base),
         container=_CONTAINERS.get(identity(base)),
-        has_only_items=False,
+        has_only_items=False,  # It is true only for the exact builtin containers, which ``_BUILTIN_INFOS`` overrides.
         has_only_dict=read is None and consists_of_dict(cls),
         reduce=reduce,
         read=read,
-        cached=frozenset({*cached, "_attrs_cached_hash"}),
+        cached=frozenset({*cached, "_attrs_cached_hash"}),  # Not hashed: a read may fill these on a single replica.
     )
 
 
@@ -201,16 +202,16 @@ def without_caches(_: Any, info: TypeInfo, attributes: dict[str, Any]) -> dict[s
 
 
 def parts_of(value: Any, info: TypeInfo, select: SelectAttributes = without_caches) -> list[Any]:
-    """Return the values that an object consists of, except for a container's items. Raises as pickle would."""
-    name = name_parts(value)
+    """Return an object's parts, with the attributes that ``select`` picks, but without a container's items."""
+    name = name_parts(value)  # Classes, functions, modules and the like are hashed by name.
     if name is not None:
         return name
-    if info.read is not None:
+    if info.read is not None:  # A custom reader, as for an array.
         return info.read(value)
-    if info.container is not None:
+    if info.container is not None:  # The hasher reads the items. The setting is ``maxlen`` or ``default_factory``.
         return [_container_setting(value), *_attribute_parts(value, info, _container_state(value), select)]
 
-    reduced = info.reduce(value)
+    reduced = info.reduce(value)  # This raises if pickle would.
     if isinstance(reduced, str):  # The name of a global.
         return [getattr(value, "__module__", None), reduced]
     arguments, state, list_items, dict_items = split_reduction(reduced)
@@ -235,7 +236,7 @@ def name_parts(value: Any) -> list[Any] | None:
     if issubclass(cls, ModuleType):
         return [value.__name__]
     if issubclass(cls, enum.Enum):
-        return [value._name_ or value._value_]
+        return [value._name_ or value._value_]  # A combination of flags may have no name.
     if cls.__name__ in random_generators.TYPE_NAMES and (location := random_generators.location_of(value)):
         return [location]
     return None
@@ -269,9 +270,9 @@ def _attribute_parts(value: Any, info: TypeInfo, state: Any, select: SelectAttri
         in_dict, in_slots = state
         return _attribute_parts(value, info, in_dict, select) + _attribute_parts(value, info, in_slots, select)
     if not is_attribute_dict(state):
-        return [None, state]
+        return [None, state]  # A custom state is one part. None distinguishes it from a string of names.
 
-    attributes = select(value, info, state)
+    attributes = select(value, info, state)  # The hasher's filter, which by default drops cached properties.
     if type(attributes.get("__dict__")) is dict:  # pydantic keeps a model's fields one level down.
         others = {name: attribute for name, attribute in attributes.items() if name != "__dict__"}
         return _attribute_parts(value, info, (attributes["__dict__"], others), select)
@@ -300,10 +301,10 @@ def _container_state(value: Any) -> Any:
 
 
 def items_between(container: Any, value: Any, start: int, stop: int) -> list[Any]:
-    """Return the items of a value between two indexes. ``container`` is its ``TypeInfo.container``, and not a set.
+    """Return a value's items between two indexes, read through its builtin base class ``container`` (not a set).
 
-    The result for a dict has each key followed by its value. In a dict or deque with more than ``MAX_SCAN_ITEMS``
-    items, index 0 is the newest item.
+    The result for a dict has each key followed by its value. A dict or deque has no random access, so if it has more
+    than ``MAX_SCAN_ITEMS`` items, only the newest are sampled: index 0 is then the newest item.
     """
     if container is list or container is tuple:
         return list(container.__getitem__(value, slice(start, stop)))

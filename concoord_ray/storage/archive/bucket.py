@@ -102,7 +102,8 @@ def _reason_of(error: Exception) -> str:
 def _aws_profile() -> dict[str, Any]:
     """Return ``obstore`` options with the credentials, region and endpoint of an AWS profile, as resolved by boto3.
 
-    The result is empty without boto3 or a profile, or if the environment has credentials. Raises ValueError.
+    ``obstore`` cannot read profiles by itself. The result is empty without boto3 or a profile, or if the environment
+    has credentials, which ``obstore`` does find. Raises ValueError if the profile cannot log in.
     """
     has_profile = any(map(os.environ.get, ("AWS_PROFILE", "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE")))
     has_profile |= os.path.isdir(os.path.expanduser("~/.aws"))  # Unlike ``Path``, this needs no home directory.
@@ -115,8 +116,9 @@ def _aws_profile() -> dict[str, Any]:
         session = boto3.Session(region_name=os.environ.get("AWS_REGION") or None)
         if session.get_credentials() is None:
             return {}
-        provider = Boto3CredentialProvider(session, ttl=timedelta(minutes=10))  # boto3 renews them no earlier.
-        provider()
+        # boto3 renews credentials at least 10 minutes before they expire, so they can be cached for that long.
+        provider = Boto3CredentialProvider(session, ttl=timedelta(minutes=10))
+        provider()  # Log in now, so that a failure is reported here.
         endpoint = session.client("s3").meta.endpoint_url
     except Exception as error:  # A profile may log in through any service or program, and each has its own errors.
         raise ValueError(f"the AWS profile cannot be used: {error}") from None
@@ -206,7 +208,8 @@ class Bucket:
             self._sync(key)
             return True
 
-        # The longest timeout would keep an archive's owner silent for minutes. It retries with a smaller manifest.
+        # Skip the longest timeout: these writes are also the heartbeat of the archive's owner, which must not be silent
+        # for minutes. The owner retries with less data instead.
         return self._request("write", key, create, _TIMEOUTS_S if len(data) <= _SMALL_BYTES else _LONG_TIMEOUTS_S[:2])
 
     def delete(self, keys: Sequence[str]) -> None:
@@ -224,7 +227,7 @@ class Bucket:
     def _request(self, verb: str, key: str, request: Callable[[ObjectStore], T], timeouts_s: Sequence[float] = ()) -> T:
         """Return the result of ``request``, retrying with longer timeouts. Its errors become ArchiveUnavailable.
 
-        FileNotFoundError passes through, but only for a missing object or directory.
+        FileNotFoundError passes through, but only for a missing object or directory, and not for a missing bucket.
         """
         if not self._stores and find_spec("obstore") is None:
             raise ConfigurationError(
@@ -238,14 +241,14 @@ class Bucket:
             try:
                 if self.directory is not None and verb == "write" and not self.directory.is_dir():
                     make_directory(self.directory)
-                if timeout_s not in self._stores:
+                if timeout_s not in self._stores:  # ``obstore`` has no timeout per request, so each needs a client.
                     self._stores[timeout_s] = self._open(timeout_s)
                 return request(self._stores[timeout_s])
             except (BaseError, OSError, ValueError) as error:
                 if self._means_missing_object(error, verb):
                     raise
                 reason = _reason_of(error)
-            if _METADATA.search(reason):
+            if _METADATA.search(reason):  # The client asks the cloud's metadata service only if it has no credentials.
                 raise ArchiveUnavailable(
                     f"Cannot {verb} {self.url_of(key)}: there are no credentials, and the cloud has told this machine "
                     f"of no role. {_LOG_IN[self.url.partition(':')[0]]}."
@@ -271,18 +274,19 @@ class Bucket:
 
         if self.directory is not None:
             self.directory.stat()  # This distinguishes a missing directory from an unreadable one.
-            return LocalStore(self.directory, automatic_cleanup=True)
+            return LocalStore(self.directory, automatic_cleanup=True)  # Deleting also removes empty folders.
         profile = _aws_profile() if self.url.startswith("s3:") else {}
         timeout = timedelta(seconds=timeout_s)
         options: Any = {
             "connect_timeout": min(timeout, timedelta(seconds=5)),
-            "read_timeout": timeout,
-            "timeout": timedelta(days=1),
+            "read_timeout": timeout,  # The limit on silence.
+            "timeout": timedelta(days=1),  # In effect, no limit on the total time.
         }
         endpoint = profile.get("endpoint") or os.environ.get("AWS_ENDPOINT_URL") or os.environ.get("AWS_ENDPOINT", "")
-        if endpoint.startswith("http://"):  # As the AWS tools do.
+        if endpoint.startswith("http://"):  # ``obstore`` refuses plain HTTP by default, but the AWS tools accept it.
             options["allow_http"] = True
-        # ``obstore`` retries immediate failures, such as a 503. In a long write it also retries a part that times out.
+        # ``obstore`` retries immediate failures, such as a 503, until ``retry_timeout``. For a large write, that limit
+        # is above ``timeout``, so that a part that times out is retried without restarting the whole upload.
         retry: Any = {"max_retries": 3, "retry_timeout": timeout * (1.5 if timeout_s in _LONG_TIMEOUTS_S else 1)}
         return from_url(self.url, client_options=options, retry_config=retry, **profile)
 

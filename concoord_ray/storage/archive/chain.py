@@ -1,8 +1,10 @@
 """Read, extend and prune the chain of one archive. Every method blocks, and may raise ``ArchiveUnavailable``.
 
 The **chain** is a sequence of numbered **manifests** in object storage, each written by put-if-absent. A manifest holds
-a part of the log and names a snapshot. A **run** (an ensemble from one start to its stop) becomes the archive's owner
-by writing a **claim** manifest, and is **fenced** once another run has done so.
+a part of the log and names a snapshot. Restoring its state takes that snapshot, and the log in the manifests from its
+``first_manifest`` on. A **run** (an ensemble from one start to its stop) becomes the archive's owner by writing a
+**claim** manifest, and is **fenced** (must stop) once another run has done so. **Retention** deletes the oldest
+snapshots and manifests. It goes by ``age_s``, the total time for which the chain has had an owner.
 
 Manifest 1,234,567 is the object ``log/000001/234/000001234567``. So three short listings find the last manifest, in
 whatever order a store lists its objects.
@@ -103,7 +105,7 @@ class Chain:
                     return self.read(numbers[-1])
                 except StorageCorrupt as error:
                     raise StorageCorrupt(f"{error} Put it back; or delete it, which loses the calls in it.") from error
-        if self.snapshot_keys():
+        if self.snapshot_keys():  # Snapshots without manifests mean damage. Starting empty would lose the data.
             raise StorageCorrupt(
                 f"{self.bucket.url_of(_LOG)} is missing, and the archive has only snapshots. Put it back. Or move "
                 f"{self} elsewhere, and give its newest snapshot to "
@@ -122,7 +124,8 @@ class Chain:
     def end(self, known: Manifest | None = None) -> ChainEnd:
         """Return the last manifest of a chain that has been claimed, and whether its snapshot still exists.
 
-        If all manifests were deleted, the chain continues after ``known``. Without that, this raises StorageCorrupt.
+        If all manifests were deleted, return ``known``, the last manifest that the writer has seen, as not intact: the
+        writer continues from a new snapshot (Rule A8). Without ``known``, an empty chain raises StorageCorrupt.
         """
         if known is not None and not self.last_number():
             return ChainEnd(known, is_intact=False)
@@ -131,7 +134,7 @@ class Chain:
                 f"{self} is empty, although this run has claimed it. It was deleted, or is not the same place on every "
                 f"node: file:// needs a file system that all nodes share."
             )
-        return ChainEnd(replace(manifest, log=b""), self._is_intact(manifest))
+        return ChainEnd(replace(manifest, log=b""), self._is_intact(manifest))  # A writer does not need the log.
 
     def oldest(self, last: Manifest) -> Manifest:
         """Return the first manifest whose state can be restored."""
@@ -151,8 +154,7 @@ class Chain:
     def missing(self, manifest: Manifest) -> dict[str, int]:
         """Return the keys of the missing objects that a restore of ``manifest`` needs, each with its manifest's number.
 
-        A snapshot counts as a part of its ``first_manifest``. Nothing is downloaded, so damage in an object is not
-        found.
+        A missing snapshot has the number ``first_manifest``. Nothing is downloaded, so damaged objects are not found.
         """
         keys = {key_of(number): number for number in range(manifest.first_manifest, manifest.number + 1)}
         for folder in sorted({key.rpartition("/")[0] for key in keys}):
@@ -168,7 +170,7 @@ class Chain:
 
     def state(self, manifest: Manifest, progress: Callable[[str, int, int], None] = lambda *_: None) -> SavedState:
         """Download the snapshot and log that restore the state of ``manifest``. StorageCorrupt names a bad object."""
-        if manifest.next_slot == NO_STATE:
+        if manifest.next_slot == NO_STATE:  # The run restarted from its nodes' disks, and has uploaded nothing yet.
             raise StorageCorrupt(
                 f"{self} has no state: its owner began from storage=, and ended before it had uploaded a snapshot. "
                 f"Start on the nodes that have those data, or delete {self} to begin without them."
@@ -180,7 +182,7 @@ class Chain:
             snapshot = pool.submit(self._snapshot, manifest.snapshot)
             for n_read, part in enumerate(pool.map(self.read, numbers), 1):
                 segments += part.segments(self.bucket.url_of(key_of(part.number)))
-                progress("Reading the archive", n_read, len(numbers) + 1)
+                progress("Reading the archive", n_read, len(numbers) + 1)  # The snapshot counts as one more object.
             saved = SavedState(manifest.owner.ensemble, snapshot.result(), config=manifest.owner.config)
         except StorageCorrupt as error:
             raise StorageCorrupt(
@@ -195,10 +197,11 @@ class Chain:
     # Writing.
 
     def append(self, manifest: Manifest, previous: Manifest | None, segment: Segment | None = None) -> ChainEnd:
-        """Try to write ``manifest`` after ``previous``. Return the chain's end, which may be another writer's."""
+        """Try to append ``manifest``, with the log ``segment``. Return the chain's end, perhaps another writer's."""
         with_log = manifest if segment is None else replace(manifest, log=encode_segment(segment))
         is_written = self._create(with_log)
-        # A put also succeeds under a number that retention has freed. Then the previous snapshot is gone (Rule A6).
+        # A put also succeeds under a number that retention has freed. But then the snapshot that ``previous`` names is
+        # gone too, so it is not intact (Rule A6). In any doubtful case, list the chain to find its real end.
         if is_written and previous is not None and self._is_intact(previous):
             return ChainEnd(manifest, is_intact=True)
         end = self.end()
@@ -221,8 +224,8 @@ class Chain:
 
         It does not if the old owner has written another manifest since, whose calls this run would miss (Rule A3).
 
-        The run starts from the snapshot ``bootstrap``, from its nodes' disks (``is_restart``), or empty. Idempotent.
-        Raises ConfigurationError if the store does not have put-if-absent.
+        The run starts from the snapshot ``bootstrap``, from its nodes' disks (``is_restart``), or empty. ``members``
+        are its addresses. Idempotent. Raises ConfigurationError if the store does not have put-if-absent.
         """
         now_ns = time.time_ns()
         if previous is None:
@@ -232,16 +235,18 @@ class Chain:
                 owner=run,
                 wall_ns=now_ns,
                 as_of_ns=0,
-                next_slot=NO_STATE if is_restart else 0,
-                founder=run.run_id,
+                next_slot=NO_STATE if is_restart else 0,  # The state on the disks is not in the archive yet.
+                founder=run.run_id,  # This distinguishes the chain from another that is started after its deletion.
             )
         else:
             manifest = previous.following(ManifestKind.CLAIM, run, now_ns)
         if not is_restart:
-            # A log is replayed on a snapshot of its own ensemble and release.
+            # The chain already holds the state of ``bootstrap``. But a log may be replayed only on a snapshot of the
+            # same ensemble and package release, so upload ``bootstrap`` if either has changed (Rule A11).
             is_same = previous and (previous.owner.ensemble, previous.owner.release) == (run.ensemble, run.release)
             if bootstrap and not is_same:
                 manifest = self._with_uploaded_bootstrap(manifest, bootstrap)
+            # Record the wall time at which the log resumes, for point-in-time recovery.
             manifest = manifest.with_readings([ClockReading(manifest.next_slot, now_ns)])
         manifest = replace(manifest, members=members)
         last = self.append(manifest, previous).manifest
@@ -261,11 +266,11 @@ class Chain:
             run_id=claim.owner.run_id,
             size_bytes=len(bootstrap),
             wall_ns=claim.wall_ns,
-            effort_bytes=claim.effort_bytes,
+            effort_bytes=claim.effort_bytes,  # The cumulative replay cost. Its growth makes the next snapshot due.
             age_s=claim.age_s,
         )
         self.upload(snapshot, bootstrap, claim.owner.ensemble)
-        return replace(claim, next_slot=snapshot.slot, snapshot=snapshot, wall_ns=time.time_ns())
+        return replace(claim, next_slot=snapshot.slot, snapshot=snapshot, wall_ns=time.time_ns())  # After the upload.
 
     def upload(self, snapshot: SnapshotRef, data: bytes | ChunkedBytes, ensemble: str) -> None:
         """Write a snapshot, in the format of a backup."""
@@ -289,14 +294,14 @@ class Chain:
             self.first_number(), last.number, lambda manifest: manifest.age_s <= last.age_s - retention_s
         )
         if oldest_retained is None or oldest_retained.first_manifest == 1 or not self._is_intact(oldest_retained):
-            return
+            return  # Nothing is old enough, or the snapshot that would become the oldest is missing.
         old = [
             key
             for key, first_manifest in self.snapshot_keys().items()
             if first_manifest < oldest_retained.first_manifest
         ]
-        # Snapshots go before manifests, so that a paused writer can tell that its number was freed (Rule A6).
-        # Manifest 1 stands for the snapshot of the manifests that name none.
+        # Delete snapshots before manifests, so that a paused writer can tell that its number was freed (Rule A6). A
+        # writer whose previous manifest names no snapshot checks for manifest 1 instead, so delete that now too.
         self.bucket.delete([key_of(1), *old])
         for numbers in self._folders(backwards=False):
             self.bucket.delete([key_of(number) for number in numbers if number < oldest_retained.first_manifest])
@@ -312,6 +317,7 @@ class Chain:
                 return True
         except ArchiveUnavailable as error:
             failure = error
+        # A put is also refused while another is in flight, so only an existing object proves that the number is taken.
         with suppress(ArchiveUnavailable):  # A run with only read access must still learn that it is fenced.
             if self.bucket.exists(key):
                 return False
@@ -364,8 +370,9 @@ class Chain:
         last_early = None
         while low <= high:
             middle = (low + high) // 2
+            # Use the first readable manifest from ``middle`` on, so that a few damaged ones do not derail the search.
             manifest = self._any_of(range(middle, min(high, middle + _NEIGHBOURS) + 1))
-            if manifest is None and middle + _NEIGHBOURS < high:  # Retention has deleted these manifests.
+            if manifest is None and middle + _NEIGHBOURS < high:  # So many in a row: retention has deleted them.
                 low = middle + 1
             elif manifest is not None and is_early(manifest):
                 low = manifest.number + 1

@@ -84,7 +84,7 @@ def find_join_requests(bucket: Bucket, run_id: str) -> list[Successor]:
         except ValueError as error:
             logger.warning("%s is damaged: %s", bucket.url_of(key), error)
             continue
-        if not is_older(request.release, RELEASE):
+        if not is_older(request.release, RELEASE):  # An earlier release could not read the archive.
             guests.append(Successor(request.cluster, request.run_id, request.members))
     return guests
 
@@ -106,12 +106,12 @@ class SecretRequest:
     def secret(self) -> bytes | None:
         """Return the secret, or None if the owner has not answered this request. Raises ArchiveUnavailable."""
         encoded = self._bucket.get(_ANSWER)
-        if encoded is None or self._request not in encoded:  # An answer quotes its request.
+        if encoded is None or self._request not in encoded:  # An answer quotes its request, so this is not ours.
             return None
         try:
             answer = msgspec.msgpack.decode(encoded, type=_SealedSecret)
             cipher = HPKE.new(receiver_key=self._key, aead_id=_CIPHER, enc=answer.encapsulated_key, info=self._request)
-            self.head = answer.head
+            self.head = answer.head  # The host name of the owner's head node, for the guest's log.
             return bytes(cipher.unseal(answer.sealed))
         except ValueError as error:
             logger.warning("%s is damaged: %s", self._bucket.url_of(_ANSWER), error)
@@ -132,12 +132,12 @@ class JoinHandler:
     def answer(self) -> bool:
         """Poll for a new request. If it asks for this run's secret, answer it and return True.
 
-        A request for a hand-over sets ``asked_by`` instead. Raises ArchiveUnavailable.
+        A request for a hand-over stores the asking cluster in ``asked_by`` instead. Raises ArchiveUnavailable.
         """
         encoded = self._bucket.get(_REQUEST)
-        if encoded == self._handled:
+        if encoded == self._handled:  # The owner never deletes a request, so it reads the same bytes at each poll.
             return False
-        self.asked_by = None
+        self.asked_by = None  # Any earlier request has been withdrawn or overwritten.
         answer = None if encoded is None else self._answer_to(encoded)
         if answer is not None:
             self._bucket.put(_ANSWER, [msgspec.msgpack.encode(answer)])
@@ -150,10 +150,10 @@ class JoinHandler:
             request = msgspec.msgpack.decode(encoded, type=_OwnerRequest)
             if request.run_id != self._run_id:
                 return None
-            if request.successor is not None:
+            if request.successor is not None:  # The guest asks for a hand-over, and not for the secret.
                 self._record_hand_over_request(request)
                 return None
-            cipher = HPKE.new(
+            cipher = HPKE.new(  # ``info`` binds the ciphertext to this request.
                 receiver_key=DH.import_x25519_public_key(request.public_key), aead_id=_CIPHER, info=encoded
             )
         except ValueError as error:

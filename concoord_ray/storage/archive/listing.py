@@ -1,6 +1,7 @@
 """Describe what archives hold: which times can be restored, from which snapshots, and who owns them.
 
-An archive is a chain of numbered **manifests** in object storage, each with a part of the log and a snapshot's name.
+An archive is a chain of numbered **manifests** in object storage, each with a part of the log and a snapshot's name. A
+**gap** is a period whose log could not be uploaded, and which therefore cannot be restored.
 """
 
 from __future__ import annotations
@@ -45,8 +46,7 @@ class Contents(msgspec.Struct, frozen=True):
     last_written: str
     hosts: tuple[str, ...]
     snapshots: tuple[ListedSnapshot, ...]
-    #: The missing or damaged manifests and snapshots that this listing has found. Of the older ones it checks only a
-    #: few.
+    #: The missing or damaged manifests and snapshots that were found. Only a few of the older ones are checked.
     faults: tuple[str, ...]
     #: The URLs of the last states of owners that were replaced while they ran. The archive may miss their last calls.
     fenced: tuple[str, ...]
@@ -68,15 +68,15 @@ def _contents(name: str, chain: Chain, last: Manifest) -> Contents:
     """Describe one archive for a listing: its restorable period and gaps, its snapshots, and any damage found."""
     faults: list[str] = []
 
-    def read(number: int) -> Manifest | None:
+    def read(number: int) -> Manifest | None:  # Drops the manifest's log, which is large and not listed.
         try:
             return msgspec.structs.replace(chain.read(number), log=b"") if number <= last.number else None
         except StorageCorrupt as error:
             faults.append(str(error))
             return None
 
-    first_numbers = chain.snapshot_keys()
-    oldest = chain.oldest(last)
+    first_numbers = chain.snapshot_keys()  # For each snapshot, the number of the first manifest after it.
+    oldest = chain.oldest(last)  # The first manifest whose state can be restored.
     with ThreadPool(MAX_CONCURRENT_READS, "concoord-archive") as pool:
         first_manifests = dict(zip(first_numbers, pool.map(read, first_numbers.values()), strict=True))
     # A gap in the log ends at a snapshot, so only the first manifest after each snapshot needs to be checked.
@@ -86,7 +86,7 @@ def _contents(name: str, chain: Chain, last: Manifest) -> Contents:
         if number > oldest.number and (before := read(number - 1)):
             gaps.append((time_text(before.as_of_ns), time_text(after.as_of_ns)))
     faults += (f"{chain.bucket.url_of(key)} is missing." for key in islice(chain.missing(last), _MAX_MISSING))
-    has_state = last.next_slot != NO_STATE
+    has_state = last.next_slot != NO_STATE  # A run that began from disks has none until it uploads a snapshot.
     return Contents(
         name=name,
         url=str(chain),
@@ -99,7 +99,7 @@ def _contents(name: str, chain: Chain, last: Manifest) -> Contents:
         hosts=last.hosts,
         snapshots=tuple(_listed_snapshot(chain, key, manifest) for key, manifest in first_manifests.items()),
         faults=tuple(sorted(set(faults))),
-        fenced=tuple(chain.fenced_states()),
+        fenced=tuple(chain.fenced_states()),  # The final states that deposed owners have saved.
     )
 
 

@@ -93,7 +93,7 @@ class SnapshotRef(msgspec.Struct, frozen=True):
     """A snapshot in the archive."""
 
     #: The log after the snapshot is in the manifests from this number on.
-    first_manifest: int = msgspec.field(name="first_link")
+    first_manifest: int = msgspec.field(name="first_link")  # The former name stays in saved manifests.
     slot: int
     run_id: str
     size_bytes: int
@@ -147,8 +147,7 @@ class Manifest(msgspec.Struct, frozen=True):
     snapshot: SnapshotRef | None = None
     #: The owner's replicas and registries.
     members: tuple[Contact, ...] = ()
-    #: The estimated cost, in bytes, of reading and replaying the chain up to this manifest. Its growth makes snapshots
-    #: due.
+    #: The estimated cost, in bytes, of replaying the chain up to this manifest. Its growth makes snapshots due.
     effort_bytes: int = 0
     #: Whether the slots between the previous manifest and ``snapshot`` are in no manifest (Rule A7).
     follows_gap: bool = False
@@ -206,15 +205,15 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 
 def decode_manifest(data: bytes, number: int, origin: str) -> Manifest:
-    """Decode the manifest with this number. Raises StorageCorrupt, which names ``origin``, unless it is as written."""
+    """Decode and verify manifest ``number``, read from the URL ``origin``. Raises StorageCorrupt if it is damaged."""
     checked = memoryview(data)[:-_CHECKSUM_BYTES]
     checksum = data[-_CHECKSUM_BYTES:]
     if not data.startswith(_MAGIC) or blake2b(checked, digest_size=_CHECKSUM_BYTES).digest() != checksum:
         raise StorageCorrupt(f"{origin} is damaged: it does not match its checksum.")
     try:
         manifest = _decode(checked[len(_MAGIC) :])
-    except msgspec.MsgspecError as error:
+    except msgspec.MsgspecError as error:  # The checksum matches, so this is not damage.
         raise StorageError(f"{origin} is of another format ({error}): use the version that wrote it.") from error
-    if manifest.number != number:
+    if manifest.number != number:  # An intact manifest is stored under the wrong key.
         raise StorageCorrupt(f"{origin} is damaged: it holds manifest {manifest.number}.")
     return manifest

@@ -12,7 +12,12 @@ Every other change is a ``Begin``: the run is replaced by a new run. That is how
 replaces an owner that has vanished, and stays on as a client after it has handed over. Its processes keep their
 sessions if the new run has the same ensemble id and secret.
 
-A user's ``init``, ``take_over`` or ``shutdown`` only changes the cluster's desired state, and waits.
+A user's ``init``, ``take_over`` or ``shutdown`` only changes the cluster's desired state, and waits. A cluster **may
+own** the archive unless it is drained, or its user wants only to ``CALL`` the owner or to ``LEAVE`` (shut down).
+
+An owner is **silent** if the last manifest (``seen.last``) has not changed for a timeout. A release may **reserve** the
+archive for a named successor for a time. Clients need a run's ensemble id and **secret** to call it. A run's fencing
+tokens count up from its **generation**. The step ``End`` removes the cluster's run, or refuses to begin one.
 
 ``next_step`` is a pure function of the cluster's stored ``OwnershipRecord`` and of the ``Facts`` that it observes. So a
 process that crashes between two steps, or during a step, resumes by calling it again. The facts may be stale, which
@@ -475,14 +480,15 @@ def _is_from_local_run(record: OwnershipRecord, manifest: Manifest | None) -> bo
 
 def _as_owner(record: OwnershipRecord, seen: Facts) -> Step:
     """Choose the owner's next step: keep serving, or release the archive for a hand-over, drain or shutdown."""
-    if seen.writing is Writing.OVER:
-        return _as_client(record)
-    if seen.writing is Writing.BLOCKED:  # A release would stop the calls, and could not be written.
+    if seen.writing is Writing.OVER:  # The run was released or deposed, and its state is in the bucket.
+        return _as_client(record)  # Remove the members, and stay on as a client.
+    if seen.writing is Writing.BLOCKED:  # The leader cannot write now, so a release would only stop the calls.
         return Wait(Reason.WRITER)
-    if seen.asked_by is not None:
+    if seen.asked_by is not None:  # Another cluster has requested a hand-over.
         return Release(seen.asked_by)
     if _may_own(record, seen):
         return Wait(Reason.SETTLED)
+    # Drained or shutting down. A drain with no guest to continue the sessions lets holders finish, up to a timeout.
     if seen.ready_guest is None and record.desired is not DesiredState.LEAVE and seen.delays_drain:
         return Wait(Reason.HOLDERS)
     return Release(seen.ready_guest)
@@ -494,12 +500,15 @@ def _while_releasing(record: OwnershipRecord, seen: Facts) -> Step:
     if last is not None:
         if not _is_from_local_run(record, last):  # Another run has claimed the archive.
             if _shares_clients(record, last.owner) and (step := _following(record, last.owner.run_id, last.members)):
-                return step
-        elif last.kind is ManifestKind.RELEASE:
+                return step  # Point the local clients at the new owner first.
+        elif last.kind is ManifestKind.RELEASE:  # This run's release is written.
+            # Stay until a named successor has claimed the archive, or its reservation ends. Then remove the members.
             return _await_successor(record, last) if _is_reserved(record, seen, last) else _as_client(record)
         else:
-            # Even if the writer has finished: it did so after ``last`` was read, and may have named a successor.
+            # Repeat the idempotent step even if writing is over: the release came after ``last`` was read, and may name
+            # a successor that the next iteration has to see.
             return Release(record.successor)
+    # Remove the members only once their leader has put all their state into the bucket.
     return _as_client(record) if seen.writing is Writing.OVER else Release(record.successor)
 
 
@@ -526,23 +535,24 @@ def _before_recovery(record: OwnershipRecord, seen: Facts) -> Step:
     if last is not None and last.kind is ManifestKind.RELEASE:
         if _is_reserved(record, seen, last):
             return Wait(Reason.SUCCESSOR)
-    elif last is not None and last.owner.run_id != record.deposed:
+    elif last is not None and last.owner.run_id != record.deposed:  # ``deposed``: the local run to be replaced.
         if seen.owner_answers:
             return End(EndReason.OTHER_OWNER)
-        if not seen.is_silent:
+        if not seen.is_silent:  # It does not answer, but may still be alive and writing.
             return Wait(Reason.SILENCE)
     generation = last.owner.generation if last else 0
+    # A new ensemble id ("") and secret end all sessions: the recovered state may miss acknowledged calls (Rule S3).
     return Begin(OwnershipState.CLAIMING, "", Secret.NEW, above_generation=generation, source=Source.RECOVERY)
 
 
 def _from_outside(record: OwnershipRecord, seen: Facts) -> Step:
     """Choose the next step of a non-owner: a client, a guest, or a cluster that has no run yet."""
     if record.is_outside and record.desired is not DesiredState.OWN and seen.has_asked:
-        return WithdrawRequest()
+        return WithdrawRequest()  # No ``take_over`` wants the requested hand-over any more (Rule S10).
     if record.desired is DesiredState.LEAVE and record.remote_owner is not None and not seen.holds_here:
-        return End()
+        return End()  # No local process holds anything, so the shutdown need not wait (Rule S9).
     if record.state is OwnershipState.GUEST and not _may_own(record, seen):
-        return _as_client(record)
+        return _as_client(record)  # Remove its waiting members, which must not take over (Rule S5).
     last = seen.last
     # An owner is gone only if it neither writes nor answers. Either alone may be a fault of the network (Rule S1).
     if last is None or last.kind is ManifestKind.RELEASE or (seen.is_silent and not seen.owner_answers):
@@ -554,10 +564,10 @@ def _without_owner(record: OwnershipRecord, seen: Facts) -> Step:
     """Choose the next step if the archive is empty or released, or its owner is gone: claim it, if that is allowed."""
     last = seen.last
     if last is not None and last.kind is ManifestKind.RELEASE and _is_reserved(record, seen, last):
-        return _await_successor(record, last)
+        return _await_successor(record, last)  # Wait for the cluster for which the archive is reserved.
     if record.desired is DesiredState.LEAVE:
-        return End()
-    if not _may_own(record, seen):
+        return End()  # No cluster serves its sessions, so it need not wait for holders (Rule S9).
+    if not _may_own(record, seen):  # Wait for another cluster's claim. A drained cluster begins no first run.
         return Wait(Reason.VACANCY) if record.run or record.desired is DesiredState.CALL else End(EndReason.DRAINED)
     if last is None:
         return _take_empty(record, seen)
@@ -604,35 +614,35 @@ def _beside_owner(record: OwnershipRecord, seen: Facts, last: Manifest) -> Step:
     request a hand-over if the user has called ``take_over``.
     """
     owner = last.owner
-    # An earlier release could not read what the owner writes (Rule A11).
+    # An earlier version of this package (``RELEASE``) could not read what the owner writes (Rule A11).
     may_succeed = _may_own(record, seen) and not is_older(RELEASE, owner.release)
     state = OwnershipState.GUEST if may_succeed else OwnershipState.CLIENT
-    if not _shares_clients(record, owner):
+    if not _shares_clients(record, owner):  # The local clients lack the owner's ensemble id or secret.
         return _join(record, seen, owner, state)
     if step := _following(record, owner.run_id, last.members):
         return step
-    if record.desired is DesiredState.LEAVE:
+    if record.desired is DesiredState.LEAVE:  # Local holders delay the shutdown, or it would have ended (Rule S9).
         return Wait(Reason.HOLDERS)
     if may_succeed and not _is_ready_guest(record, owner):
-        return _begin_beside(owner, state, Secret.KEPT)
+        return _begin_beside(owner, state, Secret.KEPT)  # Start members whose settings let them succeed this owner.
     if may_succeed and record.desired is DesiredState.OWN:
         return AskForHandOver()
-    return Wait(Reason.SETTLED, offers=may_succeed)
+    return Wait(Reason.SETTLED, offers=may_succeed)  # With ``offers``, it tells the owner that its members are ready.
 
 
 def _join(record: OwnershipRecord, seen: Facts, owner: RunInfo, state: OwnershipState) -> Step:
     """Choose the next step of a cluster without the owner's secret, to join as ``state``: a guest or a client."""
     if record.desired is DesiredState.LEAVE:
-        return End()
-    if not seen.owner_answers:
+        return End()  # The owner does not serve this cluster's sessions, so no holder has to be waited for.
+    if not seen.owner_answers:  # Wait until it answers, or has been silent for long enough to be replaced.
         return Wait(Reason.SILENCE)
     if seen.can_call_owner:
-        return _begin_beside(owner, state, Secret.ASKED)
+        return _begin_beside(owner, state, Secret.ASKED)  # Begin a run with the secret, requested from the owner.
     # The versions differ, so this cluster's clients cannot call the owner. It can only take over.
     wants_hand_over = state is OwnershipState.GUEST and record.desired is DesiredState.OWN
-    if not (wants_hand_over and owner.can_hand_over):
+    if not (wants_hand_over and owner.can_hand_over):  # An owner of too old a version cannot hand over.
         return End(EndReason.OTHER_OWNER)
-    if not _is_ready_guest(record, owner):  # Its members start before it asks, so that it claims in time.
+    if not _is_ready_guest(record, owner):  # Start members first, to be able to claim within the reservation.
         return _begin_beside(owner, state, Secret.NEW)
     return AskForHandOver()
 

@@ -2,7 +2,8 @@
 
 An archive is a chain of numbered **manifests**, each with a part of the log. Clocks get set, so the log is divided into
 **spans** (``Stretch``) without a clock jump or a stop. A time is refused unless the log has exactly one state for it
-(Rule A9). A **cut** identifies a state by the slot at which its log ends.
+(Rule A9). A **cut** identifies a state by a manifest, further log segments, and the slot at which to stop replaying
+them. A ``_Search`` looks for one wall time, in the manifests from ``_first`` to ``_last``.
 """
 
 from __future__ import annotations
@@ -67,16 +68,17 @@ class _Search:
         return cut
 
     def _collect_spans(self) -> list[Stretch]:
-        """Collect the spans from the last manifest backwards, jumping to each span's start: one request per span."""
+        """Return all spans, oldest first. Walk back from the last manifest to each span's start: one read per span."""
         spans: list[Stretch] = []
         number = self._last
         while number >= self._first:
             manifest = self._find(number)
-            if manifest is None:  # A restore that needs this manifest will name it.
+            if manifest is None:  # Missing or damaged: skip it. A restore that needs it will report that.
                 number -= 1
-            elif not manifest.stretches:  # The archive has no times up to here.
+            elif not manifest.stretches:  # No clock readings were recorded up to this manifest.
                 break
             else:
+                # A manifest lists the previous manifest's last span and those that it begins, so one may be known.
                 known = spans[0] if spans else None
                 spans[:0] = [span for span in manifest.stretches if known is None or not span.is_same(known)]
                 number = min(number - 1, spans[0].first_manifest)
@@ -102,15 +104,17 @@ class _Search:
         ends = [segments[-1].next_slot]
         if next_span is not None and next_span.first_manifest == following.number:
             ends.append(next_span.first_slot)
-        readings = [reading for segment in segments for reading in readings_in(segment)]
+        readings = [reading for segment in segments for reading in readings_in(segment)]  # Slots with their wall times.
         ends += [slot for slot, at_ns, _ in readings if slot >= span.first_slot and at_ns > self._wall_ns]
-        # The digests of the last slots before the cut follow a moment later (Rule R25), perhaps in the next manifest.
+        # Also include the next manifest's log: the leader's digests, by which the replay of the last slots is verified,
+        # are logged a moment after those slots (Rule R25).
         return _Cut(manifest, segments + self._log_after(following), min(ends))
 
     def _manifests_around(self, span: Stretch, next_span: Stretch | None) -> tuple[Manifest, Manifest | None]:
         """Find by bisection the span's last manifest that ends by the wall time. Return it and the next, if any.
 
-        If the span has no such manifest, the first of the two is the manifest before the span.
+        If the span has no such manifest, return the manifest before the span and the one after that. The state at the
+        wall time is the first result's, plus a part of the second's log. Raises if the archive begins too late.
         """
         chain = self._chain
         low = max(self._first, span.first_manifest)
@@ -124,7 +128,8 @@ class _Search:
             if candidate.number > high or not self._is_early(candidate):
                 following = candidate
                 break
-            manifest = candidate  # The search has passed over a missing manifest.
+            manifest = candidate  # Bisection stops too early near unreadable manifests, so scan forward.
+        # Retention may have deleted what a restore of the manifest needs, or it may precede the first snapshot.
         if manifest is None or manifest.first_manifest < self._first or manifest.next_slot == NO_STATE:
             raise self._too_early_error()
         return manifest, following

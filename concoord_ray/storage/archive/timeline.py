@@ -34,7 +34,7 @@ class Stretch(msgspec.Struct):
     """A span of the log in which the wall clock has not jumped, and the ensemble has not stopped."""
 
     #: The manifest in which the span begins, and its first slot.
-    first_manifest: int = msgspec.field(name="first_link")
+    first_manifest: int = msgspec.field(name="first_link")  # The former name stays in saved manifests.
     first_slot: int
     #: Its first and last wall time.
     begin_ns: int
@@ -74,14 +74,14 @@ def continued(
     """
     spans = [copy(span) for span in before[-1:]]
     for slot, wall_ns, time_ns in readings:
-        offset_ns = None if time_ns is None else wall_ns - time_ns
+        offset_ns = None if time_ns is None else wall_ns - time_ns  # Constant while the wall clock keeps step.
         new = Stretch(first_manifest=manifest, first_slot=slot, begin_ns=wall_ns, end_ns=wall_ns, offset_ns=offset_ns)
-        if not spans or offset_ns is None:
+        if not spans or offset_ns is None:  # Without ensemble time, the reading cannot be linked to the last span.
             spans.append(new)
             continue
         last = spans[-1]
         jump_ns = wall_ns - last.end_ns if last.offset_ns is None else offset_ns - last.offset_ns
-        if abs(jump_ns) <= SKEW_NS:
+        if abs(jump_ns) <= SKEW_NS:  # Within the tolerance for clock skew, so the span continues.
             last.end_ns = max(last.end_ns, wall_ns)
             last.offset_ns = offset_ns
             continue
@@ -98,14 +98,14 @@ def _edges_of_jump(before_ns: int, after_ns: int, jump_ns: int) -> tuple[int, in
 
     The jump was at some moment between the two readings. No slot is from that period, so both spans include it.
     """
-    end_ns = after_ns - jump_ns
-    begin_ns = before_ns + jump_ns
+    end_ns = after_ns - jump_ns  # The second reading, as the clock before the jump would have shown it.
+    begin_ns = before_ns + jump_ns  # The first reading, as the clock after the jump would have shown it.
     # If wall time has not gone back, ensemble time may have leapt instead, as it does on a leader that still replays
     # its log. Then neither span may reach beyond the other's reading.
     if after_ns >= before_ns - SKEW_NS:
         end_ns = min(end_ns, after_ns)
         begin_ns = max(begin_ns, before_ns)
-    return max(end_ns, before_ns), min(begin_ns, after_ns)
+    return max(end_ns, before_ns), min(begin_ns, after_ns)  # Each span includes at least its own reading.
 
 
 class Timeline:
@@ -124,8 +124,9 @@ class Timeline:
         """
         spans = self.spans
         showing = [index for index, span in enumerate(spans) if span.begin_ns <= wall_ns <= span.end_ns]
-        if showing:
+        if showing:  # ``_trusted`` are the spans whose clock is not known to have been wrong.
             return [] if self._trusted.isdisjoint(showing) else showing
+        # No span contains the time. The last span that ends before it applies only if a stop or the end follows.
         ends = [(spans[index].end_ns, index) for index in self._trusted if spans[index].end_ns < wall_ns]
         if not ends:
             return []
@@ -135,7 +136,7 @@ class Timeline:
         restart = spans[index + 1]
         # If a later clock went back to before the restart, the ensemble may really have restarted before ``wall_ns``.
         is_sure = all(spans[later].begin_ns >= restart.begin_ns for later in self._trusted if later > index)
-        is_during_stop = not restart.jump_ns and wall_ns < restart.begin_ns
+        is_during_stop = not restart.jump_ns and wall_ns < restart.begin_ns  # A span after a stop has no jump.
         return [index] if is_during_stop and is_sure else []
 
     def nearest(self, wall_ns: int) -> list[int]:
@@ -158,7 +159,7 @@ def _mistakes(spans: Sequence[Stretch]) -> set[int]:
     # How far each span's clock was set away from that of the first span.
     settings = list(accumulate(span.jump_ns for span in spans))
     mistakes: set[int] = set()
-    last_right = None
+    last_right = None  # The latest span so far whose clock had the final setting, which is taken to be right.
     for index, setting_ns in enumerate(settings):
         if abs(setting_ns - settings[-1]) <= SKEW_NS:
             if last_right is not None and spans[index].begin_ns - spans[last_right].end_ns < _MISTAKE_NS:

@@ -2,7 +2,11 @@
 
 The archive is a **chain** of numbered **manifests** in object storage, each with the next part of the log and the name
 of a snapshot. One **run** (the ensemble from one start to its stop) owns it. An ending run enters its **last view**,
-uploads its final state, and writes a **release** manifest, after which another cluster may take over.
+uploads its final state, and writes a **release** manifest, after which another cluster may take over. A writer is
+**over** once its run has released the archive, or another run (the **successor**) has claimed it.
+
+Manifests are also heartbeats, without which another cluster takes over. Each records the chain's **age** (the total
+time that it has been owned) and **effort** (the estimated bytes that replaying it costs), which make snapshots due.
 
 The writer has no separate log. It reads the replica's log, and tells the replica which slots not to drop yet
 (``needed_slot``). So the writer adds no work to a call, and the next leader can continue from its own copy of the log.
@@ -45,8 +49,7 @@ _UPLOAD_BACKOFF = (1, 1, 1, 2, 4, 8, 20)
 _SNAPSHOT_INTERVAL_S = 10.0
 #: A manifest holds about this much of the log at most. If more is waiting, the next manifest follows at once.
 _MANIFEST_BYTES = 16 << 20
-#: Replaces ``_MANIFEST_BYTES`` after a failure. Building a full manifest for each attempt would delay calls during an
-#: outage.
+#: Replaces ``_MANIFEST_BYTES`` after a failure, since building a full manifest for each retry would delay calls.
 _RETRY_BYTES = 64 << 10
 #: For a small state, a snapshot is due after this many slots or this many manifests, even if they are nearly empty.
 _SLOTS = 16384
@@ -74,8 +77,7 @@ class NextSnapshot:
     """The next snapshot for the archive, from the moment at which it is due until a manifest names it."""
 
     def __init__(self) -> None:
-        #: None unless a snapshot is in progress. Until the snapshot is taken, its slot is the minimum that it must
-        #: have.
+        #: None unless a snapshot is in progress. Until it is taken, its slot is the minimum that it must reach.
         self.ref: SnapshotRef | None = None
         #: How many uploads in a row have failed.
         self.failed_uploads = 0
@@ -168,16 +170,16 @@ class ChainWriter:
     def __init__(self, run: RunInfo, config: Config) -> None:
         #: The last manifest that this leader knows of; None until it has read the end of the chain.
         self.last: Manifest | None = None
-        #: A snapshot is due until the archive has a snapshot that has reached this slot.
+        #: The slot that a requested snapshot must reach; 0 if no request is pending.
         self.wanted_slot = 0
-        #: Whether this leadership has written a manifest.
+        #: Whether this replica has written a manifest since it last became the leader.
         self.has_written = False
         #: Whether the run had stopped serving before this writer found that it was over.
         self.has_stopped = False
         #: Whether the run is to shut down cleanly.
         self.is_asked_to_end = False
-        #: When the last successful write began, of those that found no release and no other owner, and did not follow
-        #: several failed uploads. None if there was no such write.
+        #: When the last successful write began, unless the run was over or uploads kept failing. During a hand-over,
+        #: clients keep waiting only while this advances.
         self.progress_at_s: float | None = None
         #: The cluster that the release is to name.
         self.hands_over_to: Successor | None = None
@@ -185,26 +187,25 @@ class ChainWriter:
         self.checked_slot = NO_STATE
         #: A ``flush`` waits until ``checked_slot`` has reached this slot, so a check is due until then.
         self.flushed_slot = 0
-        self.next_snapshot = NextSnapshot()
+        self.next_snapshot = NextSnapshot()  # The snapshot that is being taken or uploaded.
         self._run = run
         self._config = config
-        #: The highest manifest that is known to be missing, or whose snapshot is. A restore has to begin after that
-        #: manifest.
+        #: The highest manifest that is known to be missing, or whose snapshot is. A restore must begin after it.
         self._missing_manifest = 0
-        self._checked_at_s = -math.inf
+        self._checked_at_s = -math.inf  # When the archive was last checked for externally deleted objects.
         self._has_check_failed = False
         #: Whether the last attempt to write a manifest, or to read the end of the chain, has failed.
         self._has_failed = False
-        #: Whether the last manifest was too small for all that was waiting.
+        #: Whether executed slots were left over because the last manifest was full.
         self._has_more = False
-        #: While this is positive, it is the number of ``_PROMPT_MANIFESTS`` that are left.
+        #: If positive, how many more manifests may skip the usual interval, because a requested snapshot was archived.
         self._n_prompt = 0
-        self._written_at_s = -math.inf
-        self._unarchived_log = _LogSize()
+        self._written_at_s = -math.inf  # When the last write began, or a request last failed.
+        self._unarchived_log = _LogSize()  # Measures the log that is retained for the archive.
         #: The moment of this process's monotonic clock at which the chain had the age 0. None until it is needed.
         self._born_at_s: float | None = None
-        #: Whether all replicas may have been stopped since the chain's last clock reading. It is True until this
-        #: process has seen a leader write a reading.
+        #: Whether all replicas may have been stopped since the chain's last clock reading, so that a leap of wall time
+        #: is downtime and not a clock jump. True until this process has seen a leader write a reading.
         self.may_have_stopped = True
 
     # Ownership.
@@ -218,9 +219,9 @@ class ChainWriter:
     def is_released(self) -> bool:
         """Whether this run's release is in the archive.
 
-        If another run has taken over, the release is inferred: a run with the same ensemble id but other disks can
-        only have started from a release. But if this run was still serving, that release was written by another run,
-        which had started from a copy of this run's disks.
+        If another run has taken over, its manifests hide the release, which is inferred: a run with the same ensemble
+        id but other disks (``data_name``) can only have started from a release. But unless this run ``has_stopped``
+        serving, that release was written by a third run, which had started from a copy of this run's disks.
         """
         if (other := self.successor) is not None:
             return (
@@ -274,18 +275,20 @@ class ChainWriter:
     def is_manifest_due(self, replica: Replica, now_s: float) -> bool:
         """Return whether a manifest is due: as a retry, a heartbeat or a release, or for new slots or a snapshot."""
         since_s = now_s - self._written_at_s
-        if self.last is None or self.is_over:
+        if self.last is None or self.is_over:  # ``last`` is None until a new leader has read the chain's end.
             return False
         if self._has_failed:
             return since_s >= _INTERVAL_S
         needs_heartbeat = not self.has_written or since_s >= self._config.archive_takeover_s / _HEARTBEATS
-        if needs_heartbeat or self._is_due_for_end(replica, now_s):
+        if needs_heartbeat or self._is_due_for_end(replica, now_s):  # An ending run must show progress, or release.
             return True
         applied_slot = replica.progress.applied_slot
-        has_snapshot = self.next_snapshot.to_name(applied_slot) is not None
+        has_snapshot = self.next_snapshot.to_name(applied_slot) is not None  # Uploaded, but not yet named.
         if has_snapshot and (replica.is_ending or self.wanted_slot):  # A caller is waiting for the snapshot.
             return True
+        # New slots count only if the replica's log continues the chain. Otherwise a snapshot has to come first.
         has_slots = self._continues(replica.learner) and applied_slot > self.last.next_slot
+        # Batch for an interval, unless slots were left over, or an exiting driver may be waiting (``_n_prompt``).
         return (has_slots or has_snapshot) and (since_s >= _INTERVAL_S or self._has_more or self._n_prompt > 0)
 
     def _is_due_for_end(self, replica: Replica, now_s: float) -> bool:
@@ -309,10 +312,10 @@ class ChainWriter:
         assert last is not None
         applied_slot = replica.progress.applied_slot
         manifest = last.following(ManifestKind.LOG, self._run, wall_ns)
-        snapshot = self.next_snapshot.to_name(applied_slot)
+        snapshot = self.next_snapshot.to_name(applied_slot)  # An uploaded snapshot that is not yet named, if any.
 
         readings = []
-        can_read_log = self._continues(replica.learner)
+        can_read_log = self._continues(replica.learner)  # Whether the replica's log reaches back to an intact chain.
         if not can_read_log and snapshot is not None and snapshot.slot >= last.next_slot:
             # The log is gone, here or in the bucket. Continue from the snapshot, perhaps with a gap (Rule A7).
             manifest = replace(manifest, next_slot=snapshot.slot, follows_gap=snapshot.slot > last.next_slot)
@@ -325,8 +328,10 @@ class ChainWriter:
         # The current time is a reading only if no slot with an older stamp is still to come.
         if can_read_log and segment.next_slot >= max(applied_slot, replica.leader.next_slot):
             readings.append(ClockReading(segment.next_slot, wall_ns, time_ns))
+        # Once the chain has this leader's current time, or a slot that this leader has proposed, a later leap of wall
+        # time can only be a clock jump, and not downtime.
         if self.has_written and (last.as_of_ns == last.wall_ns or last.next_slot > replica.leader.adopted_below):
-            self.may_have_stopped = False  # The chain has a reading of this leader's clocks.
+            self.may_have_stopped = False
         manifest = replace(
             manifest.with_readings(readings, may_have_stopped=self.may_have_stopped),
             next_slot=segment.next_slot,
@@ -335,11 +340,13 @@ class ChainWriter:
             age_s=self._age_s(last, now_s),
         )
 
-        if snapshot is not None and snapshot.slot <= manifest.next_slot:
+        if snapshot is not None and snapshot.slot <= manifest.next_slot:  # The chain must reach the snapshot's slot.
             manifest = replace(manifest, snapshot=snapshot)
+        # A chain with missing objects is released only with a new snapshot, which makes them unnecessary.
         if _has_final_state(replica, manifest) and (self.is_intact or manifest.snapshot is snapshot):
             manifest = replace(manifest, kind=ManifestKind.RELEASE, successor=self.hands_over_to)
         self._written_at_s = now_s
+        # After a requested snapshot, a few manifests skip the batching interval: an exiting driver waits for them.
         is_wanted = self.wanted_slot and manifest.snapshot != last.snapshot
         self._n_prompt = _PROMPT_MANIFESTS if is_wanted else self._n_prompt - 1
         self._has_more = bool(values) and manifest.next_slot < applied_slot
@@ -359,17 +366,19 @@ class ChainWriter:
         """Record the chain's last manifest, as found by a read or an attempted write, and update the progress.
 
         ``is_intact`` says that its snapshot still exists. If not, the chain has to continue from a new snapshot.
+        ``was_writing`` says that the request was a write, which finds another run's manifest if this run was deposed.
         """
         self.last = last
         self._has_failed = False
         if not is_intact:
             self._missing_manifest = max(self._missing_manifest, last.first_manifest)
         self.has_written |= was_writing and self.successor is None
+        # During a hand-over, clients keep waiting only while there is progress. Repeated failed uploads end that wait.
         if was_writing and not self.is_over and self.next_snapshot.failed_uploads < _AWAITED_UPLOADS:
             self.progress_at_s = max(self._written_at_s, self.progress_at_s or 0.0)
         if last.snapshot is not None and last.snapshot.slot >= self.wanted_slot:
-            self.wanted_slot = 0
-        self.next_snapshot.drop_if_superseded(last)
+            self.wanted_slot = 0  # The requested snapshot is in the archive.
+        self.next_snapshot.drop_if_superseded(last)  # Discard an uploaded snapshot once it or a newer one is named.
 
     def record_failure(self, now_s: float) -> None:
         """Record that a read of the chain's end or a write has failed. A failed write may have taken effect."""
@@ -414,9 +423,9 @@ class ChainWriter:
     def begin_snapshot(self, replica: Replica, now_s: float) -> None:
         """Request a snapshot for the archive, if one is due and this replica has caught up with the archive."""
         last = self.last
-        if last is None or self.is_over or self._has_failed:
+        if last is None or self.is_over or self._has_failed:  # The chain's end is unknown, or writes would fail.
             return
-        if not self.next_snapshot.may_begin(now_s, is_ending=replica.is_ending):
+        if not self.next_snapshot.may_begin(now_s, is_ending=replica.is_ending):  # One is in progress, or backing off.
             return
         applied_slot = replica.progress.applied_slot
         if applied_slot < max(last.next_slot, replica.learner.first_slot, 1):  # This replica has to catch up first.
@@ -425,7 +434,7 @@ class ChainWriter:
             ref = SnapshotRef(
                 first_manifest=last.number + 1,
                 slot=applied_slot,
-                run_id=self._run.run_id,
+                run_id=self._run.run_id,  # This and ``wall_ns`` are filled in once the snapshot is taken.
                 size_bytes=0,
                 wall_ns=0,
                 effort_bytes=last.effort_bytes,
@@ -439,7 +448,7 @@ class ChainWriter:
         if replica.is_ending:  # Only a snapshot of the final state is of use now.
             return replica.view.is_last and applied_slot >= replica.view.first_slot and not self._may_release(replica)
         old = last.snapshot
-        if old is None or not self._continues(replica.learner):
+        if old is None or not self._continues(replica.learner):  # The chain can only continue from a new snapshot.
             return True
         # The log may grow as large as the last snapshot, so that a restore takes a time proportional to the state.
         has_grown = last.effort_bytes - old.effort_bytes >= max(old.size_bytes, self._config.snapshot_log_bytes)
@@ -463,13 +472,15 @@ class ChainWriter:
         """
         if self.is_over:
             return NEVER
-        if self.last is None:  # The end of the chain is not known yet.
+        if self.last is None:  # The end of the chain is not known yet, so retain everything.
             slot = 0
-        elif self._continues(log):
+        elif self._continues(log):  # The log reaches back to the end of an intact chain.
             slot = self.last.next_slot
         else:
+            # The chain can only continue from the next snapshot, so retain the log after that, if one has begun.
             slot = NEVER if self.next_snapshot.ref is None else self.next_snapshot.ref.slot
         max_bytes = self._config.max_log_bytes // _PART_OF_FULL_LOG
+        # Test the whole log's size first, which is cheaper than measuring its unarchived part.
         is_affordable = log.log_bytes <= max_bytes or self._unarchived_log.measure(log, slot) <= max_bytes
         return slot if is_affordable else NEVER
 

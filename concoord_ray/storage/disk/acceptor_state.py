@@ -1,4 +1,8 @@
-"""The records in an acceptor's files, and the state that they add up to."""
+"""The records in a Paxos acceptor's files, and the state that they add up to.
+
+Promises and votes belong to an **epoch**, the number of a view (membership) that the acceptor has ``Joined``. A
+``Truncated`` record discards the votes below a slot, and everything of the epochs before its ``first_epoch``.
+"""
 
 from __future__ import annotations
 

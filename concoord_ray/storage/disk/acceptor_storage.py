@@ -68,18 +68,18 @@ class DurableStorage:
         Raises ``StorageBusy`` if another process has locked the directory, ``StorageError`` if some of the data are
         another member's, and ``StorageFailed`` if the machine is at fault. Raises ``StorageCorrupt`` if the data are
         damaged or belong to two incarnations; the caller can then call ``stash_directory`` and start without them.
-        Raises ``StaleCopy`` as ``refuse_stale_copy`` does.
+        Raises ``StaleCopy`` if another directory of the same incarnation is in use or has later promises.
         """
         asked = DataIdentity(ensemble, role, index, incarnation)
         self.directory = directory
-        self._failure: Exception | None = None
+        self._failure: Exception | None = None  # The first write error, after which nothing is written.
         self._is_closed = False
         with wrap_os_errors(directory), ExitStack() as opened:  # An error closes all that was opened so far.
             make_directory(directory)
             self._lock = DirectoryLock(directory)
             opened.callback(self._lock.release)
             mark = _read_active_watermark(directory) or _create(directory, asked)
-            if mark.format != FILE_FORMAT:
+            if mark.format != FILE_FORMAT:  # This release would execute those votes by different rules.
                 raise OtherFormat(f"{directory} has the votes of an earlier release, which only that one may open.")
             contents = _read_valid_log(directory)
             _check_owner(directory, asked, contents.state.identity, mark.identity)
@@ -94,7 +94,7 @@ class DurableStorage:
             self._log.resume(contents)
             sync_directory(directory)  # An earlier process may have died before the name of a segment was durable.
             # The frames beyond the watermark may never have been synced, and replies will rely on them from now on.
-            self._log.write_again(mark.position, contents.end)
+            self._log.write_again(mark.position, contents.end)  # A failed sync may have left them in the page cache.
             #: Whether the next commit syncs the watermark. Otherwise, after a power failure, it might still point into
             #: the segment before, and would not reveal the loss of the whole last one.
             self._is_segment_new = True
@@ -122,12 +122,13 @@ class DurableStorage:
         return self._lock.is_at_path() and self._log.is_intact and os.path.exists(self.directory / WATERMARK_FILE)
 
     def write_copy(self) -> Path:
-        """After files were removed, write all records into a new directory beside this one, and return its path.
+        """Repair externally deleted files: write all records from memory into a sibling directory. Return its path.
 
         Raises ``StorageError`` on failure, and this storage then works as before. It also raises if the directory was
         moved and not deleted: there would be two copies, and the older would miss later promises (Rule P2).
         """
         directory = self.directory
+        # A missing lock file is acceptable only if it was deleted, and no other process has locked the path since.
         if not self._lock.is_at_path() and (not self._lock.is_removed() or is_locked(directory)):
             raise StorageError(f"{directory} was moved, or other files have taken its place")
         copy = directory.with_name(f"{directory.name}.copy")
@@ -148,7 +149,7 @@ class DurableStorage:
         self.close()
         with wrap_os_errors(self.directory):
             if self.directory.exists():
-                stash_directory(self.directory, "incomplete")
+                stash_directory(self.directory, "incomplete")  # Set aside what the deletion has left.
             copy.rename(self.directory)
             sync_directory(self.directory.parent)
         return type(self)(self.directory, **msgspec.structs.asdict(self._identity))
@@ -177,18 +178,17 @@ class DurableStorage:
 
     def _append(self, records: Sequence[Stored]) -> None:
         """Sync one frame, raise the watermark, and begin a new segment if a truncation makes that worthwhile."""
-        start, remainder, end = frame_of(records, self._end)
+        start, remainder, end = frame_of(records, self._end)  # In two parts, to avoid copying a large vote.
         self._log.append(self._end, (start, remainder))
         self._end = end
         self._watermark.raise_to(end)
-        if self._is_segment_new:
+        if self._is_segment_new:  # Sync only once per segment: enough to detect the loss of a whole segment.
             self._watermark.sync()
             self._is_segment_new = False
         for record in records:
             self._state.add(record)
         is_truncated = any(type(record) is Truncated for record in records)
-        # In a directory that was removed or replaced, a new file would fail or not be ours. ``write_copy`` repairs
-        # that.
+        # If the directory was removed or replaced, a new file would fail or not be ours. ``write_copy`` repairs that.
         if is_truncated and self._log.size_bytes > _GROWTH_BYTES and self.is_intact:
             self._log.begin_segment(end, self._state.stored())
             self._is_segment_new = True
@@ -239,8 +239,8 @@ class Votes(msgspec.Struct, frozen=True):
 def read_votes(directory: Path) -> Votes | None:
     """Summarize an acceptor's data, for planning a restart from disk. Returns None if nothing was ever stored there.
 
-    Changes nothing and takes no lock. Damaged or stale data raise the same errors as in ``DurableStorage``. These
-    may also be raised if an acceptor is writing at the same time.
+    Changes nothing and takes no lock. Raises ``StorageCorrupt`` for damaged data and ``StaleCopy`` for a stale copy of
+    a directory. Both may also be raised if an acceptor is writing at the same time.
     """
     with wrap_os_errors(directory):
         mark = _read_active_watermark(directory)
@@ -250,17 +250,17 @@ def read_votes(directory: Path) -> Votes | None:
         _check_mark(directory, state.identity, end, mark)
         refuse_stale_copy(directory, end, partial(_known_end, mark.identity.incarnation))
     proposed = []
-    older_log = OlderLog()
+    older_log = OlderLog()  # An earlier release's log is not replayed, so find the slot that a snapshot must reach.
     for vote in state.votes.values():
         pvalue = vote.pvalue
-        view = following_view(pvalue.value)
+        view = following_view(pvalue.value)  # Not None for a view change, which may have been decided.
         if view is not None:
             proposed.append(Proposal(pvalue.ballot, view))
         elif mark.format != FILE_FORMAT:
             older_log.add(pvalue.slot, pvalue.value)
     return Votes(
         incarnation=mark.identity.incarnation,
-        commit=end,
+        commit=end,  # Of two copies of the data, the one with the lower end is stale.
         metadata=state.metadata,
         joined=tuple(state.joined[epoch] for epoch in sorted(state.joined)),
         proposed=tuple(proposed),
@@ -280,7 +280,7 @@ def stash_directory(directory: Path, label: str = "corrupt") -> Path:
     """
     prefix = f"{directory.name}.{label}-"
     with wrap_os_errors(directory):
-        lock = DirectoryLock(directory)
+        lock = DirectoryLock(directory)  # Only to make sure that no process uses the directory.
         try:
             names = (path.name.removeprefix(prefix) for path in directory.parent.glob(f"{prefix}*"))
             numbers = sorted(int(name) for name in names if name.isdecimal())
@@ -297,8 +297,8 @@ def stash_directory(directory: Path, label: str = "corrupt") -> Path:
 def retire_data(root: Path, role: Role, indices: Collection[int]) -> None:
     """Rename the data directories of members that have left, as ``stash_directory`` does. Skip locked directories.
 
-    ``role`` and ``indices`` select the members, and ``root`` contains their directories. Every move of a member leaves
-    such a directory, so only the last few are retained. Raises ``StorageError``.
+    ``role`` and ``indices`` select the members, and ``root`` contains their directories. A restart from disk ignores
+    renamed directories. Every replacement leaves one, so only the last few are retained. Raises ``StorageError``.
     """
     with wrap_os_errors(root):
         for directory in sorted(root.glob(f"{role}-*")):
@@ -342,8 +342,8 @@ def _write_directory(directory: Path, identity: DataIdentity, state: AcceptorSta
 def _refuse_other_data(directory: Path) -> None:
     """Before creating a new log, raise ``StorageCorrupt`` if there is an intact log that does not match its watermark.
 
-    A crash during creation leaves either a matching log or a broken log, and both may be removed. Any other log
-    contains data that some member may need.
+    A crash during creation leaves either a matching log or a broken log. Nothing was acknowledged then, so both may be
+    removed. Any other log contains data that some member may need.
     """
     mark = read_watermark(directory)
     if mark is not None:
@@ -380,7 +380,7 @@ def _known_end(incarnation: int, directory: Path) -> int | None:
     with suppress(ValueError, FileNotFoundError):
         contents = read_log(directory)
         if contents is not None and contents.incarnation == incarnation:
-            ends.append(end_of_later_frames(contents) or contents.end)
+            ends.append(end_of_later_frames(contents) or contents.end)  # Frames after a damaged frame count too.
     return max(ends, default=None)
 
 

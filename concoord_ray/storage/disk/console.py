@@ -55,7 +55,7 @@ class QueuedConsole:
                     handler.setStream(sys.stdout)
                 elif handler.stream is old_stderr:
                     handler.setStream(sys.stderr)
-        self._at_exit = _AtExit(self)  # ``logging`` keeps only a weak reference to a handler.
+        self._at_exit = _AtExit(self)  # Drains the queue at ``logging.shutdown``. ``logging`` holds it only weakly.
 
     @contextlib.contextmanager
     def pipe_to(self, descriptor: int) -> Iterator[int | None]:
@@ -73,7 +73,7 @@ class QueuedConsole:
             ).start()
             yield writing
         finally:
-            os.close(writing)
+            os.close(writing)  # The child has its own copy. When the child exits, the thread reads EOF and ends.
 
     def write(self, descriptor: int, data: bytes) -> None:
         """Queue output, or drop it if the queue is full."""
@@ -103,7 +103,7 @@ class QueuedConsole:
         while True:
             with self._changed:
                 self._changed.wait_for(lambda: self._queue)
-                descriptor, data = self._queue[0]
+                descriptor, data = self._queue[0]  # It stays queued until written, so that ``drain`` waits for it.
             lost_bytes = _write_all(descriptor, data)
             with self._changed:
                 self._queue.popleft()

@@ -58,7 +58,7 @@ def describe_holder(directory: Path) -> str:
         text = f"process {pid}"
         raylet = _parent_of(pid)
         starter = _parent_of(raylet)
-        if Path(f"/proc/{raylet}/comm").read_bytes() == b"raylet\n" and starter != 1:
+        if Path(f"/proc/{raylet}/comm").read_bytes() == b"raylet\n" and starter != 1:  # Process 1 adopts orphans.
             program, *arguments = Path(f"/proc/{starter}/cmdline").read_text(errors="replace").split("\0")
             script = next((word for word in arguments if word.endswith(".py")), program)  # The rest may be secret.
             text += f", whose Ray runs under process {starter} ({Path(script).name})"
@@ -87,8 +87,7 @@ class DirectoryLock:
     def _acquire(self, path: Path) -> None:
         """Take the ``flock`` without blocking, and record this pid in the file for other processes' error messages."""
         try:
-            # flock, not lockf: a lockf lock belongs to the whole process, and ends when any descriptor of the file is
-            # closed.
+            # Not lockf: its lock belongs to the whole process, and ends when any descriptor of the file is closed.
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
             holder = os.pread(self._descriptor, 32, 0).decode("ascii", "replace").strip()
@@ -96,7 +95,7 @@ class DirectoryLock:
                 f"{path.parent} is in use by process {holder or 'unknown'}: a data directory belongs to one process. "
                 "End that process. A directory of its own would let this one start, but without those data."
             ) from error
-        if not self.is_at_path():
+        if not self.is_at_path():  # The directory was renamed or deleted after the lock file was opened.
             raise StorageError(f"{path.parent} was set aside while it was being opened. Open it again.")
         with suppress(OSError):  # The pid is only for messages, and the disk may be full.
             os.ftruncate(self._descriptor, 0)
@@ -172,7 +171,7 @@ def refuse_stale_copy(current: Path, end: int, end_in: Callable[[Path], int | No
     ``end``. ``end_in`` returns the incarnation's end in another directory, or None. A directory that was stashed as
     corrupt counts too, since its promises were made nonetheless (Rule P2).
     """
-    first = current.with_suffix("")
+    first = current.with_suffix("")  # The member's first directory, which has no numeric suffix.
     others = [path for _, path in directories_of(first)] + sorted(first.parent.glob(f"{first.name}.*corrupt-*"))
     for other in others:
         if other == current or not other.is_dir():
@@ -191,7 +190,7 @@ def open_most_recent(directory: Path, opener: Callable[[Path], T], timeout_s: fl
     """Call ``opener`` on a member's unlocked data directories, and return the most recent data (highest ``reach``).
 
     If other processes keep all the directories locked for ``timeout_s``, create and open a new directory. But if a
-    stale copy is unlocked, raise its ``StaleCopy``.
+    stale copy is unlocked, raise its ``StaleCopy``, which tells the operator to remove the copy.
 
     If ``opener`` raises ``StorageBusy`` for an existing directory, that directory is skipped. Other errors propagate.
     """
@@ -211,7 +210,7 @@ def open_most_recent(directory: Path, opener: Callable[[Path], T], timeout_s: fl
 
 
 def _open_free(candidates: list[DataDirectory], opener: Callable[[Path], T]) -> tuple[T | None, StaleCopy | None]:
-    """Open the unlocked candidate with the most recent data, if any. Also return the error of any stale copy."""
+    """Open the unlocked candidate with the most recent data (``reach``), if any. Also return any stale copy's error."""
     best: T | None = None
     stale = None
     with ExitStack() as opened:  # Holds the best candidate so far, and closes it after an error.

@@ -1,8 +1,8 @@
 """The decided log in a replica's directory. This log and the snapshots beside it are enough to restore the ensemble.
 
-A file ``log-SLOT`` is a sequence of segments (``protocol.log_segments``) that begins at that slot. A new file begins
-when the process starts, after each snapshot, after a gap, and when the last file is large. Consensus does not depend on
-these files: they are read only when too few acceptors are left.
+A file ``log-SLOT`` is a sequence of **segments** (checksummed runs of consecutive slots) that begins at that slot. A
+new file begins when the process starts, after each snapshot, after a gap, and when the last file is large. Consensus
+does not depend on these files: they are read only when too few acceptors are left.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class LogFiles:
     def resume(self, snapshot_slot: int) -> int:
         """At startup, return the first slot from ``snapshot_slot`` on that is missing from the log files.
 
-        Files that begin at that slot or later do not continue the log, and are deleted.
+        The caller continues writing there. Files that begin at that slot or later would overlap, and are deleted.
         """
         with wrap_os_errors(self._directory):
             segments = _segments(self._directory, snapshot_slot)
@@ -67,7 +67,7 @@ class LogFiles:
             is_full = file.tell() >= _FILE_BYTES
         self._next_slot = segment.next_slot
         self._is_synced = False
-        if is_full:
+        if is_full:  # Old log is deleted only in whole files, so keep them small.
             self.end_file()
 
     def sync(self) -> None:

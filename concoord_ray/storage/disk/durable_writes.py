@@ -60,7 +60,7 @@ def make_directory(directory: Path) -> None:
     if directory.is_dir() and not _could_be_new(directory):
         return
     make_directory(directory.parent)
-    directory.mkdir(mode=0o700, exist_ok=True)  # It will have the ensemble's secret.
+    directory.mkdir(mode=0o700, exist_ok=True)  # Private, because the files in it will contain the ensemble's secret.
     sync_directory(directory.parent)
 
 

@@ -61,8 +61,7 @@ logger = logging.getLogger(__name__)
 
 #: A stashed segment of an incomplete log gets this suffix, followed by the next incarnation.
 _STASH_SUFFIX = ".before-"
-#: The longest wait for the disk, well below an election timeout; and the write speed assumed to extend it for large
-#: values.
+#: The longest wait for the disk, well below an election timeout; and the write speed that extends it for large values.
 _DISK_TIMEOUT_S = 0.5
 _SLOW_BYTES_PER_S = 128 << 20
 #: The longest pause before a failed rewrite is retried, and the longest wait for the files to be closed.
@@ -115,12 +114,12 @@ class Journal:
     def __init__(self, directory: Path, shared_memory: str, limits: Limits, *, incarnation: int) -> None:
         """Open the journal, or begin one with the fresh ``incarnation``. This blocks.
 
-        Raises ``StorageBusy`` if another process has locked the directory, ``StorageFailed`` if it has data that cannot
-        be read.
+        ``shared_memory`` is the directory for the tail, or "" if there is none. Raises ``StorageBusy`` if another
+        process has locked ``directory``, ``StorageFailed`` if it has data that cannot be read.
         """
         self.directory = directory
         self._limits = limits
-        self._temp_dir = TempDirectory(directory)
+        self._temp_dir = TempDirectory(directory)  # Locks the directory, and records a disk error as ``fault``.
         self._file = _JournalFile(self._temp_dir, limits.reserved_bytes)
         self._thread: futures.Executor = ThreadPool(1, "concoord-journal")
         self._job: _FileJob | None = None
@@ -129,9 +128,9 @@ class Journal:
         self._written = 0
         self._end = 0
         self._backlog: list[bytes] = []
-        #: Whether the backlog cannot continue the log, so that the whole state has to be written.
+        #: Whether the log cannot be continued, so that it has to be rewritten from the acceptor's whole state.
         self._needs_rewrite = False
-        #: Whether the next job is to begin a segment. A truncation beyond the position ``_compact_at`` asks for that.
+        #: Whether the next job is to compact the log into a new file. A truncation beyond ``_compact_at`` sets this.
         self._wants_segment = False
         self._compact_at = limits.growth_bytes
         #: When the files are next checked, and the earliest time for another attempt at a rewrite.
@@ -141,14 +140,14 @@ class Journal:
         self._loaded: list[Record] = []
         self._is_closed = False
         try:
-            if self._temp_dir.fault or not self._resume(shared_memory):
+            if self._temp_dir.fault or not self._resume(shared_memory):  # A fault here implies an empty directory.
                 self._begin()
         except BaseException:
             self._file.close()
             raise
         self.incarnation = self._tail.incarnation
         epoch = max((record.view.epoch for record in self._loaded if type(record) is Joined), default=-1)
-        #: How recent the data were when the journal was opened.
+        #: How recent the data were when opened. Of a member's directories, the one with the highest reach is used.
         self.reach = Reach.of(epoch, self._end)
 
     @property
@@ -168,17 +167,17 @@ class Journal:
         ``all_records`` returns the acceptor's full state, these records included. It is needed to compact the log after
         a truncation, or to rewrite the log if the backlog has grown too large during a gap.
         """
-        start, remainder, end = frame_of(records, self._end)
+        start, remainder, end = frame_of(records, self._end)  # In two parts, to avoid copying a large vote.
         self._end = end
         self._backlog += start, remainder
         if end > self._compact_at and any(type(record) is Truncated for record in records):
-            self._wants_segment = True
+            self._wants_segment = True  # The next job compacts the log into a new segment file.
             if self._has_gap() and self._end - self._written > self._limits.growth_bytes:  # This bounds the backlog.
                 self._backlog = []
                 self._needs_rewrite = True
         if 4 * (end - self._written) > self._tail.size_bytes:  # A quarter of the ring is not in the file yet.
             self._drain_ring(all_records)
-        self._tail.add(start, remainder, end)
+        self._tail.add(start, remainder, end)  # Last, since this may overwrite frames that had to be drained first.
 
     def tick(self, all_records: Callable[[], Iterable[Record]]) -> None:
         """Write the backlog, check the files, and retry failed jobs. Call it a few times a second."""
@@ -210,7 +209,7 @@ class Journal:
         try:
             self._tail.persist()
         except OSError as error:
-            path = tail_of(self.directory, "")
+            path = tail_of(self.directory, "")  # Without shared memory, the path is inside the journal's directory.
             if self._tail.path == path:
                 raise
             logger.warning(
@@ -226,20 +225,20 @@ class Journal:
                 contents = read_journal(self.directory, self._tail.path)
             except ValueError as error:
                 logger.critical("%s is incomplete: %s. This acceptor comes back as a new one.", self.directory, error)
-                for path in segment_paths(self.directory):
+                for path in segment_paths(self.directory):  # Set the files aside: a recovery may need their votes.
                     path.rename(path.with_suffix(f"{_STASH_SUFFIX}{self._tail.incarnation}"))
                 return False
             if contents is None:
                 return False
             end_in = partial(_known_end, contents.tail.incarnation, shared_memory)
-            refuse_stale_copy(self.directory, contents.tail.end, end_in)
+            refuse_stale_copy(self.directory, contents.tail.end, end_in)  # Raises if a copy of it is newer or in use.
             self._file.log.resume(contents.log)
         self._tail = contents.tail
         self._loaded = contents.records
         self._written = contents.log.end
-        self._backlog = [contents.unwritten]
+        self._backlog = [contents.unwritten]  # The frames that only the tail has.
         self._end = self._written + len(contents.unwritten)
-        self._plan_segment()
+        self._plan_segment()  # Compute the position at which to compact next.
         self._tail.move_to(self._end)  # Replies may rely on these records from now on, even if none did before.
         return True
 
@@ -252,14 +251,15 @@ class Journal:
 
         If the wait times out, set ``fault`` and enlarge the ring: the acceptor must not stall for long.
         """
-        if self._collect(0.0) or not self._temp_dir.fault:  # After an error, the next attempt waits for a tick.
+        if self._collect(0.0) or not self._temp_dir.fault:  # During a fault, leave retries to ``tick``.
             self._start_job(all_records)
         if self._has_gap():  # Waiting is only worth it while the journal is still complete.
             return
+        # Allow extra time for a large backlog.
         until_s = time.monotonic() + _DISK_TIMEOUT_S + (self._end - self._written) / _SLOW_BYTES_PER_S
         while self._end - self._written > self._tail.size_bytes:
             self._start_job(all_records)
-            if not self._collect(max(0.0, until_s - time.monotonic())):
+            if not self._collect(max(0.0, until_s - time.monotonic())):  # The job has timed out or failed.
                 if not self._temp_dir.fault:
                     self._temp_dir.failed(TimeoutError("the disk does not keep up"))
                 self._enlarge_ring()
@@ -278,7 +278,7 @@ class Journal:
     def _start_job(self, all_records: Callable[[], Iterable[Record]]) -> None:
         """Start the thread's next job, unless one is running: rewrite the log, compact it, or append the backlog."""
         now_s = time.monotonic()
-        if self._job is not None or (self._needs_rewrite and now_s < self._rewrite_at_s):
+        if self._job is not None or (self._needs_rewrite and now_s < self._rewrite_at_s):  # Back off after a failure.
             return
         pieces = self._backlog
         self._backlog = []
@@ -292,7 +292,7 @@ class Journal:
         self._job = _FileJob(future=future, pieces=pieces, end=self._end, begins_segment=begins_segment)
         self._needs_rewrite = False
         self._wants_segment = False
-        self._check_at_s = now_s + self._limits.check_interval_s
+        self._check_at_s = now_s + self._limits.check_interval_s  # Each job, even an empty one, checks the files.
 
     def _collect(self, timeout_s: float) -> bool:
         """Handle the job's result, if it ends within the timeout. Return whether to start another job at once."""
@@ -307,9 +307,9 @@ class Journal:
         if error is None:
             self._succeeded(job)
             return True
-        if not isinstance(error, (OSError, StorageError)):
+        if not isinstance(error, (OSError, StorageError)):  # A bug, and not a disk fault.
             raise error
-        return self._failed(job, error)
+        return self._failed(job, error)  # Requeues the frames. True if a different kind of job may succeed.
 
     def _failed(self, job: _FileJob, error: Exception) -> bool:
         """Arrange to retry a failed job. Return whether the next job is of another kind, and so may succeed at once."""
@@ -331,9 +331,11 @@ class Journal:
         """Record what a job has written, shrink an enlarged ring, and clear the fault unless there is still a gap."""
         self._written = job.end
         if job.begins_segment:
-            self._plan_segment()
+            self._plan_segment()  # Compute the position at which to compact next.
         try:
-            self._tail.persist()  # Only now: the job has shown that the directory is this process's.
+            # Recreate the tail's file if it is missing. That is safe only now that a job has found the directory locked
+            # by this process, since the tail's path is derived from the directory's.
+            self._tail.persist()
             is_enlarged = self._tail.size_bytes > self._limits.ring_bytes
             has_caught_up = 2 * (self._end - self._written) <= self._limits.ring_bytes
             if is_enlarged and has_caught_up:
@@ -436,14 +438,14 @@ def read_journal(directory: Path, tail_path: Path) -> JournalContents | None:
     tail = Tail.open(tail_path)
     if log.incarnation != tail.incarnation:
         raise ValueError(f"{tail_path} belongs to another incarnation")
-    ring = tail.read_from(log.end)
+    ring = tail.read_from(log.end)  # If the ring has overwritten that position, no valid frame begins there.
     in_ring = list(frames_in(memoryview(ring), log.end))
     unwritten = ring[: length_of(in_ring)]
-    missing = tail.end - log.end - len(unwritten)
+    missing = tail.end - log.end - len(unwritten)  # The chain can only continue from a new snapshot.
     if missing > 0:
         raise ValueError(f"the last {missing} bytes have not reached the disk, or are damaged")
     later = (record for frame in in_ring for record in decode_records(frame))
-    state = AcceptorState([*log.state.records(), *later])
+    state = AcceptorState([*log.state.records(), *later])  # Drops superseded and truncated records.
     return JournalContents(tail=tail, log=log, unwritten=unwritten, records=state.records())
 
 

@@ -33,7 +33,7 @@ class Tail:
 
     @classmethod
     def open(cls, path: Path) -> Tail:
-        """Map the tail of an earlier process. Raises ValueError if there is none, or ``OSError``."""
+        """Map the tail of the journal's previous process. Raises ValueError if it is absent or invalid, or OSError."""
         try:
             descriptor = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
         except FileNotFoundError:
@@ -42,7 +42,7 @@ class Tail:
             file = os.fstat(descriptor)
             if file.st_uid != os.geteuid() or file.st_size <= _HEADER.size:  # Anybody may write to /dev/shm.
                 raise ValueError(f"{path} is not its newest part")
-            tail = cls(path, 0, 0)
+            tail = cls(path, 0, 0)  # An empty tail, whose memory is then replaced by the mapped file.
             tail._use(memoryview(mmap.mmap(descriptor, 0)), file)
             return tail
         finally:
@@ -59,7 +59,7 @@ class Tail:
         self.size_bytes = len(self._ring)
 
     def add(self, first: bytes, remainder: bytes, end: int) -> None:
-        """Append the two parts of the frame that ends at ``end``. A frame larger than the ring only moves the end."""
+        """Append the frame ``first + remainder``, which ends at ``end``. A frame larger than the ring is not stored."""
         length = end - self.end
         start = self.end % self.size_bytes
         until_wrap = self.size_bytes - start
@@ -71,7 +71,8 @@ class Tail:
             frame = memoryview(first + remainder)
             self._ring[start:] = frame[:until_wrap]
             self._ring[: length - until_wrap] = frame[until_wrap:]
-        self._numbers[_END] = self.end = end  # Last, so that a frame that fits is there before the end covers it.
+        # Set the end last, in case of a kill. An unstored frame moves it too, so that a restart can detect its loss.
+        self._numbers[_END] = self.end = end
 
     def move_to(self, end: int) -> None:
         """Set the end position, after frames that the file or the ring already contains."""

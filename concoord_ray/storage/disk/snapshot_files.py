@@ -91,7 +91,7 @@ class SnapshotFiles:
         """
         self.directory = directory
         self._ensemble = ensemble
-        #: The snapshot file that was last written or read.
+        #: The snapshot file that was last written or read, which ``is_intact`` watches for external deletion.
         self._last: Path | None = None
         with wrap_os_errors(directory), ExitStack() as opened:
             make_directory(directory)
@@ -148,7 +148,7 @@ class SnapshotFiles:
         write_file(path, data, ensemble=self._ensemble, slot=slot)
         self._last = path
         with wrap_os_errors(self.directory):
-            enough_bytes = len(data) + max(_WASTED_BYTES, len(data) // 8)
+            enough_bytes = len(data) + max(_WASTED_BYTES, len(data) // 8)  # An older file above this size is wasteful.
             retained_older = newest_first(self.directory)[1:_N_RETAINED]
             if any(older.stat().st_size > enough_bytes for older in retained_older):
                 write_file(self.directory / f"spare-{slot:020}", data, ensemble=self._ensemble, slot=slot)
@@ -175,13 +175,13 @@ class SnapshotFiles:
 
         ``known`` is the bootstrap snapshot, if the caller has just written it and still has it in memory.
         """
-        self.adopt_bootstrap()
+        self.adopt_bootstrap()  # Rename the bootstrap snapshot, if any, to an ordinary snapshot.
         # If all acceptors lose their data, this marker file prevents the next start from creating an empty ensemble.
         with wrap_os_errors(self.directory):
             (self.directory / STARTED_MARKER).touch()
         if known is None:
             return self.newest()
-        # Reading the file again would only lengthen the pause of a restart. But ``is_intact`` has to watch it.
+        # Reading the file again would only lengthen a restart. Record its path, so that its deletion is detected.
         slot, _ = known
         self._last = snapshot_path(self.directory, slot)
         return known
@@ -205,7 +205,7 @@ class SnapshotFiles:
         return None
 
     def preserve_newest(self, prefix: str) -> None:
-        """Copy the newest snapshot, if any, to ``PREFIX-SLOT``, which is never deleted. Used before a quarantine."""
+        """Copy the newest snapshot to ``PREFIX-SLOT``, which is never deleted. Called before a quarantine begins."""
         with wrap_os_errors(self.directory):
             paths = newest_first(self.directory)
             if not paths:

@@ -72,12 +72,12 @@ def write_file(path: Path, data: bytes | ChunkedBytes, *, ensemble: str, slot: i
 
 
 def file_pieces(data: bytes | ChunkedBytes, *, ensemble: str, slot: int, version: int = 0) -> list[bytes]:
-    """Return the content of a snapshot file, in pieces."""
+    """Return a snapshot file's content in pieces, to avoid copying ``data``. ``version`` chooses an earlier format."""
     pieces = [data] if isinstance(data, bytes) else data.pieces
     header = FileHeader(
         ensemble=ensemble,
         slot=slot,
-        python=sys.version_info.minor,
+        python=sys.version_info.minor,  # Pickled code is valid only for this Python version.
         length_bytes=len(data),
         digest=_digest(pieces, _DIGEST_BYTES),
     )
@@ -95,7 +95,7 @@ def parse_file(content: bytes, origin: str) -> tuple[FileHeader, bytes]:
 
 
 def checked_target(path: str | Path) -> Path:
-    """Return the path of a backup to be written. Raise ConfigurationError now if no file can be written there."""
+    """Validate the path of a backup before the slow work of taking it. Raises ConfigurationError if unwritable."""
     if not isinstance(path, (str, Path)):
         raise ConfigurationError(f"path={path!r}: give the path of the file to write.")
     target = Path(path)
@@ -124,7 +124,7 @@ def read_file(path: Path) -> tuple[FileHeader, bytes]:
 def verify_file(path: Path, until_s: float) -> FileHeader:
     """Check a snapshot file without keeping it in memory, and return its header. Raises the errors of ``read_file``.
 
-    The check stops when the monotonic clock reaches ``until_s``. The rest of the file is then assumed to be intact.
+    To bound a disk scan, the check stops at the monotonic time ``until_s``, and assumes that the rest is intact.
     """
     state = blake2b(digest_size=_DIGEST_BYTES)
     with wrap_os_errors(path), path.open("rb") as file:
@@ -154,7 +154,7 @@ def _read_header(path: Path | str, file: BinaryIO) -> FileHeader:
     encoded = file.read(header_bytes)
     if _digest((preamble, encoded), _CHECKSUM_BYTES) != checksum:
         raise corrupt_file(path, "its header does not match the header's checksum")
-    check_format(path, magic, version)
+    check_format(path, magic, version)  # After the checksum, so that damage is not mistaken for another version.
     header = _decode(encoded)
     begin = file.tell()
     length_bytes = file.seek(0, os.SEEK_END) - begin

@@ -53,11 +53,11 @@ class TempSnapshots:
         """Write the snapshot at ``slot``, and delete all others. Return whether that succeeded; if not, set a fault."""
         path = snapshot_path(self.directory, slot)
         temp_dir = self.temp_dir
-        self._last = path, len(data)
+        self._last = path, len(data)  # Even if the write fails, so that ``needs_repair`` knows the space needed.
         blocks = blocks_of(file_pieces(data, ensemble=self._ensemble, slot=slot))
         try:
-            with temp_dir.timed(), wrap_os_errors(path):
-                temp_dir.lock()
+            with temp_dir.timed(), wrap_os_errors(path):  # ``timed`` lets another thread detect a stall.
+                temp_dir.lock()  # Recreates the directory if it was removed.
                 replace_file(path, temp_dir.with_progress(blocks), is_synced=False)
                 self._delete_all_but(path)
         except StorageError as error:
@@ -69,10 +69,10 @@ class TempSnapshots:
     write_bootstrap = write
 
     def needs_repair(self) -> bool:
-        """Return whether the last snapshot is missing, and there is space to rewrite it. Call it regularly."""
+        """Return whether a fault has left the snapshot unwritten, and there is space to retry. Call it regularly."""
         temp_dir = self.temp_dir
-        with temp_dir.timed():
-            if self._last is None:
+        with temp_dir.timed():  # Lets another thread detect a stalled disk.
+            if self._last is None:  # No snapshot exists yet, so a fault ends as soon as the directory is usable.
                 if temp_dir.fault and self._has_capacity(0):
                     temp_dir.fault = ""
                 return False

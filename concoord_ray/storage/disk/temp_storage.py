@@ -117,7 +117,7 @@ class TempDirectory:
         #: Why the member's data do not reach the disk at the moment; empty if they do.
         self.fault = ""
         self._lock: DirectoryLock | None = None
-        #: While an operation is in progress: when it began, or last made progress.
+        #: When the current disk operation began or last made progress, by which a stall is detected. None if idle.
         self._busy_since_s: float | None = None
         try:
             self.lock()
@@ -136,8 +136,8 @@ class TempDirectory:
         with wrap_os_errors(self.path):
             if self.is_locked_here:
                 return
-            self.close()
-            temp_dir = self.path.parents[1]
+            self.close()  # Release any lock on a directory that has been removed or moved.
+            temp_dir = self.path.parents[1]  # The directory for all ensembles on this node.
             temp_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
             status = temp_dir.lstat()
             if status.st_uid != os.geteuid() or status.st_mode & 0o077:  # Anybody may write to Ray's directories.

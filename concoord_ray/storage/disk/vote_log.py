@@ -89,14 +89,14 @@ def _encode_in_two(records: Sequence[Stored]) -> tuple[bytes, bytes]:
 
 
 def frames_in(data: memoryview, position: int) -> Iterator[memoryview]:
-    """Yield each frame's content, up to the first truncated or damaged frame. ``data`` begin at ``position``."""
+    """Yield each frame's content, up to the first incomplete or damaged frame. ``data`` begin at ``position``."""
     offset = 0
     while offset + HEADER_BYTES <= len(data):
         length, end, checksum = _FRAME.unpack_from(data, offset)
         content_offset = offset + HEADER_BYTES
         offset = content_offset + length
         content = data[content_offset:offset]
-        is_at_position = end == position + offset
+        is_at_position = end == position + offset  # Rejects zeros, and an older frame that was left at this offset.
         is_cut = offset > len(data)
         if not is_at_position or is_cut or crc32(content) != checksum:
             return
@@ -151,13 +151,13 @@ def read_segment(path: Path) -> tuple[SegmentFile, list[Stored], int]:
     """Return a segment, its records, and the end position of its complete frames. Raises ValueError or OSError."""
     data = memoryview(path.read_bytes())
     head = []
-    for frame in frames_in(data, 0):
+    for frame in frames_in(data, 0):  # In a head, positions count from the start of the file.
         if not frame:  # An empty frame ends the head.
             break
         head.append(frame)
     else:
         raise ValueError(f"the head of {path.name} is damaged")
-    start_frame, *record_frames = head
+    start_frame, *record_frames = head  # The first frame has the segment's incarnation and position.
     segment = SegmentFile(path, _decode_start(start_frame), head_bytes=length_of(head) + HEADER_BYTES)
     later = list(frames_in(data[segment.head_bytes :], segment.start.position))
     records = [record for frame in (*record_frames, *later) for record in decode_records(frame)]
@@ -167,7 +167,7 @@ def read_segment(path: Path) -> tuple[SegmentFile, list[Stored], int]:
 def read_log(directory: Path) -> LogContents | None:
     """Read a log without changing it, from the newest segment back to the oldest one needed. Return None if absent.
 
-    The log ends before the first frame of its last segment that is truncated or damaged. Raises ValueError if a head is
+    The log ends before the first frame of its last segment that is cut short or damaged. Raises ValueError if a head is
     damaged, or an earlier segment with a live vote is damaged or missing. Raises ``OSError``.
     """
     paths = segment_paths(directory)
@@ -176,7 +176,7 @@ def read_log(directory: Path) -> LogContents | None:
     oldest, records, end = read_segment(paths.pop())
     segments = [oldest]
     truncated_below = _truncated_below(records)
-    while oldest.needs_earlier(truncated_below):
+    while oldest.needs_earlier(truncated_below):  # Its head names the highest slot voted on in earlier segments.
         if not paths:
             raise ValueError(f"the segment before {oldest.path.name} is gone")
         earlier, earlier_records, earlier_end = read_segment(paths.pop())
@@ -206,6 +206,7 @@ def end_of_later_frames(contents: LogContents) -> int | None:
         position = contents.end + candidate.start()
         if frames := list(frames_in(memoryview(remainder)[candidate.start() :], position)):
             return position + length_of(frames)
+    # Even an incomplete next frame shows that the bad frame had been synced, if that next frame's header is valid.
     is_next_started = offset > 0 and _end_by_header(remainder, offset, contents.end) is not None
     return contents.end + offset if is_next_started else None
 
@@ -292,12 +293,13 @@ class VoteLog:
         """Compact the log: start a new segment at ``position``, and delete the segments whose votes are all truncated.
 
         ``state`` holds the live records at that position. Their votes are copied into the new head only if they are
-        small. If the new file cannot be written, the old file stays open.
+        small, so that a few votes do not pin a large segment. If the new file cannot be written, the old stays open.
         """
         start = self._segments[-1].start._replace(position=position)
         if size_of_votes(state) <= _COPIED_BYTES:
             self.rewrite(start.incarnation, position, state)
             return
+        # The votes stay in the earlier segments, which are needed until this slot is truncated.
         earlier_slot = max(record.pvalue.slot for record in state if type(record) is Accepted)
         summary = [record for record in state if type(record) is not Accepted]
         needed = [self._write_head(start._replace(earlier_slot=earlier_slot), summary)]
@@ -360,10 +362,10 @@ def _head_pieces(start: _Start, records: Sequence[Stored]) -> Iterator[bytes]:
     """Yield the header and the content of each frame of a head. Their positions count from the start of the file."""
 
     def contents() -> Iterator[bytes]:
-        yield _encode(start)
+        yield _encode(start)  # The segment's incarnation and position.
         for first in range(0, len(records), _RECORDS_AT_ONCE):
             yield _encode(records[first : first + _RECORDS_AT_ONCE])
-        yield b""
+        yield b""  # An empty frame ends the head.
 
     offset = 0
     for content in contents():
@@ -381,9 +383,9 @@ def write_at(descriptor: int, offset: int, pieces: Iterable[bytes | memoryview])
 
 @contextlib.contextmanager
 def replacing(path: Path) -> Iterator[int]:
-    """Open a new private file, which atomically replaces ``path`` if the block succeeds."""
+    """Yield the descriptor of a new private file, which atomically replaces ``path`` if the block succeeds."""
     temporary = path.with_suffix(".tmp")
-    temporary.unlink(missing_ok=True)
+    temporary.unlink(missing_ok=True)  # A crash may have left one.
     descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         yield descriptor

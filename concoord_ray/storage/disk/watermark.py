@@ -38,7 +38,7 @@ class WatermarkRecord(NamedTuple):
 
 
 def read_watermark(directory: Path) -> WatermarkRecord | None:
-    """Read the directory's watermark; None if there is none. Raises ``StorageCorrupt``, or as ``check_format``."""
+    """Read the directory's watermark; None if there is none. Raises ``StorageCorrupt`` if it is damaged."""
     path = directory / WATERMARK_FILE
     try:
         data = path.read_bytes()
@@ -49,7 +49,7 @@ def read_watermark(directory: Path) -> WatermarkRecord | None:
     if len(content) <= _MARK.size or _hash(content) != checksum:
         raise StorageCorrupt(f"{path}: its {len(data)} bytes are not a valid watermark (position, member, checksum).")
     magic, version, position = _MARK.unpack_from(content)
-    check_format(path, magic, version)
+    check_format(path, magic, version)  # Raises if the release that wrote it is too old or too new.
     try:
         return WatermarkRecord(position, _decode_identity(content[_MARK.size :]), version)
     except msgspec.MsgspecError as error:

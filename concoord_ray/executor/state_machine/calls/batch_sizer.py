@@ -51,9 +51,10 @@ class BatchSizer:
         #: The entry limit of the next batch, and how many entries are exempt from its time limit.
         self.max_entries = _BATCH_ENTRIES
         self._min_entries = _MIN_ENTRIES
-        #: Since the last batch: the number of client entries, and the extra entries earned by their nested calls.
+        #: Since the last batch: the number of client entries, and the entries allowed for the object-to-object calls
+        #: that those made. Both enlarge the next batch, or clients would outrun the calls that they cause.
         self._n_client_entries = self._n_nested_entries = 0
-        #: The seconds that an entry of each kind takes, and the ensemble time at which that was measured.
+        #: By (class, method): the seconds that an entry takes, and the replicated time at which that was measured.
         self._costs: dict[_Kind, tuple[float, int]] = {}
 
     def record_client_slot(self, n_entries: int, n_sent: int) -> None:
@@ -83,10 +84,10 @@ class BatchSizer:
         size_bytes = 0
         for entry in islice(candidates, self.max_entries):
             size_bytes += len(entry.command) + _ENVELOPE_BYTES
-            if entries and size_bytes > self._max_bytes:
+            if entries and size_bytes > self._max_bytes:  # An oversized entry goes alone.
                 break
             entries.append(entry)
-        if self.is_timed and len(entries) > self._min_entries:
+        if self.is_timed and len(entries) > self._min_entries:  # The minimum ensures progress with slow entries.
             del entries[max(self._min_entries, self._count_in_time(entries)) :]
         return entries
 

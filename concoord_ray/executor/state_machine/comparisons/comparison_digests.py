@@ -5,7 +5,8 @@
 - An object whose reply has diverged gets a **full checksum** (``Batch.examines``).
 - Every ``digest_interval_slots``, a sample of all objects is taken too. That covers the built-in classes, and other
   parts of a large state.
-- The **variables** of the code that has run are compared too: class attributes, globals and shared caches.
+- The **variables** of the code that has run are compared too: class attributes, globals and shared caches. A *code* is
+  a class that was sent to the replicas. An object's *group* lists its code, and those of the values that it was given.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
     slot = state.next_slot - 1
     is_regular = samples_all or batch.compares  # Otherwise the slot has only full checksums.
     due = state.comparisons.take_due() if is_regular else []
-    state.comparisons.exempt(batch.examines)
+    state.comparisons.exempt(batch.examines)  # These get a full checksum now, so they need no sample later.
     sampled_ids = []
     if samples_all:
         sampled_ids = [info.object_id for info, _ in state.objects.instances(slot, _SAMPLED_OBJECTS)]
@@ -67,7 +68,7 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
         record = state.objects.find_usable(object_id)
         if record is None:
             continue
-        check = partial(state.given_up_checks.run, object_id)
+        check = partial(state.given_up_checks.run, object_id)  # This skips an object whose check has crashed or hung.
         if object_id in batch.examines:
             check(digester.checksum, record)
             continue
@@ -77,7 +78,7 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
             check(digester.sample_variables, record)
 
     if is_regular:
-        state.comparisons.pause(digester.work, state.next_slot)
+        state.comparisons.pause(digester.work, state.next_slot)  # Delay the next comparison in proportion to the cost.
         if not state.quarantines.pending:  # Otherwise calls are being skipped that the leader may have executed.
             digester.add_counters(state)
     if digester.states:
@@ -85,17 +86,17 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
 
 
 def sample_as_logged(state: ReplicatedState, logged: SlotDigests, object_ids: Iterable[int], applied: Applied) -> None:
-    """Sample these objects in a quarantine's replay, with the budgets that the leader logged for that slot.
+    """Sample these objects while a quarantined object's calls are replayed, with the budgets that the leader logged.
 
-    The due objects share a budget, so a replay in which some of them are frozen would read more of the others. Its
-    digests could then not be compared with the leader's.
+    The due objects share a budget. The replay does not run all of them, so it would compute larger shares, and its
+    digests could not be compared with the leader's.
     """
     digester = _Digester(logged.slot)
     for object_id in object_ids:
         budget, _ = logged.states.get(object_id, (FULL_BUDGET, b""))
         record = state.objects.find_usable(object_id)
-        if record is not None and budget != FULL_BUDGET:
-            state.given_up_checks.run(object_id, digester.sample, record, budget)
+        if record is not None and budget != FULL_BUDGET:  # Otherwise the leader logged no sample of this object.
+            state.given_up_checks.run(object_id, digester.sample, record, budget)  # Unless its check crashed before.
     if digester.states:
         state.checks.digests_of(logged.slot, applied).add_states(digester.states, digester.names)
 
@@ -169,16 +170,16 @@ class _Digester:
         self.states[COUNTERS] = 0, self._sampler.digest(counters, _COUNTERS_BUDGET)
 
     def _add_variables(self, record: Record, *, is_checksum: bool) -> int:
-        """Digest the variables of an object's code, and return how much work that was."""
+        """Digest the variables of an object's code. Return the cost, in values read, which paces the comparisons."""
         sampler = self._sampler
         budget = _CHECKSUM_VARIABLE_BUDGET if is_checksum else _VARIABLE_BUDGET
         variables, n_names = _find_variables(record, is_checksum=is_checksum)
         work = _VALUES_PER_NAME * n_names
         for name, item_key, value in _choose_values(variables, is_checksum=is_checksum):
             name_digest = sampler.digest((record.info.object_id, name, item_key), _SHARED_BUDGET)
-            key = key_of_variable(name_digest)
+            key = key_of_variable(name_digest)  # A negative number, so that it cannot collide with an object's id.
             self.states[key] = budget, sampler.digest_of_state(value, budget)
-            self.names[key] = (name.partition("/")[0],)
+            self.names[key] = (name.partition("/")[0],)  # For reports, without a suffix such as a cache's version.
             work += sampler.work
         return work
 
@@ -196,14 +197,14 @@ def _find_variables(record: Record, *, is_checksum: bool) -> tuple[list[tuple[st
     """Return the name and value of each variable of an object's code, and the number of names that were searched."""
     by_name: dict[str, Any] = {}
     n_names = 0
-    # For duplicate names the first code wins, since classes that arrived together may share a global only until a
-    # restore.
+    # Deduplicate by name, and let the first code win. Classes that arrived together may share one global on this
+    # replica, but have separate copies on a replica that was restored from a snapshot.
     for code in reversed(record.group.codes):
         found = code.find_variables()
         by_name |= found.by_name
         n_names += found.n_names
     variables = sorted(by_name.items())
-    if is_checksum and record.caches:
+    if is_checksum and record.caches:  # The object's ``functools`` caches.
         for version, entries in record.caches.items():
             variables.append((f"{record.info.class_name}'s cache/{version!r}", entries))
     return variables, n_names
@@ -219,7 +220,7 @@ def _choose_values(variables: Iterable[tuple[str, Any]], *, is_checksum: bool) -
     n_items = _CHECKSUM_NEWEST_ITEMS if is_checksum else _NEWEST_ITEMS
     chosen = []
     for name, value in variables:
-        if issubclass(type(value), dict):
+        if issubclass(type(value), dict):  # Unlike ``isinstance`` and ``value.items``, this runs no user code.
             for item_key, item in islice(reversed(dict.items(value)), n_items):
                 chosen.append(_ComparedValue(name, item_key, item))
         elif value is not None and (is_checksum or type(value) in _BUILTIN_TYPES):

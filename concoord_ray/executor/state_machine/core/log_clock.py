@@ -33,8 +33,8 @@ class LogClock(msgspec.Struct, kw_only=True):
         """
         elapsed_ns = batch.stamp_ns - self.time_ns
         wall_elapsed_ns = batch.wall_ns - self.wall_ns
-        self.horizon_ns = batch.horizon_ns
-        # Ignore a small backward step of wall time, such as the skew between two leaders' clocks.
+        self.horizon_ns = batch.horizon_ns  # If set, the deadlines after this time are left to later slots.
+        # Ignore a small backward step of wall time, such as two leaders' skew. A large step is a clock correction.
         if wall_elapsed_ns > 0 or wall_elapsed_ns < -SKEW_NS:
             self.wall_ns = batch.wall_ns
         if elapsed_ns <= 0:
@@ -44,7 +44,7 @@ class LogClock(msgspec.Struct, kw_only=True):
             # Subtract only the time that has elapsed on both clocks, or one of them would appear to go backwards.
             left_ns = self.lead_ns - (elapsed_ns if elapsed_ns < wall_elapsed_ns else wall_elapsed_ns)
             self.lead_ns = left_ns if left_ns > 0 else 0  # Faster than min and max.
-            if self.own_leads_ns and left_ns < 0:
+            if self.own_leads_ns and left_ns < 0:  # An object's timers and tasks give it an additional lead.
                 # The shared lead is used up, so subtract the remainder from the per-object leads.
                 leads_ns = self.own_leads_ns.items()
                 self.own_leads_ns = {key: lead_ns + left_ns for key, lead_ns in leads_ns if lead_ns > -left_ns}

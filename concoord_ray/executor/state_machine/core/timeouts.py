@@ -25,8 +25,9 @@ class Timeouts:
     def fire_due(self, time_slice: Iterable[int] | None, fire: Callable[[Alarm], bool]) -> bool:
         """Time out the due waiters and pass the due alarms to ``fire``, in deadline order. Return whether any fired.
 
-        ``time_slice`` lists the objects whose repeating timers may fire in this slot (``Deadlines.pop_due``). ``fire``
-        clears the alarm's deadline, and returns whether the alarm ran. The leader's horizon can defer part of a burst.
+        ``time_slice`` lists the objects whose repeating timers the leader lets fire in this slot; None means all.
+        ``fire`` clears the alarm's deadline, and returns whether the alarm ran. To bound a slot's work, the leader may
+        set a *horizon*: the deadlines after that time are left to later slots, although they are due.
         """
         clock = self._state.clock
         until_ns = clock.time_ns if clock.horizon_ns is None else min(clock.time_ns, clock.horizon_ns)
@@ -35,7 +36,7 @@ class Timeouts:
             if isinstance(due, Alarm):
                 has_fired |= fire(due)
             else:
-                due.deadline_ns = None  # Even if its object is gone.
+                due.deadline_ns = None  # ``_time_out`` would not clear it if the waiter's object is deleted.
                 has_fired |= self._time_out(due)
         return has_fired
 

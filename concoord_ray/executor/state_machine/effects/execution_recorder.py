@@ -56,21 +56,22 @@ class ExecutionRecorder:
         replied differently (Rule R25).
         """
         state = self._state
-        local = state.checks.unchecked.get(state.next_slot)
+        local = state.checks.unchecked.get(state.next_slot)  # This replica's digests of the current slot, if any.
         if answer is not None and answer.outcome is REFUSED:  # The ensemble replied, not the method.
             return
         if local is None or (object_id, method) not in local.entries:  # This is the method's first reply in the slot.
-            if not self.record_run(object_id, method):
+            if not self.record_run(object_id, method):  # The code cannot diverge, so it needs no digest.
                 return
             local = state.checks.digests_of(state.next_slot, self._outbox.applied)
             local.add_method(object_id, method, self._marker.entry)
-        local.add_reply(state.given_up_checks, object_id, answer, result)
+        local.add_reply(state.given_up_checks, object_id, answer, result)  # Unless digesting has crashed on it before.
 
     def record_if_raised(self, object_id: int, method: str, answer: Answer, kind: FaultKind = FaultKind.OTHER) -> None:
         """If a reply is an exception, report it to the replica as ``CallRaised``, with a tentative fault record.
 
         The log says which calls raised on the leader. A call that raises only in a replay, as after a library update,
-        would silently lose an effect that its caller was told about, so the replica treats it as a fault (Rule R24).
+        would silently lose an effect that its caller was told about, so the replica treats it as a fault (Rule R24),
+        and quarantines the object. An object that is already known to diverge (``differing``) is exempt.
         """
         if answer.outcome is not Outcome.RAISED or self._state.differing.find(object_id) is not None:
             return
@@ -82,13 +83,13 @@ class ExecutionRecorder:
             slot=self._state.next_slot,
             entry=self._marker.entry,
             kind=kind,
-            is_missing_code=True,
+            is_missing_code=True,  # Like a missing library, the cause is this replica's environment.
         )
         self._outbox.applied.events.append(CallRaised(fault))
 
     def report_background_error(self, object_id: int, name: str, error: Answer) -> None:
         """Record an exception of a timer or task, which has no caller, for ``inspect``, the status and the log."""
-        self.record_if_raised(object_id, name, error)
+        self.record_if_raised(object_id, name, error)  # For divergence checks.
         events = self._outbox.applied.events
         traceback = error_text(error.payload)[-_TRACEBACK_CHARACTERS:]
         now_s = self._state.clock.wall_ns / 1e9
@@ -97,6 +98,7 @@ class ExecutionRecorder:
             events.append(TimerRaised(f"{name} of the deleted object {object_id}", traceback))
             return
         last = record.timer_failure
+        # A periodic timer may fail on every run, so a recent identical traceback is not logged again.
         is_repeat = last is not None and last.traceback == traceback and abs(now_s - last.at_s) < _LOG_AGAIN_S
         events.append(TimerRaised(f"{name} of {named(record.info)}", "" if is_repeat else traceback))
         self._state.objects.record_failure(record, now_s, traceback)

@@ -52,7 +52,7 @@ class _CallOutput:
             last.data.extend(printed.data)
         else:
             self.parts.append(_Part(printed.source, printed.is_stderr, bytearray(printed.data), printed.kind))
-            grown_bytes += _PRINTED_BYTES + len(printed.source.encode())
+            grown_bytes += _PRINTED_BYTES + len(printed.source.encode())  # The encoding overhead of a new part.
         self.size_bytes += grown_bytes
         return grown_bytes
 

@@ -41,9 +41,10 @@ class RandomSeeds:
     def seed_for(self, call: CallContext) -> bytes:
         """Return the seed for one stage of a call: the leader's entropy, followed by a unique name for that stage.
 
-        Code without a session, such as a timer, has no sequence number, so it is counted per entry and object.
+        A *stage* is a step such as unpickling the arguments or running the method. Code without a client's session,
+        such as a timer, has no sequence number, so it is counted per log entry and object.
         """
-        if call.session:  # One command may both construct the objects for its keys and call a method.
+        if call.session:  # The method is in the name, since one command may run a constructor and then a method.
             name = f"{call.session}/{call.seq}/{call.method}/{call.stage}"
         else:
             entry = self._marker.entry

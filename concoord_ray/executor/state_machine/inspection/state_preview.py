@@ -50,7 +50,7 @@ class _BuiltinRepr(StateRepr):
             return f"{kind.__name__}({self.enclosed('{}', x._members._items, self.repr1, level)})"
         if issubclass(kind, AtomicReference):
             return f"<{kind.__name__} value={self.repr1(x._value, level - 1)}>"
-        if kind is OpaqueValue and x.data is None:
+        if kind is OpaqueValue and x.data is None:  # It is unpickled already, and its only part is the value.
             return self.repr1(x.parts[0], level)
         if kind is OpaqueValue or _has_builtin_repr(kind):
             return repr(x)
@@ -72,6 +72,7 @@ def short_repr(instance: Any, *, is_large: bool = False) -> str:
         kind = type(instance)
         if _has_builtin_repr(kind):
             return _BuiltinRepr().repr(instance) if issubclass(kind, AtomicReference) else repr(instance)
+        # A user's repr cannot be cut short, so it is called only if it is expected to be cheap.
         if has_repr(instance) and (_has_summary(instance) if is_large else is_repr_affordable(instance)):
             return repr(instance)
         shown = _BuiltinRepr()
@@ -86,15 +87,15 @@ def _has_summary(instance: Any) -> bool:
 
     Such a repr is fast however large the object is, so it can run without blocking calls.
     """
-    method = type(instance).__repr__
+    method = type(instance).__repr__  # Below, a cell variable could hide a use of ``self`` in a nested function.
     if type(method) is not FunctionType or method.__code__.co_argcount != 1 or method.__code__.co_cellvars:
         return False
     code = method.__code__
     attributes = attributes_of(instance)
     read = []
     for step, following in pairwise(dis.get_instructions(code)):
-        names = step.argval if type(step.argval) is tuple else (step.argval,)
-        if "FAST" in step.opname and code.co_varnames[0] in names:
+        names = step.argval if type(step.argval) is tuple else (step.argval,)  # 3.13 fuses two loads into one.
+        if "FAST" in step.opname and code.co_varnames[0] in names:  # It accesses ``self``, the first local.
             if (
                 names[-1] != code.co_varnames[0]
                 or following.opname != "LOAD_ATTR"
@@ -102,12 +103,12 @@ def _has_summary(instance: Any) -> bool:
             ):
                 return False
             read.append(attributes[following.argval])
-    is_small = size_of(read, {}, _MAX_SUMMARY_BYTES) is not None
+    is_small = size_of(read, {}, _MAX_SUMMARY_BYTES) is not None  # Below, ``super()`` could hide a use of ``self``.
     return bool(read) and "super" not in code.co_names and is_small and is_repr_affordable(read)
 
 
 def preview(instance: Any, limit: int) -> tuple[tuple[StateEntry, ...], int]:
-    """Return the first ``limit`` entries of an object's state, and the number of all its entries."""
+    """Return an object's first ``limit`` entries (its attributes, then a container's items), and their total number."""
     limit = min(limit, _MAX_ENTRIES)
     attributes = _visible_attributes(instance)
     items = _items_of(instance)

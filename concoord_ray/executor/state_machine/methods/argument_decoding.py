@@ -87,7 +87,7 @@ class ArgumentDecoder:
         classes = self._classes_of(record)
         locks = [] if locks is None else locks
         handle_ids: list[int] = []
-        is_sharing = shares_locks(record.info.methods)
+        is_sharing = shares_locks(record.info.methods)  # Whether the called object is a built-in lock or condition.
         resolve = partial(self._find_lock, locks) if is_sharing else partial(self._make_handle, handle_ids)
         arguments = classes.arguments(call.args, resolve, call.values)
         # The method may store any of these handles, locks and classes, so they become part of its object.
@@ -95,7 +95,7 @@ class ArgumentDecoder:
             self._objects.effects.add_references(record.info.object_id, handle_ids)
         if locks:
             self._join_groups(record, locks)
-        if classes.received or classes.imported:
+        if classes.received or classes.imported:  # Classes that were sent by value, and by name.
             record.group.add_classes(classes.classes(), classes.imported, self._objects.library)
         return arguments
 
@@ -128,16 +128,16 @@ class ArgumentDecoder:
         result is a copy, which reuses the classes that the same read has already seen, so that equal values are equal.
         """
         library = self._objects.library
-        group = self._objects.group(object_id) or Group()
+        group = self._objects.group(object_id) or Group()  # The object may have been deleted.
         record = self._objects.record(object_id)
-        if for_good or self._last_read is not executing():
+        if for_good or self._last_read is not executing():  # Start afresh for each call.
             self._last_read = executing()
             self._classes_of_read = {}
         seen = self._classes_of_read
-        seen_by_name = {version_of(cls).full_name: cls for cls in reversed(seen.values())}
-        seen_by_name.pop("", None)
+        seen_by_name = {version_of(cls).full_name: cls for cls in reversed(seen.values())}  # The first seen wins.
+        seen_by_name.pop("", None)  # Classes without a name cannot be matched.
         codes = group.codes if record is None else (record.code, *group.codes)
-        # The first mapping is empty, so that a stored value which does not match the object's classes is not refused.
+        # Arguments must match the first mapping's classes. It is empty here, as a stored value must not be refused.
         names = [{}, *(code.names for code in codes), seen_by_name]
         classes = GroupTable(ChainMap(seen, library.by_id), names, group.installed)
         opened = opaque.load(classes.load, for_good=for_good)
@@ -170,23 +170,23 @@ class ArgumentDecoder:
         This lets ``Condition(lock)`` and ``MultiLock`` operate on locks directly. The call is refused if the lock is
         quarantined (frozen or suspended) or not loaded, except that a release may use a suspended lock.
         """
-        handle = self._make_handle([], ensemble, sent)
+        handle = self._make_handle([], ensemble, sent)  # This also refuses a handle of another ensemble.
         _, id_or_key = handle.concoord_reference()
         if isinstance(id_or_key, int):
             record = self._objects.record(id_or_key)
             if record is None:
                 raise NoSuchObject(f"The handle given as an argument is of object {id_or_key}, which was deleted.")
-        else:
+        else:  # The lock of a key in a family (a collection with one object per key).
             record = self._keyed_objects.find(id_or_key)
             if record is None:
                 raise NoSuchObject("The handle given as an argument is of a key whose object was deleted.")
         if record.info.is_family:
             raise not_one_object(record.info)
-        if not shares_locks(record.info.methods):
+        if not shares_locks(record.info.methods):  # It is not a built-in lock or condition.
             return handle
         call = executing()
         is_release = call is not None and self._objects.is_release(call)
-        is_allowed = record.group.is_running if is_release else record.is_usable
+        is_allowed = record.group.is_running if is_release else record.is_usable  # So that holders can still let go.
         if not is_allowed:
             raise CommandRefused(refuse_unusable(record.info.object_id, record))
         locks.append(record)

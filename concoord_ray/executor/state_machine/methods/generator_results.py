@@ -45,10 +45,10 @@ def _without_waiting(generator: Any, where: str) -> Iterator[Any]:
     while True:
         step = generator.__anext__()
         try:
-            for _ in range(MAX_ITEMS):
+            for _ in range(MAX_ITEMS):  # Each ``sleep(0)`` yields None. The bound stops an endless loop of them.
                 if step.send(None) is not None:  # It awaits a future.
                     break
-        except StopIteration as yielded:
+        except StopIteration as yielded:  # This is how ``__anext__`` delivers an item.
             yield yielded.value
             continue
         except StopAsyncIteration:

@@ -18,21 +18,21 @@ from concoord_ray.runtime.pickling.values.class_resolution import is_of_library
 def _describe(instance: Any, cls: type) -> dict[str, str] | None:
     """Tell a proxy which members need special handling: async and special methods, and library descriptors.
 
-    Return the kind of each by name, or None if ``instance`` is not a ``cls``.
+    Return the kind of each by name, or None if ``instance`` is not a ``cls``, the class that the proxy stands in for.
     """
     if not isinstance(instance, cls):
         return None
     kinds = {}
     for name in dir(type(instance)):
         owner, member = find_definition(type(instance).__mro__, name)
-        kind = _kind_of(getattr(member, "__func__", member))
+        kind = _kind_of(getattr(member, "__func__", member))  # "async", "async generator" or "plain".
         # A library's descriptor may decide per instance whether the method exists, and callers check ``hasattr``.
         is_descriptor = hasattr(type(member), "__get__") and is_of_library(type(member).__module__)
         if is_descriptor and not callable(member) and not name.startswith("_"):
             kind = "descriptor"
         # Special attributes that are not methods stay hidden: ``__array_interface__`` has addresses in this process.
         is_special = name.startswith("__") and (callable(member) or inspect.isroutine(member))
-        if owner is not object and (is_special or kind != "plain"):
+        if owner is not object and (is_special or kind != "plain"):  # The proxy looks up other members on demand.
             kinds[name] = kind
     return kinds
 

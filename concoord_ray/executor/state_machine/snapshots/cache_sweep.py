@@ -56,13 +56,13 @@ class CacheSweeper:
         #: The group that is being swept: the id of its first object, and its records by their instances' identities.
         self._object_id = 0
         self._records: dict[int, Record] = {}
-        self._probes: ProbeSeries | None = None
-        self._has_dropped = False
-        self._is_in_code = False
+        self._probes: ProbeSeries | None = None  # Tests its values for picklability. Created on first use.
+        self._has_dropped = False  # Whether this sweep has evicted anything.
+        self._is_in_code = False  # Whether the sweep has finished the group's data, and is visiting its code.
 
     def sweep(self, group: Group, targets: Sequence[Any] = ()) -> bool:
         """Evict what cannot be pickled from the caches of a group and its code. Return whether anything was evicted."""
-        if group.unloaded is not None:
+        if group.unloaded is not None:  # Its data are still pickled.
             return False
         self._object_id = group.first_id
         self._records = {identity(record.instance): record for record in group.objects.values()}
@@ -75,14 +75,14 @@ class CacheSweeper:
         visitor = _Visitor(self._visit, self._effects, self._references)
         roots = [(record.tasks, record.instance) for record in group.objects.values()]
         self._is_in_code = False
-        call_or_empty(visitor.write_apart_from_code, group, (roots, targets))
-        visitor.exports = {}
+        call_or_empty(visitor.write_apart_from_code, group, (roots, targets))  # ``targets``: its timers and the like.
+        visitor.exports = {}  # Now descend into the code, instead of writing references to it.
         self._is_in_code = True
         with deep_stack(), saving(self._effects):
-            call_or_empty(visitor.write, group, [list(code.classes.values()) for code in codes])
+            call_or_empty(visitor.write, group, [list(code.classes.values()) for code in codes])  # Errors are ignored.
             # The results that an object's calls have added to these caches are stored in the object's record.
             for record in group.objects.values():
-                for version, entries in (record.caches or {}).items():
+                for version, entries in (record.caches or {}).items():  # A version identifies a function's cache.
                     if version in self._caches:
                         self._sweep_entries(version, entries)
         return self._has_dropped
@@ -90,7 +90,7 @@ class CacheSweeper:
     def _visit(self, obj: Any) -> None:
         """Sweep a value if it is a cache, an exception or a suspended task, and also its ``cached_property`` values."""
         kind: Any = type(obj)
-        if kind is CommandCache:
+        if kind is CommandCache:  # Our replicated ``lru_cache``. One with a version belongs to the code.
             self._caches.setdefault(obj.version, {})[obj] = None
             self._sweep_entries(obj.version, obj.entries, is_in_code=obj.version is not None)
         elif kind is LruCache and self._must_drop(obj):  # Python's own cache can only be cleared as a whole.
@@ -98,28 +98,29 @@ class CacheSweeper:
         elif issubclass(kind, BaseException):
             self._sweep_context(obj)
         elif location := coroutines.drop_unpicklable(obj, self._must_drop):
-            self.swept[self._object_id] = location
+            self.swept[self._object_id] = location  # A task has lost a value, so all replicas must sweep.
         for name in _cached_properties(kind):
             if self._must_drop(getattr(obj, "__dict__", {}).get(name)):
                 del vars(obj)[name]
 
     def _sweep_context(self, error: BaseException) -> None:
-        """Replace an exception's ``__context__`` if it is too long or cannot be saved, and clear a foreign ``obj``."""
+        """Replace an exception's ``__context__`` if it cannot be saved, and clear an AttributeError's ``obj``."""
         context = last = error.__context__
-        for _ in range(_MAX_CONTEXTS):
+        for _ in range(_MAX_CONTEXTS):  # Pickle recurses along the chain, so a longer chain cannot be saved.
             last = None if last is None else last.__context__
         if last is not None or (context is not None and self._must_drop(context, is_in_code=self._is_in_code)):
             object.__setattr__(error, "__context__", TypeError(_LOST_CONTEXT.format(type(context).__name__)))
             self._has_dropped = True
-        owner = context_of(error).get("obj")  # It may also be too deep, or fail to load, so drop it without a test.
+        owner = context_of(error).get("obj")  # Probing it could miss that it is too deep or fails to load.
+        # ``obj`` stays only if it is one of the group's own objects, and the exception is not part of the code.
         if owner is not None and (self._is_in_code or identity(owner) not in self._records):
             object.__setattr__(error, "obj", None)
             self._has_dropped = True
 
     def _sweep_entries(self, version: bytes | None, entries: dict[Any, Any], *, is_in_code: bool = False) -> None:
-        """Evict unsavable results from the caches of this version, which is None for a cache created by a method."""
+        """Evict unsavable results from a cache. ``version`` identifies its function; None if a method created it."""
         items = list(entries.items())
-        # Fast path: test all results at once.
+        # Fast path: test all results at once. In code, a result that refers to object state cannot be saved either.
         is_faulty = fault_of(items, self._records) or (is_in_code and pickle_contains(items, self._is_state))
         if not is_faulty:
             return
@@ -127,7 +128,7 @@ class CacheSweeper:
             if self._must_drop((key, result), is_in_code=is_in_code):
                 del entries[key]
                 if version is not None:
-                    self._mark_swept(version)
+                    self._mark_swept(version)  # This snapshot is then discarded, and all replicas sweep.
 
     def _mark_swept(self, version: bytes) -> None:
         for cache in self._caches[version]:

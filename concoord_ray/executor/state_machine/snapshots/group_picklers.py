@@ -1,7 +1,10 @@
 """The picklers for the data of a **group** (objects that are pickled together) and for its code.
 
 A ``Code`` is a user's class with the functions and variables (its **parts**) that it uses. It is saved separately, so
-that an upgrade can replace it: data contain only references to its **exports** (classes, parts and globals).
+that an upgrade can replace it: data contain only references (``supplied`` placeholders) to its **exports** (classes,
+parts and globals). The **effects** are the state machine's API for user code; a **primitive** is a lock or the like.
+**Corrections** repair iterators and shared ``__dict__``s after loading, and **layouts** preserve the order of sets.
+
 ``group_data`` describes the format, and uses the fastest pickler that can write a group: ``DataPickler``;
 ``CollectionPickler`` if the code has lists, dicts or sets that the data may share; and ``OutOfOrderPickler`` if the
 data are too deep, or cannot be loaded in order.
@@ -84,8 +87,8 @@ class CodeReferences:
     def _globals_by_main_code(self, codes: tuple[Code, ...]) -> _Exports:
         """Return a reference to each dict of globals, through the code that has the most functions with those globals.
 
-        Release 2 of a class may reach the globals of release 1 through a dataclass that both share. An upgrade must
-        still know that a suspended frame with those globals belongs to release 1.
+        Several codes may export one dict: version 2 of a user's class may reach the globals of version 1 through a
+        dataclass that both share. An upgrade must still know that a frame with those globals runs version 1.
         """
         references: _Exports = {}
         max_counts: Counter[int] = Counter()
@@ -106,9 +109,9 @@ class CodeReferences:
         return references
 
     def without_functions(self, code: Code) -> _Exports:
-        """Return ``without_parts``, and the references to variables, for the copy of a function or of cached results.
+        """Return references to a code's classes, globals and variables, but not to its functions or cached results.
 
-        Such a copy must continue to share a sentinel or a list with the data.
+        This serves to pickle a copy of those for upgrades. The copy must still share a sentinel or list with the data.
         """
         values = self._exports_of(code).values
         references = self.without_parts((code,))
@@ -174,17 +177,17 @@ class DataPickler(StatePickler):
     _has_contexts = True
 
     def __init__(self, effects: Effects, references: CodeReferences) -> None:
-        """Set up a pickler for the data of many groups, which writes references in place of code."""
+        """Set up a reusable pickler for groups' data. ``references`` says which values belong to the code instead."""
         self._output = _Output()
         self._sets = SetRecorder()
-        self.persistent_id = self._hook_for_every_value()
+        self.persistent_id = self._hook_for_every_value()  # Pickle reads this hook in ``__init__``.
         super().__init__(self._output)
         self._corrections = Corrections()
         self.dispatch_table.update(self._corrections.reducers())
         self._effects = effects
-        self._saving = saving(effects)
+        self._saving = saving(effects)  # The context for pickling: user code gets deterministic clocks, read-only.
         self._references = references
-        self._runs_to_restore: dict[type, bool] = {}
+        self._runs_to_restore: dict[type, bool] = {}  # By type: whether unpickling an instance runs user code.
         #: The functions and classes that are pickled by name, by identity, each with its ``__reduce__`` tuple.
         self.by_name: dict[int, tuple[Any, Any]] = {}
         #: The records of the group's objects, by the identity of their instances.
@@ -197,7 +200,7 @@ class DataPickler(StatePickler):
         self.reached: set[int] = set()
         #: The ids of the objects whose primitives the most recently written data contain.
         self.through_primitives: set[int] = set()
-        #: The ``count_keys`` of those data, if ``runs_user_code`` is set.
+        #: If so: the number of non-plain dict and set keys in those data. A test load must find as many.
         self.n_keys = 0
 
     def _hook_for_every_value(self) -> Callable[[Any], Any]:
@@ -212,12 +215,12 @@ class DataPickler(StatePickler):
             return self.write(group, value)
 
     def write(self, group: Group, value: Any) -> ChunkedBytes:
-        """Pickle ``value``, a part of ``group``, then the corrections and set layouts that restore it exactly.
+        """Pickle ``value``, which belongs to ``group``, then the corrections and set layouts that restore it exactly.
 
         The pickler is reused for many groups, so its state is reset each time.
         """
         self._output.data = ChunkedBytes()
-        self._output.object_id = group.first_id
+        self._output.object_id = group.first_id  # The object to blame if pickling hangs or crashes.
         self._records = {identity(record.instance): record for record in group.objects.values()}
         self.runs_user_code = False
         self.reached = set()
@@ -228,16 +231,16 @@ class DataPickler(StatePickler):
             has_more = corrections or self._sets.has_seen_sets
             if has_more:
                 self.dump(corrections)
-            self.n_keys = count_keys(self._sets.seen) if self.runs_user_code else 0
+            self.n_keys = count_keys(self._sets.seen) if self.runs_user_code else 0  # A test load checks this count.
             if has_more:
                 self._sets.dump_layouts(self)
             else:
-                self._output.data.write(_PICKLED_NONE)
+                self._output.data.write(_PICKLED_NONE)  # One None replaces both empty pickles, to save time.
         finally:
             self._sets.clear()
             self._corrections.clear()
             self.memo: Any = {}  # ``clear_memo`` would take as long as for the largest group so far.
-            self._memories.clear()
+            self._memories.clear()  # The record of the memory that NumPy arrays and the like share.
         return self._output.data
 
     @override
@@ -248,31 +251,32 @@ class DataPickler(StatePickler):
         """
         kind = type(obj)
         address = identity(obj)
-        if address in self.by_name:
+        if address in self.by_name:  # This function or class was already found to be pickled by name.
             _, known = self.by_name[address]
             return known
-        if address in self.exports and address not in self._records:
+        if address in self.exports and address not in self._records:  # A replicated object is always data.
             return supplied, ("code", *self._reference(address))
         if obj is self._effects:
             return supplied, ("effects",)
-        if kind is CodeType:
+        if kind is CodeType:  # Bytecode is specific to a Python version, so an upgrade may have to find it by name.
             name = self._references.bytecode_names.get(address, obj.co_name)
             return supplied, ("bytecode", name, PYTHON, marshal.dumps(obj))
         if kind is MethodType and type(obj.__func__) is FunctionType:
             _, definition = find_definition(type(obj.__self__).__mro__, obj.__name__)
-            if definition is obj.__func__:
+            if definition is obj.__func__:  # Looking the method up by name finds this very function.
                 return _bound, (obj.__self__, obj.__name__)
         elif issubclass(kind, (type, FunctionType)):
             return self._reduce_function_or_class(obj)
         elif issubclass(kind, Primitive):
-            self.through_primitives.add(obj.object_id)
+            self.through_primitives.add(obj.object_id)  # For the scan that finds unreachable locks.
 
         self._corrections.record(obj, kind)
         if kind not in self._runs_to_restore:
             self._runs_to_restore[kind] = runs_to_restore(obj)
+        # If user code runs, the writer tests that the data load. So it does for an exception with a ``__context__``.
         self.runs_user_code |= self._runs_to_restore[kind] or _has_context(obj)
         reduced = NotImplemented if kind in self._ordinary else super().reducer_override(obj)
-        if address in self._records:
+        if address in self._records:  # A replicated object omits its class's name, which an upgrade may change.
             self.reached.add(self._records[address].info.object_id)
             if reduced is NotImplemented and self.dispatch_table.get(kind) in (None, reduce_container):
                 return _reduce_object(self._records[address], self._reduce_as_pickle_does(obj))
@@ -362,13 +366,13 @@ class OutOfOrderPickler(CollectionPickler):
 
     @override
     def reducer_override(self, obj: Any) -> Any:
-        """Create an ordinary instance now, and defer its attributes to a later pickle, to avoid deep recursion.
+        """Reduce an ordinary instance without its attributes, which a later pickle sets, to avoid deep recursion.
 
         An instance with a user-defined ``__hash__`` gets its hashable attributes at once, since the hash may need them.
         """
         reduced = super().reducer_override(obj)
         kind: Any = type(obj)
-        is_member = identity(obj) in self._records
+        is_member = identity(obj) in self._records  # The base class has already reduced a replicated object.
         if (reduced is not NotImplemented and not is_member) or not self._can_defer(kind):
             return reduced
         make, args, state, *contents = reduced if is_member else obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)

@@ -97,12 +97,12 @@ class Pack(NamedTuple):
         if any(code.cls is None for code in first.group.codes):
             return False
         cls = first.code.cls
-        # An installed class may have changed since the snapshot.
+        # Unless the class is built in, it may have gained a hook such as ``__setstate__`` since the snapshot.
         if not (first.code.is_shipped or _has_only_attributes(cls)):
             return False
         instances = self._unpickle(cls)
         for record in self.records:
-            record.group.install(instances, [], {}, {})
+            record.group.install(instances, [], {}, {})  # A plain object has no waiters, caches or tasks.
         return True
 
     def split(self) -> None:
@@ -119,12 +119,12 @@ class Pack(NamedTuple):
 
 
 def restore_pack(first: Group, members: Iterable[Member], data: ChunkedBytes) -> Pack:
-    """Recreate a pack's groups from its first group and the per-object fields of ``members``, still unloaded.
+    """Recreate a pack's groups, still unloaded: clone ``first`` for each of ``members``, the pack's other objects.
 
-    Call ``load`` or ``split`` before anything else reads their data.
+    Call ``load`` or ``split`` on the result before anything else reads the groups' data.
     """
     (like,) = first.objects.values()
-    # Calls with keywords would take twice as long.
+    # Pass the shared fields by position, since keywords would take twice as long. Each ``_`` is a per-object field.
     _, _, *in_group = (getattr(first, field.name) for field in fields(Group) if field.init)
     info, code, _, *in_record = (getattr(like, field.name) for field in fields(Record))
     records = [like]
@@ -168,8 +168,8 @@ def _find_alike(groups: Iterable[Group]) -> list[list[Record]]:
     for group in groups:
         record, *others = group.objects.values()
         if group.state is not RUNNING or others or group.deleted or record.caches or record.tasks is not None:
-            continue
-        if type(record.instance) is not record.code.cls:  # As for a family itself.
+            continue  # The group is not loaded, is quarantined, links several locks, or is not plain.
+        if type(record.instance) is not record.code.cls:  # A family (one object per key) stores a template instead.
             continue
         kind = record.code, record.info.family
         shared = _shared_by(record)
@@ -235,12 +235,12 @@ class _PlainPickler(pickle.Pickler):
     def reducer_override(self, obj: Any) -> Any:
         """Reduce a plain value as the pickler of a single group does. Raise ``_NotPlain`` for any other value."""
         kind = type(obj)
-        if identity(kind) in self._classes:
+        if identity(kind) in self._classes:  # This class is already known to be plain.
             return NotImplemented
-        if kind is self._users_class and number_of(obj) is None:
-            return supplied, self._new, vars(obj) or None
+        if kind is self._users_class and number_of(obj) is None:  # A pack cannot save an object's identity hash.
+            return supplied, self._new, vars(obj) or None  # A placeholder that the loader turns into an instance.
         if obj is supplied or obj is tagged or _is_plain_class(obj):
-            return reduce_tagged(obj) or NotImplemented
+            return reduce_tagged(obj) or NotImplemented  # Our classes are saved by a stable tag, not by their name.
         if not _is_plain_class(kind):
             raise _NotPlain
         self._classes[identity(kind)] = kind
@@ -249,10 +249,10 @@ class _PlainPickler(pickle.Pickler):
     def write(self, values: Iterable[Any], max_bytes: int) -> tuple[bytes, list[int]]:
         """Return pickles of these values that share a new memo, and the size of each. Raises ``_NotPlain``."""
         self.memo = {}
-        self._written.clear()
+        self._written.clear()  # ``persistent_id`` appends each pickled value to this list.
         file = self._file
         file.data = bytearray()
-        file.max_bytes = max_bytes
+        file.max_bytes = max_bytes  # The file raises ``_NotPlain`` beyond this size.
         sizes = []
         for value in values:
             before = len(file.data)
@@ -280,12 +280,13 @@ class _PlainPickler(pickle.Pickler):
         mutable = {*_CONTAINERS, *_BYPASS_REDUCER, *self._classes.values(), self._users_class} - _IMMUTABLE
         values = list(compress(self._written, map(mutable.__contains__, map(type, self._written))))
         n_by_kind = Counter[Any](map(type, values))
-        # An additional instance of the user's class would be a value, not a replicated object.
+        # Sets and buffers are not plain. Nor is an extra instance of the user's class, nested inside an object.
         if not _BYPASS_REDUCER.isdisjoint(n_by_kind) or n_by_kind[self._users_class] > len(instances):
             return False
-        values.sort(key=identity)
+        values.sort(key=identity)  # Repeated references become neighbours. The shared empty tuple is harmless.
         repeated = filter(partial(is_not, ()), compress(values, map(is_, values, values[1:])))
-        # A part of a semaphore refers back to it. No other object can, since user code never sees the instance.
+        # Only constant tuples and the roots may repeat. A part of a semaphore refers back to its root. No other object
+        # can refer to that root, since user code never sees the instance.
         root_ids = set(map(identity, instances))
         return all(identity(value) in root_ids or (type(value) is tuple and are_plain(value)) for value in repeated)
 

@@ -211,8 +211,8 @@ class DispatcherTable(msgspec.Struct, array_like=True):
     def is_upgrade_of_environment(self, object_id: int, command: ClaimCalls) -> bool:
         """Return whether a claim's environment should replace the object's current environment.
 
-        Only an upgrade from this cluster qualifies. Unless it is forced, it must not lose files or revert to an earlier
-        environment.
+        Only a claim made by a class upgrade in this cluster qualifies. Unless that upgrade is forced, it must not lose
+        files, replace a ``runtime_env`` by an empty one (no digest), or revert to an earlier environment.
         """
         if command.grounds < Grounds.UPGRADE or command.is_guest:  # The files of a guest are in the wrong cluster.
             return False
@@ -220,7 +220,7 @@ class DispatcherTable(msgspec.Struct, array_like=True):
             return True
         new = command.environment
         environments = self.history_of(object_id).environments
-        if not environments:  # The object may have had files.
+        if not environments:  # The current environment is unknown, and may have files that must not be lost.
             return new.has_files
         *earlier, current = environments
         is_downgrade = (current.has_files and not new.has_files) or (bool(current.digest) and not new.digest)

@@ -59,14 +59,14 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
             del self.unchecked[oldest_slot]
 
     def check(self, logged: SlotDigests, applied: Applied) -> None:
-        """Compare the local digests of a slot with the leader's. A digest that only one side has is ignored."""
+        """Compare a slot's local digests with the leader's, and add any events to ``applied``, for the replica."""
         local = self.unchecked.pop(logged.slot, None)
         # The leader logs its digests in slot order, so it will never log any for the earlier slots that are left.
         if self.unchecked and next(iter(self.unchecked)) < logged.slot:
             self.drop_below(logged.slot)
-        if local is None:
+        if local is None:  # This replica has digested nothing in that slot, so there is nothing to compare.
             return
-        if local.digests.by_object != logged.by_object:
+        if local.digests.by_object != logged.by_object:  # The digests of the replies.
             self._record_divergent_replies(local, logged, applied)
         if local.digests.states:
             self._check_states(local, logged, applied)
@@ -75,31 +75,31 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
         """Record the objects whose replies differ from the leader's, and request a full checksum or repair of each."""
         for fault in local.divergent_replies(logged, self.objects):
             (object_id,) = fault.objects
-            if self.given_up_checks.covers(object_id):  # The leader may still have digested the result.
+            if self.given_up_checks.covers(object_id):  # Digesting it has hung or crashed, so it is no longer compared.
                 continue
-            if self._is_tolerated(fault):
+            if self._is_tolerated(fault):  # The log has already reported the object, or it was upgraded since.
                 self._request_repair(fault, applied)
                 continue
-            self.other_replies.setdefault(object_id, fault)
-            if object_id not in self.other_states:
+            self.other_replies.setdefault(object_id, fault)  # Remember the first divergent reply.
+            if object_id not in self.other_states:  # Unless its state is known to diverge, request the checksum.
                 applied.events.append(ReplyDiverged(object_id))
 
     def _check_states(self, local: OwnDigests, logged: SlotDigests, applied: Applied) -> None:
         """Compare the state digests of objects, variables and counters with the leader's, and record any divergence."""
         for key, (local_budget, local_digest) in local.digests.states.items():
-            if key not in logged.states:
+            if key not in logged.states:  # A digest that only one side has is ignored.
                 continue
             leaders_budget, leaders_digest = logged.states[key]
-            if leaders_budget != local_budget:  # The two replicas sampled different values.
+            if leaders_budget != local_budget:  # A budget is the number of values sampled: these are not comparable.
                 continue
-            names = local.names.get(key, ())
+            names = local.names.get(key, ())  # The variable's name, or the object's attributes, for messages.
             if not is_of_object(key):
                 if leaders_digest != local_digest:
                     applied.events.append(SystemStateDiverged(logged.slot, tuple(names)))
             elif leaders_digest != local_digest:
                 attribute = find_divergent_attribute(local_digest, leaders_digest, names)
                 self._record_divergent_state(key, attribute, logged.slot, applied)
-            elif key not in self.other_states:  # The states match, so an earlier divergent reply was harmless.
+            elif key not in self.other_states:  # No divergence is pending, so any divergent reply was harmless.
                 self.other_replies.pop(key, None)
 
     def _record_divergent_state(self, object_id: int, attribute: str, slot: int, applied: Applied) -> None:
@@ -133,7 +133,7 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
         An object whose replies also diverged contradicts what its callers were told, and has a ``REPLY`` fault too
         (Rule R27).
         """
-        for object_id in list(self.other_states):
+        for object_id in list(self.other_states):  # The first divergence of each object's state, by object id.
             if self.objects.find_usable(object_id) is None:  # It was deleted or quarantined since.
                 self.forget(object_id)
         faults = list(self.other_states.values())

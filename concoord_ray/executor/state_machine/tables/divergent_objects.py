@@ -69,7 +69,7 @@ class DivergentObjects(dict[int, Difference]):
         return difference.describe(self._objects.effects.named(self._objects.family_or_self(object_id)))
 
     def report(self, faults: Iterable[FaultRecord]) -> None:
-        """Apply the divergence reports in ``Batch.differences``. Only the first attribute and method are recorded."""
+        """Apply logged divergence reports. A warning names one example, so only the first attribute and method stay."""
         for fault in faults:
             (object_id,) = fault.objects
             if self._objects.info(object_id) is None:  # It was deleted since.
@@ -81,9 +81,11 @@ class DivergentObjects(dict[int, Difference]):
                 difference.method = difference.method or fault.method
         self._objects.effects.report_divergence()
 
+    # Here ``method`` names an attribute.
+
     def owes_warning(self, object_id: int, session: int) -> bool:
         """Return whether an object is reported, and a session has not been warned of that."""
-        difference = self.find(object_id)
+        difference = self.find(object_id)  # Refresh the warnings in the status.
         return difference is not None and session not in difference.warned
 
     def take_warning(self, object_id: int, session: int) -> str:

@@ -50,13 +50,14 @@ class Rounds(msgspec.Struct, array_like=True):
     def advance(self, now_ns: int, slot: int, applied_below: int) -> bool:
         """Start the next round if it is due, and return whether it started.
 
-        The leader had executed all slots below ``applied_below`` when it proposed this slot.
+        The leader had executed all slots below ``applied_below`` when it proposed ``slot``. Reads bypass the log but
+        count as calls, so a round may end only once the leader has executed its start. Otherwise a key that was just
+        read could be deleted early.
         """
         if now_ns < self.end_ns:
             return False
-        self.end_ns = now_ns + self.length_ns
-        # A leader that had not executed the start of this round may still have served reads under the previous round.
-        if applied_below <= self.first_slot:
+        self.end_ns = now_ns + self.length_ns  # Even if the round is only extended, below.
+        if applied_below <= self.first_slot:  # The leader may still have served reads under the previous round.
             return False
         self.number += 1
         self.first_slot = slot
@@ -134,18 +135,19 @@ class KeyTemplate:
         return "<family>"
 
     def prepare(self, cls: type) -> None:
-        """Validate the arguments for ``cls``, and build the fresh instance ``new`` if ``cls`` supports as-new checks.
+        """Validate the arguments for ``cls``, and build ``self.new``, the fresh instance for as-new checks, if any.
 
         Raises TypeError if the constructor does not accept the arguments.
         """
         self.new = None
-        self.is_checked = False
-        for template in dict.fromkeys(self.earlier.values()):
+        self.is_checked = False  # The next key's object must be tested for picklability again.
+        for template in dict.fromkeys(self.earlier.values()):  # Earlier arguments, with which some keys were built.
             with contextlib.suppress(TypeError, ValueError):  # Objects of a rejected template are never as new.
                 template.prepare(cls)
         is_builtin = cls.__module__.startswith(f"{PACKAGE}.")
         has_as_new_check = _has_as_new_check(cls)
-        if not self.shared and (has_as_new_check or is_builtin):
+        # Running the constructor validates the arguments fully, but is done only where it has no side effects.
+        if not self.shared and (has_as_new_check or is_builtin):  # ``shared`` is a lock common to all keys.
             new = self.construct(cls)
             # A map that starts with items cannot tell whether it still has exactly those items.
             if has_as_new_check and (not is_builtin or new._is_as_new(new)):

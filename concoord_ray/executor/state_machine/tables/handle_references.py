@@ -69,11 +69,11 @@ class ReferenceCounts:
         jobs: dict[int, str],
         left_workers: dict[int, str],
     ) -> None:
-        """Replace the contents by the result of ``stored``, and by ``jobs`` and ``left_workers``."""
+        """Load a snapshot's counted ``objects``, and their ``references`` as (referrer, reference, is being sent)."""
         self._of_referrer = {}
         self._on_object = {object_id: {} for object_id in objects}
-        self.jobs = jobs
-        self.left_workers = left_workers
+        self.jobs = jobs  # The Ray job of each session, whose end releases the session's references.
+        self.left_workers = left_workers  # The objects that were still working when their job ended, with that job.
         for session, reference, is_giving in references:
             self.add(session, (reference,), is_giving=is_giving)
 

@@ -112,10 +112,10 @@ class KeyTable:
             self.add(used)
 
     def move(self, old_ensemble: str, new_ensemble: str) -> None:
-        """Rewrite the handles in all stored results after a recovery, to name ``new_ensemble`` for ``old_ensemble``.
+        """Make the handles in all stored results name ``new_ensemble``, which a recovery has made of ``old_ensemble``.
 
-        This replaces the id's bytes inside the pickles, which is safe because ensemble ids have the same length. If the
-        two ids differ in length, nothing is changed.
+        This replaces the id's bytes inside the pickles, which is safe only if the length stays the same. Ensemble ids
+        all have one length; if these two differ, nothing is changed.
         """
         old = old_ensemble.encode()
         new = new_ensemble.encode()
@@ -123,7 +123,7 @@ class KeyTable:
             return
         for used in self:
             if used.outcome is not Outcome.PLAIN and used.payload and mentions_objects(used.payload):
-                used.payload = used.payload.replace(old, new)
+                used.payload = used.payload.replace(old, new)  # A ``PLAIN`` result is no pickle, and has no handles.
 
     def _remove(self, used: UsedKey) -> None:
         keys = self._by_object[used.object_id]

@@ -70,10 +70,11 @@ class KeyedObjects:
         return [member for member in self._objects.by_id.values() if member.info.family == object_id]
 
     def add(self, object_id: int, family: Record, key_text: str, group: Group | None = None) -> Record:
-        """Add the object for a key, without an instance yet. It joins ``group``, or gets a new group."""
+        """Add a key's object, without an instance yet. ``group``, its unit of pickling, is given for a shared lock."""
         if group is None:
             group = self._new_group(family, RUNNING)
         name = keyed_name(family.info.name, key_text)
+        # The key inherits the family's description, except for the list of shards, which only the family has.
         info = msgspec.structs.replace(
             family.info, object_id=object_id, name=name, key_text=key_text, ensembles=(), shards=()
         )
@@ -103,23 +104,23 @@ class KeyedObjects:
     ) -> None:
         """Replace a family's constructor arguments for future objects. If they are invalid, raise and change nothing.
 
-        ``shared`` are the locks among the arguments. The arguments are also recorded as text, in ``ObjectInfo.given``.
+        ``shared`` are the locks among the arguments, which all keys share. The arguments are also recorded as text.
         """
         cls = family.code.cls
         template = KeyTemplate(cls, args, kwargs, [record.instance for record in shared])
-        check_picklable(template)
+        check_picklable(template)  # Snapshots must be able to store it.
         infos = {identity(record.instance): record.info for record in shared}
 
-        def info_of(argument: Any) -> ObjectInfo | None:
+        def info_of(argument: Any) -> ObjectInfo | None:  # Describes an argument that is a handle or a shared lock.
             if issubclass(type(argument), Reference):
                 return self._objects.describe(*argument.concoord_reference())[1]
             return infos.get(identity(argument))
 
         texts = argument_texts(cls, args, kwargs, info_of)
         texts = with_default_texts(cls, texts)
-        if IDLE_TTL in family.info.given:
+        if IDLE_TTL in family.info.given:  # The family's ``idle_ttl`` is listed among the arguments, and stays.
             texts[IDLE_TTL] = family.info.given[IDLE_TTL]
-        members = self.with_members(family.info.object_id)
+        members = self.with_members(family.info.object_id)  # Existing keys remember their old template.
         template.replace(family.instance, [member.info.key_text for member in members if member is not family])
         family.set_template(template, texts)
 
@@ -139,12 +140,12 @@ class KeyedObjects:
         """
         record = self._objects.by_id.get(object_id)
         if record is None or not record.info.key_text or not record.is_usable or object_id in self._pinned:
-            return None
+            return None  # Objects are pinned while their calls from before a quarantine are replayed.
         current = self.template(record.info.family)
-        if current is None:
+        if current is None:  # The family is deleted, quarantined or not loaded.
             return None
-        unused = current.earlier.get(record.info.key_text, current).new
-        return unused if type(unused) is type(record.instance) else None
+        unused = current.earlier.get(record.info.key_text, current).new  # Use the template that built the object.
+        return unused if type(unused) is type(record.instance) else None  # An instance of another class is not as new.
 
 
 def not_one_object(family: ObjectInfo) -> TypeError:

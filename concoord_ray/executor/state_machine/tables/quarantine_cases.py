@@ -96,13 +96,15 @@ class QuarantineState(msgspec.Struct, array_like=True):
     ) -> None:
         """Append a slot's batch, and the records of faults in that slot, to each incident that covers the slot.
 
-        A fault record with ``keeps_calls`` first opens an incident. Each record stays pending until its log slot runs.
+        A fault record with ``keeps_calls`` first opens an incident, which ends at its ``answered_below``. The fault
+        records stay pending until the later slot that logs them is executed.
         """
         for fault in fault_records:
             if fault.keeps_calls and fault.answered_below not in self.incidents:
                 self.incidents[fault.answered_below] = Incident(take_snapshot())
         for end_slot, incident in self.incidents.items():
             if slot < end_slot:
+                # An incident stores each fault record with the slot of its fault, not with the batch that logs it.
                 incident.batches.append(replace(batch, fault_records=()))
                 incident.fault_records += fault_records
         self.pending += fault_records
@@ -142,7 +144,7 @@ class QuarantineState(msgspec.Struct, array_like=True):
             if cases[object_id].component not in to_replay:
                 del cases[object_id]
         needed = {case.incident for case in cases.values()}
-        for key in list(self.incidents):
+        for key in list(self.incidents):  # Each key is an end slot; ``slot`` is the current slot.
             if key not in needed and key <= slot:
                 del self.incidents[key]
 

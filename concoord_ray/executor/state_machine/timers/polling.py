@@ -1,4 +1,8 @@
-"""Detect objects that poll with short repeating timers, and warn about them in the status. This is not replicated."""
+"""Detect objects that poll with short repeating timers, and warn about them in the status. This is not replicated.
+
+A *repeated* alarm is a timer or sleep that was set by code which another timer woke, as in a loop with a sleep. Such
+alarms are throttled, so they fire late under load. An object *polls* if it waits for them for half of a period.
+"""
 
 from __future__ import annotations
 
@@ -41,9 +45,9 @@ class PollingWatch:
         delay_ns = alarm.delay_ns
         late_ns = now_ns - alarm.deadline_ns
         if delay_ns > _SHORT_NS and late_ns < delay_ns:
-            return
+            return  # A long timer that is roughly on time is regular work, not polling.
         if not self._counts:
-            self._began_ns = now_ns
+            self._began_ns = now_ns  # A period starts with its first alarm.
         self._counts[object_id] += 1
         # The timers of several tasks overlap, so count at most the time since the object's last timer.
         self._waited_ns[object_id] += min(delay_ns + late_ns, now_ns - self._fired_ns.get(object_id, 0))
@@ -57,7 +61,7 @@ class PollingWatch:
             return None
         busiest = (object_id for object_id, _ in self._counts.most_common())
         polling_ids = (object_id for object_id in busiest if 2 * self._waited_ns[object_id] >= length_ns)
-        names = list(filter(None, map(self._name_of, polling_ids)))
+        names = list(filter(None, map(self._name_of, polling_ids)))  # A deleted object has no name.
         late_ns = self._max_late_ns
         self._begin_period(now_ns)
         if not names:

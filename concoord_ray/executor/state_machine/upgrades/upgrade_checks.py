@@ -118,11 +118,11 @@ class Checks:
         self._missing: set[str] = set()
         #: The attributes that the old constructor of such an object assigned, and the new constructor does not.
         self._removed: set[str] = set()
-        #: All keys of a family have the same old class, whose bytecode is read once.
+        #: Returns the attributes that a class's constructor assigns. Cached, since all keys have the same old class.
         self._constructed_by: Callable[[type], tuple[str, ...]] = cache(constructed_attributes)
         #: The attributes that ``migrate`` has added to some object.
         self._added: set[str] = set()
-        self._reasons: dict[str, None] = {}
+        self._reasons: dict[str, None] = {}  # An ordered set.
 
     def reasons(self) -> list[str]:
         """Return all reasons that were found."""
@@ -146,13 +146,14 @@ class Checks:
 
         The values are in the objects' ``instances``, or in the ``pending`` tasks, timers and waiting calls.
         """
-        changes = _with_added_fields(rebuild)
+        changes = _with_added_fields(rebuild)  # One for each class that has gained fields.
         object_classes = set(map(type, instances))  # Their attributes are left to ``check_attributes``.
         changes += (change for change in self._with_added_attributes(rebuild) if change.cls not in object_classes)
         if not changes and not rebuild.left_behind:
             return False
         values = instances_in((*instances, *pending), {change.cls for change in changes}.union(rebuild.left_behind))
         reasons = []
+        # These classes have moved to another module and changed their fields, so stored values kept the old class.
         for old, new in rebuild.left_behind.items():
             # Check the class, not the value: even if ``migrate`` has added a field, the value has its old methods.
             missing = set(constructor_fields(new)).difference(known_fields(old), dir(old))
@@ -179,11 +180,11 @@ class Checks:
                     yield change
 
     def check_task(self, task: Any, upgraded: Mapping[int, Before]) -> None:
-        """Add a reason for each use that would fail when a suspended task continues. ``upgraded`` is by identity."""
+        """Add a reason for each use that would fail when a task resumes. ``upgraded`` has the objects, by identity."""
         for frame in coroutines.all_frames(task):
             for blocker in _frame_blockers(frame, upgraded):
                 kind = "call" if isinstance(task, coroutines.CallTask) else "task"
-                # ``migrate`` finds a task in an attribute, but has no way to find the calls.
+                # The advice differs: ``migrate`` can find a task in an attribute, but has no way to find a call.
                 who = "its caller" if kind == "call" else "migrate"
                 self._add(
                     f"A {kind} of {task.method} is suspended in {task.location}, and will finish with the code that it "
@@ -192,16 +193,19 @@ class Checks:
                 )
 
     def check_timers(self, targets: Iterable[Any], upgraded: Mapping[int, Before]) -> None:
-        """Add a reason for each pending timer among ``targets`` whose callback is gone or rejects its arguments."""
+        """Add a reason for each pending timer among ``targets`` whose callback is gone or rejects its arguments.
+
+        ``targets`` are the copy's waiters, alarms and grants. ``upgraded`` has the upgraded objects, by identity.
+        """
         timers = (
             target.primitive for target in targets if isinstance(target, Alarm) and target.deadline_ns is not None
         )
         callback: Any
         for timer in timers:
-            if type(timer) is Timer:
+            if type(timer) is Timer:  # The user has set it with ``concoord.call_later``.
                 callback, args = timer._callback, timer._args
                 is_due = True
-            else:  # Most other alarms come from ``loop.call_later``, with asyncio's internal callbacks.
+            else:  # Most others are asyncio's own ``loop.call_later`` callbacks, so check only the objects' methods.
                 callback, args = getattr(timer, "function", None), getattr(timer, "args", ())
                 is_due = identity(getattr(callback, "__self__", None)) in upgraded
             if is_due and (blocker := _timer_blocker(callback, args)):
@@ -216,7 +220,7 @@ class Checks:
         Return the variables of the new code that preserve such a changed value. That happens if both versions share a
         helper class, or if ``migrate`` has assigned the value.
         """
-        # A replica may have only the stored form of the old code, and must decide as the other replicas do.
+        # Use the stored list of changes: a replica may not have loaded the old code, and all must decide alike.
         changed = old.changed_variables(old_id)
         if not changed:
             return []
@@ -231,10 +235,10 @@ class Checks:
             if last_name(name) in self._added and all(_is_default(new.cls, other) for other in matches):
                 continue
             value = old.old_value(old_id, name)
-            if type(value) is decimal.Context:  # Each rounding sets one of its flags.
+            if type(value) is decimal.Context:  # Each rounding sets one of its flags, which is no state worth saving.
                 continue
             now = ""
-            if value is not NO_PART:
+            if value is not NO_PART:  # The old value could be loaded.
                 if all(full_digest(new_parts.values[other]) == full_digest(value) for other in matches):
                     preserved += matches
                     continue
@@ -272,7 +276,7 @@ def _explain_attributes(missing: Sequence[str], removed: Sequence[str]) -> str:
 
 def _explain_fields(change: _EditedFields, missing: Sequence[str], *, has_pending: bool) -> str:
     """Return the reason for stored values that miss new fields, with advice that suits the kind of edit."""
-    are_fields = missing[0] in constructor_fields(change.cls)
+    are_fields = missing[0] in constructor_fields(change.cls)  # Declared fields, as opposed to attributes.
     origin = "this upgrade adds to its fields" if are_fields else "its new __init__ assigns"
     text = f"A stored {change.cls.__qualname__} lacks {', '.join(missing)}, which {origin}."
     if change.removed:
@@ -319,12 +323,13 @@ def _has(instance: Any, name: str) -> bool:
 def _frame_blockers(frame: coroutines.Frame, upgraded: Mapping[int, Before]) -> Iterator[str]:
     """Yield the blockers of a suspended frame: uses of its object, or of a class, that would fail after it resumes.
 
-    A frame finishes with its old code, but finds the new attributes and methods in ``self``.
+    A frame finishes with its old code, but finds the new attributes and methods in ``self``. ``upgraded`` has the
+    earlier class and attributes of each upgraded object, by its identity.
     """
     definition = frame.definition
     variables = frame.variables()
     # The frame may have a bound method already, as in ``self._ship(await self._pack())`` or ``wait_for(self._ready)``.
-    needed = [value for name, value in variables.items() if name in frame.site.read_later]
+    needed = [value for name, value in variables.items() if name in frame.site.read_later]  # Variables read later.
     for name in filter(None, map(removed_method, (*frame.saved.values(), *needed))):
         yield f"self.{name} is gone"
     # Installed code, such as asyncio's, was not written for the user's class. Without a source no use is known.
@@ -358,7 +363,7 @@ def _super_blockers(cls: type, instance: Any, attribute: str) -> Iterator[str]:
 
 def _object_blocker(instance: Any, before: Before, use: coroutines.LaterUse) -> str:
     """Return why old code's later ``use`` of an attribute would break on the upgraded object, or "" if it would not."""
-    old_class, old = find_definition(getattr(before.cls, "__mro__", ()), use.attribute)
+    old_class, old = find_definition(getattr(before.cls, "__mro__", ()), use.attribute)  # In the old class.
     if not _has(instance, use.attribute):
         # The upgrade is not to blame for an attribute that the object never had. Another call may yet assign it.
         has_had_it = use.attribute in before.attributes or (old_class and type(old) is not MemberDescriptorType)
@@ -368,7 +373,7 @@ def _object_blocker(instance: Any, before: Before, use: coroutines.LaterUse) -> 
         return "has become a method"
     if type(old) is FunctionType and type(new) is property:
         return "has become a property"
-    if use.arguments is None or type(new) not in _METHODS or type(old) not in _METHODS:
+    if use.arguments is None or type(new) not in _METHODS or type(old) not in _METHODS:  # Not a method call.
         return ""
     if _is_async(new) and not _is_async(old) and not use.is_awaited:  # Its body would silently never run.
         return "has become async"

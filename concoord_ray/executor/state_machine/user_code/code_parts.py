@@ -4,6 +4,9 @@ A ``Code`` is a class that was sent by value, with all that it uses. Its functio
 globals, closure variables) are its **parts**. Each part has a name, such as "shop:Shop.sell", and the pickled data of
 objects refer to parts by these names. So a restored object still shares a value with the code, and an upgrade can load
 the data with new code, even if the old code cannot be loaded any more, as under another version of Python.
+
+A **changeable** part is one that methods can modify. An **item** is a value inside a variable, named by its path, as in
+"shop:PRICES['tea']". A path through a set is ``UNORDERED``: it may change in a restore, so it is no name.
 """
 
 from __future__ import annotations
@@ -64,8 +67,8 @@ class Parts:
     """Finds the functions and variables of classes, and names them, as in "shop:Shop.sell" or "shop:PRICES"."""
 
     def __init__(self, classes: Iterable[Any], *, has_items: bool = True) -> None:
-        """Search ``classes``, and transitively the functions they use. ``has_items`` also names container items."""
-        self.values: dict[str, Any] = {}
+        """Find the parts of ``classes``, and of all functions they use. With ``has_items``, also name the items."""
+        self.values: dict[str, Any] = {}  # All parts, by name.
         #: The names of the class attributes and globals.
         self.variables: list[str] = []
         #: The names of the variables, and of all other mutable storage in code: the variables of closures, the defaults
@@ -82,11 +85,11 @@ class Parts:
         #: The bytecode of functions, including nested functions.
         self.bytecode: dict[str, CodeType] = {}
         self._has_items = has_items
-        #: Views of the classes, modules and functions that were searched.
+        #: Live views of all that was searched, by which a later check detects that something was reassigned.
         self._containers: list[Collection[Any]] = []
-        self._n_repeated_items = 0
+        self._n_repeated_items = 0  # Bounds the work on containers that several paths reach.
         self._seen: set[Any] = set()
-        self._functions: list[tuple[str, FunctionType]] = []
+        self._functions: list[tuple[str, FunctionType]] = []  # The work queue, with each function's name.
         for cls in classes:
             if issubclass(type(cls), type):  # A ``TypeVar`` is sent by value too.
                 self._add_class(cls)
@@ -109,9 +112,9 @@ class Parts:
     def shareable(self) -> Iterator[tuple[str, Any]]:
         """Yield (name, value) for each function or variable that pickled data must refer to by name.
 
-        For example, an object that refers to a global list must still share that list after a restore.
-
-        If a value has several names, the shortest comes last.
+        For example, an object that refers to a global list must still share that list after a restore. Immutable values
+        need no sharing, and imported functions and classes have their own names. If a value has several names, the
+        shortest comes last, and so wins in a dict.
         """
         for name in sorted(self.values, key=len, reverse=True):
             value = self.values[name]
@@ -160,15 +163,15 @@ class Parts:
         return is_variable
 
     def _add(self, name: str, value: Any, levels: int = _LEVELS) -> str:
-        """Register a value as a part, and search inside it. Return its name, made unique if necessary."""
+        """Register a part, and search ``levels`` containers deep in it. Return its name, made unique if necessary."""
         name = _unused_name(name, self.values)
         kind = type(value)
         self.values[name] = value
-        if kind in _WRAPPERS:
+        if kind in _WRAPPERS:  # A property, static method or the like may wrap a ``functools`` cache.
             self._add_cache(name, value.fget if kind is property else getattr(value, "__func__", value))
         if issubclass(kind, (FunctionType, *_WRAPPERS)):
             self._queue_functions(name, value)
-        elif is_generator_manager(kind) and "func" in vars(value):  # It is a method's decorator.
+        elif is_generator_manager(kind) and "func" in vars(value):  # A ``@contextmanager`` used as a decorator.
             self._queue_functions(f"{name}.func", value.func)
         elif kind is ModuleType and goes_by_value(value):
             self._add_module(value)
@@ -201,14 +204,14 @@ class Parts:
                 self._add(f"{name}[{subscript!r}]", item, levels)
 
     def _add_cache(self, name: str, cache: Any) -> None:
-        """Register a ``functools`` cache's results. Their names have its version: an edited function starts empty."""
+        """Register a ``functools`` cache's results, named with its function's version, so an edit empties the cache."""
         if type(cache) is not CommandCache or not cache.version or not self._visit_once(identity(cache)):
-            return
+            return  # It is not a cache, or a method has created it at run time, or it is already registered.
         name = self._add(f"{name}/{cache.version.hex()}", cache.entries)
-        clears_name = self._add(f"{name}.clears", cache.clears)
+        clears_name = self._add(f"{name}.clears", cache.clears)  # The number of ``cache_clear`` calls.
         self.changeable |= dict.fromkeys((name, clears_name))
         self.caches |= {name: (cache, "entries"), clears_name: (cache, "clears")}
-        self._containers.append(vars(cache).values())
+        self._containers.append(vars(cache).values())  # Watch the cache for reassigned attributes.
         if not self._has_items:
             return
         for key, result in cache.entries.items():
@@ -229,23 +232,23 @@ class Parts:
         variables = variables_of(function)
         prefix = self._add_namespace(namespace)
         n_changeable = len(self.changeable)
-        self._containers.append(vars(function).values())
+        self._containers.append(vars(function).values())  # Live views, by which a later check detects reassignment.
         if function.__kwdefaults__:
             self._containers.append(function.__kwdefaults__.values())
         for key, value in variables.globals.items():
             self._add_variable(prefix, namespace, key, value)
         cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
-        for key, value in variables.bound.items():
+        for key, value in variables.bound.items():  # The closure variables and the defaults.
             bound_name = self._add(f"{name}({key})", value)
             self._record_if_changeable(bound_name)
             if key in cells:
                 self.cells[bound_name] = cells[key]
         for key, value in sorted(vars(function).items()):
-            if key == "__wrapped__":
+            if key == "__wrapped__":  # A decorator may wrap a ``functools`` cache.
                 self._add_cache(name, value)
             elif not key.startswith("__") and not issubclass(type(value), _NON_VARIABLE_TYPES):
                 self._record_if_changeable(self._add(f"{name}.{key}", value))
-        # ``functools.wraps`` gives a wrapper the module of the user's function, but not its globals.
+        # A library's wrapper has the user's module (``wraps``), but its own globals. Its variables are not the user's.
         if package_of(prefix) != package_of(str(function.__module__)) or is_beartype_wrapper(function):
             self.of_libraries.update(islice(self.changeable, n_changeable, None))
         nested = list(nested_code(function.__code__))
@@ -290,7 +293,7 @@ class DeepParts(Parts):
                 elif is_iterator(type(getattr(factory, "__self__", None))):  # As in ``itertools.count().__next__``.
                     self._record_if_changeable(self._add(name, factory.__self__))
         self._search_from(n_searched)
-        #: The parts that only default factories use, except for counters and other iterators.
+        #: The parts that only default factories use, other than iterators. Older snapshots did not track their changes.
         self.of_factories = {
             name for name, value in islice(self.values.items(), n_searched, None) if not is_iterator(type(value))
         }
@@ -308,6 +311,7 @@ class DeepParts(Parts):
         """Queue the functions nested in a part, such as a router's handlers, if they have a stable path as a name."""
         root = self.values[name]
         is_variable = name in self.changeable and not is_of_cache(name)
+        # Skip the slow search in a table of plain data, which holds no function.
         if is_variable and not is_plain_table(root, _INNER_VALUES):
             locations: Iterable[Location] = locations_in(root, _INNER_VALUES)
         else:
@@ -316,6 +320,7 @@ class DeepParts(Parts):
             if type(value) is FunctionType and UNORDERED not in steps:
                 path = f"{name}[{''.join(steps)}]"
                 self._queue_functions(path, value)
+                # A ``functools.singledispatch`` function has its implementations in a registry.
                 for kind, registered in vars(value)["registry"].items() if is_dispatcher(value) else ():
                     self._queue_functions(f"{path}[{kind.__qualname__}]", registered)
 
@@ -324,7 +329,7 @@ class Exports(DeepParts):
     """The classes and parts of a loaded ``Code``, to which pickled data refer. ``group_data`` describes references."""
 
     def __init__(self, code_id: bytes, classes: dict[Any, Any], names: dict[str, Any], slot: int | None) -> None:
-        """``classes`` are the code's classes by version id, and ``names`` are the named classes by name.
+        """Name all that pickled data may share with a code. ``classes`` are by version id, and ``names`` by class name.
 
         ``slot`` is the slot of the snapshot that is being written; None if the data are written without the code.
         """
@@ -332,11 +337,10 @@ class Exports(DeepParts):
         self._code_id = code_id
         self._classes = classes
         self._names = names
-        self._inner = self._find_inner_values()
+        self._inner = self._find_inner_values()  # The values deep inside variables, by path.
         self._add_inner_values()
-        #: The values in the variables that have no stable path, such as the members of a set of functions, and all
-        #: values beyond the limits above. Their names are valid for one snapshot, which stores their table with the
-        #: code.
+        #: The values in variables that have no stable path, such as the members of a set, or that exceed the search
+        #: limits. They are numbered for this one snapshot, which stores their table with the code.
         self.unnamed = {} if slot is None else self._find_unnamed(slot)
         self.values |= self.unnamed
 
@@ -354,10 +358,10 @@ class Exports(DeepParts):
                 if UNORDERED in steps or _is_constant(value):
                     continue
                 name = f"{variable}[{''.join(steps)}]" if steps else variable
-                if steps:
+                if steps:  # Otherwise the value is the variable itself, which already has a name.
                     found[name] = value
                 if (attributes := shared_attributes(value)) is not None:
-                    found[name + _ATTRIBUTES] = attributes
+                    found[name + _ATTRIBUTES] = attributes  # Its ``__dict__`` is itself shared with something else.
         return found
 
     def find(self, name: str) -> Any:
@@ -374,16 +378,16 @@ class Exports(DeepParts):
         named = set(map(identity, chain(self.values.values(), self.cells.values(), self.namespaces.values())))
         roots = [self.values[variable] for variable in self.changeable]
         for namespace in self.namespaces.values():
-            if not is_imported(namespace):
+            if not is_imported(namespace):  # Globals that were sent by value. An imported module's are not saved.
                 roots += (value for key, value in namespace.items() if not key.startswith("__"))
         for cls in self._classes.values():
-            if issubclass(type(cls), enum.EnumMeta):
+            if issubclass(type(cls), enum.EnumMeta):  # Enum members may have mutable attributes too.
                 roots += (value for member in cls.__members__.values() for value in vars(member).values())
         others = (value for value in values_in(roots) if identity(value) not in named and not _is_constant(value))
         return {f"@{slot}.{index}": value for index, value in enumerate(others)}
 
     def _add_inner_values(self) -> None:
-        """Register the values of ``_inner`` as parts, unless they already have a name. Cells are always registered."""
+        """Register the values found inside variables as parts, unless they have a name. Closure cells always count."""
         named = set(map(identity, self.values.values())) if self._inner else set()
         for name, value in self._inner.items():
             if type(value) is CellType:
@@ -401,8 +405,8 @@ class Exports(DeepParts):
         references: dict[int, tuple[Any, ...]] = {}
         for name, namespace in self.namespaces.items():
             references[identity(namespace)] = "globals", name
-        for name, value in self.shareable():
-            # Object state in a variable gets its object quarantined. The data must still contain it, for the upgrade.
+        for name, value in self.shareable():  # Of several names for one value, the last assigned wins.
+            # No variable may hold an object's lock or task. If one does, the data keep it, for the repairing upgrade.
             if not is_state(value):
                 references[identity(value)] = "part", name
         for name, cell in reversed(self.cells.items()):
@@ -475,9 +479,9 @@ def last_name(name: str) -> str:
 
 def describe_variable(name: str) -> str:
     """Describe a part with a name such as "shop:Shop.__init__(items)" or "shop:PRICES", for a message to users."""
-    variable_name, _, _ = name.partition("[")  # The name of an item continues with its key.
+    variable_name, _, _ = name.partition("[")  # Drop an item's key. A trailing prime only makes a name unique.
     module, _, path = variable_name.rstrip("'").partition(":")
-    if "/" in path:
+    if "/" in path:  # A cache's name is "function/version".
         return f"the cache of {path.partition('/')[0]}"
     if path.endswith(")"):
         function, _, variable = path.removesuffix(")").partition("(")

@@ -57,28 +57,29 @@ def locations_in(root: Any, limit: int) -> Iterator[Location]:
         location = todo.pop()
         yield location
         held = list(islice(_held_by(location.value), limit)) if len(location.steps) < _MAX_DEPTH else []
-        limit -= 1 + len(held) // _PLAIN_PER_VALUE
-        for form, key, value in reversed(held):
+        limit -= 1 + len(held) // _PLAIN_PER_VALUE  # ``limit`` bounds the time, so skipped children count too.
+        for form, key, value in reversed(held):  # Reversed, so that the stack pops the first child first.
             if identity(type(value)) not in PLAIN and identity(value) not in seen:
                 seen.add(identity(value))
                 todo.append(Location(value, location, (*location.steps, form.format(key))))
 
 
 def values_in(roots: list[Any]) -> list[Any]:
-    """Return ``roots`` and all non-plain values reachable from them, each once. A ``__dict__`` counts if shared."""
+    """Return ``roots`` and all non-plain values reachable from them, each once, compared by identity."""
     found = {identity(root): root for root in roots}
     todo = list(found.values())
-    dict_getters: dict[type, Any] = {}
+    dict_getters: dict[type, Any] = {}  # By class, how to get an instance's ``__dict__``; None if it is not saved.
     for holder in todo:  # The loop appends to it.
         kind = type(holder)
         if kind in _BUILTIN:  # This runs no Python code for a table of numbers.
             held = gc.get_referents(holder)
         elif kind is ContextVar:
-            held = default_of(holder)
+            held = default_of(holder)  # Only its default belongs to the variable; values belong to contexts.
         else:
             if kind not in dict_getters:
                 dict_getters[kind] = dict_getter(kind) if _has_stored_attributes(kind) else None
             held = [value for _, _, value in _held_by(holder)]
+            # Objects may also share a NumPy view's base array, or a ``__dict__`` that has other references.
             held += memory_owner(holder), shared_dict(holder, dict_getters[kind])
         for value in () if are_plain(held) else held:
             if identity(type(value)) not in PLAIN and identity(value) not in found:
@@ -111,7 +112,7 @@ def is_plain_table(root: Any, max_items: int) -> bool:
 def _held_by(holder: Any) -> Iterator[tuple[str, Any, Any]]:
     """Yield (format, key, child) for each direct child of ``holder``. ``format.format(key)`` is its path step."""
     kind = type(holder)
-    if issubclass(kind, (type, Enum)):
+    if issubclass(kind, (type, Enum)):  # Classes and enum members count as code, not as data.
         return
     if kind not in _BUILTIN and _has_stored_attributes(kind):
         for step, value in attributes_of(holder):
@@ -119,7 +120,7 @@ def _held_by(holder: Any) -> Iterator[tuple[str, Any, Any]]:
     if issubclass(kind, dict):
         yield from _entries_of(holder)
     elif issubclass(kind, (list, deque)):
-        base: Any = list if issubclass(kind, list) else deque
+        base: Any = list if issubclass(kind, list) else deque  # This bypasses a subclass's overrides.
         for index, item in zip(count(base.__len__(holder) - 1, -1), base.__reversed__(holder)):
             yield "[{}]", index, item
     elif kind in (set, frozenset, WeakSet):
@@ -127,7 +128,7 @@ def _held_by(holder: Any) -> Iterator[tuple[str, Any, Any]]:
     elif issubclass(kind, ReferenceType):
         yield "{}", UNORDERED, object_of(holder)
     else:
-        for index, item in enumerate(_fixed_parts_of(holder)):
+        for index, item in enumerate(_fixed_parts_of(holder)):  # The items of a tuple, a closure's cells, and the like.
             yield "[{}]", index, item
 
 
@@ -153,10 +154,11 @@ def _entries_of(table: Any) -> Iterator[tuple[str, Any, Any]]:
 
 
 def _members_of(members: Any) -> Iterator[tuple[str, Any, Any]]:
-    """Yield (format, key, member) for a set: by index if its order is stable, else by function name, or UNORDERED."""
+    """Yield (format, key, member) for a set. The key is an index, a unique function name, or UNORDERED (unstable)."""
     kinds: set[Any] = (
         set(map(type, members)) if type(members) is not WeakSet and len(members) <= _MAX_ORDERED_SET else set()
     )
+    # Replicas give users' classes a deterministic identity hash, so a set of their instances has a stable order.
     hash_by_number = all(kind.__eq__ is object.__eq__ and kind.__hash__ is not object.__hash__ for kind in kinds)
     # Bare ``object()``s change their order, but are indistinguishable.
     is_ordered = bool(kinds) and (hash_by_number or kinds == {object})

@@ -44,7 +44,7 @@ class SharedValues:
 
     def check(self, call: CallContext, method: str, time_ns: int) -> None:
         """After a call, warn its caller once about each shared value whose digest has changed. This is rate-limited."""
-        if self._calls[method] < _FIRST_CALLS:
+        if self._calls[method] < _FIRST_CALLS:  # A method's first calls are always checked.
             self._calls[method] += 1
         elif time_ns < self._next_check_ns:
             return

@@ -3,7 +3,8 @@
 A ``Code`` is one class together with all classes, functions and globals that it uses and that were sent by value. Its
 **variables** are its class attributes and globals, which ``code_parts`` names. A snapshot pickles a ``Code`` as it is
 in memory, including the changes that methods have made to variables. A **build** is a suffix of a code's id, which
-makes a separate copy of the same classes, as when an upgrade reloads them.
+makes a separate copy of the same classes, as when an upgrade reloads them. An instance of a user's class hashes by a
+**hash number**, not by its address. ``numbering`` draws these from a series that is the same on every replica.
 
 Invariant: a ``Code`` is in the reference-counted ``Library`` exactly while some group (the objects that are pickled
 together) lists it. That depends only on the log.
@@ -68,7 +69,7 @@ class StoredCode(msgspec.Struct, frozen=True):
     pickled: bytes = b""
     #: The only version of Python that can load the pickle; None if the class was sent by name, not by value.
     python: tuple[int, int] | None = None
-    #: The digest of each variable when the code arrived.
+    #: The digest of each variable when the code arrived. Only earlier releases read this field.
     initial: dict[str, bytes] = {}
     #: The variables that methods have changed since the code arrived.
     changed: tuple[str, ...] = ()
@@ -111,20 +112,20 @@ class Code:
         """Create a ``Code`` in its stored form. It is unloaded until ``set`` gives it the unpickled classes."""
         self.id = stored.id
         self.stored = stored
-        self.is_shipped = package_of(stored.full_name) == PACKAGE
+        self.is_shipped = package_of(stored.full_name) == PACKAGE  # Whether it is a built-in class, such as ``Lock``.
         self.cls: Any = None
         #: The classes that were sent by value, by the id of their version.
         self.classes: dict[Any, Any] = {}
         #: The ``classes`` that have a full name, by that name.
         self.names: dict[str, Any] = {}
-        #: The last argument of ``interface_of``, and its result.
+        #: A cache of (the flags of the methods, the class's description): as last given, and with built-ins added.
         self.interface: tuple[_Interface, _Interface] | None = None
-        #: While a snapshot is being loaded: the values of its ``Exports.unnamed`` to which data refer.
+        #: While a snapshot is being loaded: the values inside variables that data refer to but have no stable path.
         self.unnamed: dict[str, Any] = {}
-        self._variables: CodeVariables | None = None
-        #: The cached result of ``find_tasks``.
+        self._variables: CodeVariables | None = None  # The cached result of ``find_variables``.
+        #: A cache of the Ray tasks and actor classes among the variables, by name.
         self.tasks: dict[str, RemoteTask] | None = None
-        self.shared = SharedValues({})
+        self.shared = SharedValues({})  # Warns when a method changes a variable, since all objects share it.
         #: The reference count, which ``Library.retain`` and ``Library.release`` maintain.
         self.users = 0
 
@@ -132,18 +133,18 @@ class Code:
     def of(cls, code_id: bytes, received: type) -> Code:
         """Return a new ``Code`` for a class that has just arrived, with digests to detect changes of its variables."""
         collector = ClassCollector()
-        collector.dump(received)
-        # Groups share these objects, so assign their hash numbers now. Otherwise those would depend on who hashes
-        # first.
+        collector.dump(received)  # Pickling visits every class that was sent by value, and every instance.
+        # Groups share the instances in variables, so number them now, not in whichever group hashes them first.
         for obj, number in zip(collector.plain_objects, series(f"{code_id.hex()}/unhashed"), strict=False):
             assign_number(obj, number)
         parts = DeepParts(collector.classes)
         stored = StoredCode(
             id=code_id,
             full_name=f"{received.__module__}:{received.__qualname__}",
-            python=PYTHON if collector.classes else None,
-            initial={name: parts.digest(name) for name in parts.variables},
-            installed=tuple(collector.installed),
+            python=PYTHON if collector.classes else None,  # Bytecode needs the same version of Python.
+            initial={name: parts.digest(name) for name in parts.variables},  # For earlier releases only.
+            installed=tuple(collector.installed),  # The packages whose classes are imported, not sent by value.
+            # These digests detect changes. They also cover closures, defaults and caches. Snapshots save the name.
             initial_whole={name: full_digest(parts.values[name]) for name in parts.changeable},
         )
         code = cls(stored)
@@ -284,7 +285,7 @@ class Library:
     def code_for(self, code_id: bytes, pickled: bytes, build: bytes = b"") -> Code:
         """Return the ``Code`` for a pickled class in a command.
 
-        The library's existing ``Code`` is returned if it is already loaded, or if methods have changed its variables.
+        The library's ``Code`` is returned if it is loaded, or has changed variables, which ``pickled`` would reset.
         Otherwise a new ``Code`` is made from ``pickled``. With a ``build``, it shares only the classes of that build.
         """
         code_id += build
@@ -312,13 +313,14 @@ class Library:
     def retain(self, code: Code) -> Code:
         """Increment a ``Code``'s reference count, adding it if it is new. Return the library's ``Code`` of that id.
 
-        If the library's ``Code`` is still pickled, it takes over the loaded classes of ``code``.
+        If the library's ``Code`` is still pickled, it takes over the loaded classes of ``code``, which the caller uses.
         """
         known = self.codes.get(code.id)
         if known is None:
             known = self.codes[code.id] = code
             self._add_classes(code)
         elif known.cls is None and code.cls is not None:
+            # ``copies`` are pickles of variables that the data of unloaded groups may still refer to, so keep them.
             known.stored = msgspec.structs.replace(code.stored, copies=known.stored.copies)
             known.set(code.cls, code.classes.values())
             self._add_classes(known)
@@ -342,7 +344,7 @@ class Library:
         if code.users:
             return
         del self.codes[code.id]
-        clear_class_caches()
+        clear_class_caches()  # They would keep the removed classes alive.
         for class_id in code.classes:
             self._counts[class_id] -= 1
             if not self._counts[class_id]:
@@ -350,15 +352,15 @@ class Library:
                 del self.by_id[class_id]
 
     def load(self, code: Code) -> Code:
-        """Unpickle a ``Code`` unless it is loaded. Raises OtherPython, or whatever unpickling raises."""
+        """Unpickle a ``Code`` unless it is loaded. Raises OtherPython if it needs another version of Python."""
         if code.cls is None:
             stored = code.stored
             if not code.is_runnable:
                 raise OtherPython(code.origin, stored.python or (), stored.full_name)
             unpickler = Unpickler(io.BytesIO(stored.pickled), ClassTable(self.by_id).factories)
             with numbering(code.id.hex()):
-                cls, classes, unnamed, _ = unpickler.load()
-                load_layouts(unpickler)
+                cls, classes, unnamed, _ = unpickler.load()  # ``unnamed``: values in variables that have no path.
+                load_layouts(unpickler)  # A second pickle restores the iteration order of sets.
             code.set(cls, classes)
             code.unnamed = unnamed
             self._add_classes(code)

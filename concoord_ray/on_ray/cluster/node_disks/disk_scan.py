@@ -85,7 +85,8 @@ def scan_nodes(
 ) -> DiskScan:
     """Ask every live node for its data of the ensembles called ``name``, and filter the results by ``select_usable``.
 
-    Each node verifies snapshots for at most ``verify_timeout_s``, and counts as silent after ``timeout_s``.
+    Each node verifies snapshots for at most ``verify_timeout_s``, and counts as silent after ``timeout_s``. ``storage``
+    is the data's root folder on each node. ``data_name``, if given, selects a single ensemble's directory there.
     """
     alive = alive_nodes()
     results, silent = ask_nodes(_scanned, dict.fromkeys(alive, (storage, name, verify_timeout_s)), timeout_s)
@@ -105,7 +106,7 @@ def select_usable(finds: Finds, eligible: Collection[str], data_name: str = "") 
     """
     metadata_by_id = {data.ensemble: data.metadata for _, data in finds if data.metadata is not None}
     recoveries = [metadata.generation for metadata in metadata_by_id.values() if not metadata.is_first]
-    last_recovery = max(recoveries, default=0)
+    last_recovery = max(recoveries, default=0)  # An ``is_first`` ensemble started empty, so it has replaced none.
     replaced = {ensemble for ensemble, metadata in metadata_by_id.items() if metadata.generation < last_recovery}
     replaced.update(ensemble for metadata in metadata_by_id.values() for ensemble in metadata.replaced)
     finds = [(node, data) for node, data in finds if data.ensemble not in replaced and data_name in ("", data.ensemble)]
@@ -148,14 +149,14 @@ def ask_nodes(
         except StorageError as error:
             silent[node] = f"cannot read its disk: {error}"
         except ray.exceptions.RayTaskError as error:
-            if f"No module named '{PACKAGE}." in str(error):  # It has the package, and so it may have data.
+            if f"No module named '{PACKAGE}." in str(error):  # Only a submodule is missing, so the node may have data.
                 raise OtherVersion(
                     f"Node {node:.8} has a release of concoord_ray that {RELEASE} cannot work with. Nothing was "
                     f"changed. Install {RELEASE} on every node."
                 ) from error
             if "No module" in str(error):  # Without concoord_ray, the node never had any data.
                 logger.warning("node %s cannot list its data: %s", node, error)
-            else:  # For example with another version.
+            else:  # For example, the node has another release of this package.
                 silent[node] = f"cannot list its data: {error.cause}"
         except ray.exceptions.RayError:
             silent[node] = "does not answer"

@@ -1,6 +1,8 @@
 """Choose the members and nodes of an ensemble that starts from its disks, and say whether their data suffice.
 
-``plan_restart`` is pure, and decides as follows:
+``plan_restart`` is pure. An acceptor's **votes** are its promises and accepted values. Its **incarnation** is its
+identity in Paxos, which is new whenever it starts without data. A member's index rises by 100 with each move to another
+node, and its **ordinal** is the index modulo 100. The rules are:
 
 - **What to start**: every member index that has data on some node, and every index of the newest view. That may be more
   than the ensemble needs, if it was being resized or a replica was down. The right size is in the log, which cannot be
@@ -46,7 +48,8 @@ class RestartPlan(NamedTuple):
 def plan_restart(known: Collection[View], finds: Finds, current: Mapping[int, str] | None = None) -> RestartPlan:
     """Choose the size of a restarting ensemble and the nodes of its members, from the data that the nodes have.
 
-    ``known`` must contain at least one view of the ensemble.
+    ``finds`` has (node id, that node's data) pairs. ``known`` must contain at least one view of the ensemble. The
+    result has the size, the node of each index ("" if it has no data), and a text that names any missing data.
 
     If the members are running, ``current`` maps each member index to its node. Members stay on that node unless another
     node has better data.
@@ -59,10 +62,10 @@ def plan_restart(known: Collection[View], finds: Finds, current: Mapping[int, st
     replicas = {index for data in by_node.values() for index in data.replicas}
 
     nodes = {index: _best_node(index, newest, by_node, current.get(index)) for index in sorted(acceptors | replicas)}
-    if find_missing_data(views, by_node, nodes):
+    if find_missing_data(views, by_node, nodes):  # Try to give up one acceptor's votes for its replica's snapshot.
         nodes = _follow_a_snapshot(views, by_node, nodes)
 
-    for view in _needed_views(views, by_node, nodes) or [newest]:
+    for view in _needed_views(views, by_node, nodes) or [newest]:  # The views from the newest snapshot on.
         acceptors.update(member.index for member in view.acceptors)
     replicas.update(newest.replicas)
     size = Size(max(map(ordinal_of, acceptors)) + 1, max(map(ordinal_of, replicas)) + 1)
@@ -76,7 +79,7 @@ def _follow_a_snapshot(views: Sequence[View], by_node: Mapping[str, NodeData], n
     Return the changed assignment, or ``nodes`` if no single move helps. The newest snapshot is tried first. The
     acceptor with that index moves too, and so loses access to its votes.
     """
-    left_behind = [
+    left_behind = [  # The snapshots that are not on the node that ``nodes`` assigns to their index.
         (slot, index, node)
         for node, data in by_node.items()
         for index, slot in data.replicas.items()
@@ -118,7 +121,7 @@ def _best_node(index: int, newest: View, by_node: Mapping[str, NodeData], curren
     the indices are spread over those nodes.
     """
     ranks = {
-        node: _rank_of(data, index, newest)
+        node: _rank_of(data, index, newest)  # (The acceptor's epoch, its commits, the replica's snapshot slot).
         for node, data in by_node.items()
         if index in data.acceptors or index in data.replicas
     }
@@ -171,7 +174,7 @@ def _find_missing_votes(view: View, by_node: Mapping[str, NodeData], nodes: Mapp
     missing = []
     for member in view.acceptors:
         votes = by_node[nodes[member.index]].acceptors.get(member.index) if member.index in nodes else None
-        if votes is None or votes.incarnation != member.incarnation:
+        if votes is None or votes.incarnation != member.incarnation:  # Another incarnation's votes do not count.
             missing.append(member.index)
         elif votes.dropped_below > from_slot:
             truncated[member.index] = votes.dropped_below

@@ -1,6 +1,9 @@
 """Read an ensemble's data from one node's disk: the acceptors' votes and the replicas' snapshots.
 
 This runs in a Ray task on that node. ``disk_scan`` sends such a task to every node, and collects the results.
+
+Data are marked ``may_have_begun`` unless it is certain that their ensemble never served a call. Such data prevent the
+start of an empty ensemble in its place, which would silently lose the state.
 """
 
 from __future__ import annotations
@@ -105,13 +108,13 @@ class _DataReader:
         """Return the ensemble's data on this node."""
         try:
             self._read_members()
-        except (OtherFormat, OtherVersion) as error:
+        except (OtherFormat, OtherVersion) as error:  # Another release wrote the data. The scan's caller reports that.
             return NodeData(self._directory.name, {}, {}, may_have_begun=True, other_format=str(error))
         return NodeData(
             ensemble=self._directory.name,
             acceptors=self._acceptors,
             replicas=self._replicas,
-            may_have_begun=self._may_have_begun or bool(self._in_use or self._faults),
+            may_have_begun=self._may_have_begun or bool(self._in_use or self._faults),  # Unread data may hold anything.
             in_use=self._in_use,
             faults=self._faults,
         )
@@ -120,12 +123,12 @@ class _DataReader:
         """Read the directories of every acceptor and replica of this ensemble, and accumulate the results."""
         members = set()
         for path in self._directory.iterdir():
-            if match := _MEMBER.fullmatch(path.name):
+            if match := _MEMBER.fullmatch(path.name):  # "acceptor-0", or a further directory of it: "acceptor-0.2".
                 members.add((match[1], int(match[2])))
             elif path.name.startswith(Role.ACCEPTOR):
                 # A renamed acceptor directory is not read, but it may have votes.
                 self._may_have_begun = True
-        for role, index in sorted(members):  # Acceptors come first, which ``_read_replica`` relies on.
+        for role, index in sorted(members):  # Acceptors first: ``_read_replica`` checks whether any has data here.
             directories = [path for _, path in directories_of(self._directory / f"{role}-{index}") if path.is_dir()]
             if role == Role.ACCEPTOR:
                 self._read_acceptor(index, directories)
@@ -147,40 +150,40 @@ class _DataReader:
         self._replicas[index] = max(map(slot_of, snapshots), default=NO_SNAPSHOT)
         if not all(map(is_bootstrap, snapshots)):
             self._may_have_begun = True
-        # A replica creates HAS_BEGUN once the first view is decided. If that file exists but no acceptor has data
+        # A replica creates its marker once the first view is decided. If that file exists but no acceptor has data
         # here, an acceptor's directory was deleted.
         if not self._acceptors and any((directory / STARTED_MARKER).exists() for directory in directories):
             self._may_have_begun = True
 
     def _votes_in(self, directory: Path) -> list[Votes | None]:
         """Return ``[votes]`` for an acceptor's directory: ``[None]`` if it is unreadable, and ``[]`` if it is empty."""
-        if self._record_if_in_use(directory):
+        if self._record_if_in_use(directory):  # Another process has it locked, and may be writing.
             return [None]
         try:
             votes = read_votes(directory)
-        except OtherFormat:
+        except OtherFormat:  # Not damage: another release wrote the data. This ends the scan of the whole ensemble.
             raise
-        except StaleCopy:  # The acceptor will not open it.
+        except StaleCopy:  # An outdated copy of another directory. The acceptor will not open it, so it is no fault.
             return [None]
         except StorageError as error:
-            if not self._record_if_in_use(directory):  # Otherwise it was opened just now.
+            if not self._record_if_in_use(directory):  # If a process has just opened it, the error proves no damage.
                 self._faults[str(directory)] = str(error)
             return [None]
         return [] if votes is None else [votes]
 
     def _newest_in(self, directory: Path) -> list[Path]:
         """Return ``[path]`` of the newest intact snapshot that a replica could start from, or ``[]``. Record faults."""
-        if self._record_if_in_use(directory):
+        if self._record_if_in_use(directory):  # Another process has it locked, and may be writing.
             return []
         with contextlib.suppress(FileNotFoundError):  # The directory was renamed just now.
             for path in newest_first(directory):
                 try:
                     verify_snapshot(path, self._until_s)
-                except OtherFormat:
+                except OtherFormat:  # Not damage: another release wrote it. This ends the scan of the whole ensemble.
                     raise
                 except StorageError as error:
                     self._faults[str(path)] = str(error)
-                    if not isinstance(error, StorageCorrupt):  # The replica would not try older snapshots either.
+                    if not isinstance(error, StorageCorrupt):  # A replica tries older snapshots only after corruption.
                         break
                 else:
                     return [path]

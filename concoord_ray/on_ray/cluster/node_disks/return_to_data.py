@@ -43,14 +43,14 @@ def find_data_nodes(plan: Plan, layout: Layout) -> dict[int, str]:
 def _moves_to_data(
     current: Mapping[int, str], reports: Collection[MemberReport], scanned: Mapping[str, NodeData]
 ) -> dict[int, str]:
-    """Return the new node of each member index that ``plan_restart`` would move off its ``current`` node.
+    """Return the new node of each member index that the restart planner would move off its ``current`` node.
 
     Nothing moves if the data on the current nodes suffice, or if those on the planned nodes would not suffice either.
     """
-    by_node = _with_running_members(scanned, current, reports)
+    by_node = _with_running_members(scanned, current, reports)  # What the disks and the running members have.
     known = [report.view for report in reports if report.view is not None]
     known += [data.metadata.view for data in scanned.values() if data.metadata is not None]
-    if not known:
+    if not known:  # Without any view, it is unknown whose data are needed.
         return {}
     placed = {index: node for index, node in current.items() if node}
     if not find_missing_data(views_of(known, by_node.values()), by_node, placed):
@@ -70,6 +70,7 @@ def _with_running_members(
 
     A scan cannot read the directories that running members have open.
     """
+    # Only ``acceptors`` and ``replicas`` matter in these records. In ``current``, "" means that an index has no node.
     by_node = {node: NodeData("", {}, {}, may_have_begun=True) for node in {*scanned, *current.values()} - {""}}
     for node, data in scanned.items():
         by_node[node].acceptors.update(data.acceptors)
@@ -101,7 +102,7 @@ def _slots_of_replicas(scanned: Mapping[str, NodeData], reports: Collection[Memb
     """Return, by index, the slot up to which each replica in the running members' views has the state.
 
     An unresponsive replica may have a snapshot, so it is optimistically assumed to reach the start of every acceptor's
-    log.
+    log. So no member is moved merely because a replica is slow to reply. A replica's own report overrides that guess.
     """
     log_starts = [report.dropped_below for report in reports]
     log_starts += [votes.dropped_below for votes in all_votes(scanned.values())]

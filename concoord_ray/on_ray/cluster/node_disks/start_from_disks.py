@@ -7,7 +7,9 @@ error names them, because an ensemble that started without the data of a majorit
 An unresponsive (**silent**) node may have data, so no new ensemble starts until it replies or Ray declares it dead.
 After a restart of Ray's GCS, all earlier nodes count as alive for a while.
 
-``disk_scan`` asks the nodes, and ``layout_from_disks`` decides where the members go, and whether their data suffice.
+``disk_scan`` asks the nodes, and ``layout_from_disks`` decides where the members go, and whether their data suffice. A
+**run** is an ensemble's lifetime from one start to its stop. A **recovery** replaces an ensemble by a new one with the
+same name, another id and a higher **generation**. An "earlier release" is an earlier version of this package.
 """
 
 from __future__ import annotations
@@ -65,18 +67,18 @@ def find_data(storage: str, name: str, until_s: float, archived: Manifest | None
     - if the data found by ``until_s`` do not suffice; at once if damage is the reason and no other node can have more;
     - if no data are found by ``until_s``, but some may exist: a node is silent, or has left with them.
     """
-    release = _ReleaseWait(name, until_s)
+    release = _ReleaseWait(name, until_s)  # A bounded wait for exiting processes to unlock their directories.
     data_name = "" if archived is None else archived.owner.data_name
     logged_faults: set[str] = set()
-    newest_generation = _generation_of(None)
+    newest_generation = _generation_of(None)  # The highest seen in any scan, since its node may leave again.
     last_quick_scan = thorough_scan = DiskScan([], {})
-    while gcs.find_plan(name) is None:
+    while gcs.find_plan(name) is None:  # No other process has started the ensemble.
         scan = disk_scan.scan_nodes(storage, name, data_name=data_name)
         run, missing = choose_run(storage, name, scan.finds)
         newest_generation = max(newest_generation, _generation_of(run))
         waits_for_release = release.should_wait(scan)
         if run is not None and not missing and not waits_for_release:
-            # The data suffice unless snapshots are damaged. Verifying those is slow, so reuse the last result.
+            # The data suffice unless snapshots are damaged. Verifying those is slow, so repeat it only after a change.
             if scan != last_quick_scan or thorough_scan.silent:
                 last_quick_scan = scan
                 thorough_scan = disk_scan.scan_nodes(storage, name, VERIFY_TIMEOUT_S, data_name=data_name)
@@ -88,7 +90,7 @@ def find_data(storage: str, name: str, until_s: float, archived: Manifest | None
 
         missing = missing or _why_newer_data_may_exist(run, scan, newest_generation)
         if missing:
-            is_taken = bool(scan.in_use) and not release.should_wait(scan)
+            is_taken = bool(scan.in_use) and not release.should_wait(scan)  # Still locked: another cluster runs it.
             if time.monotonic() >= until_s or is_taken or scan.is_only_damaged:
                 raise ConfigurationError(refusal_text(storage, name, missing, scan))
         elif not waits_for_release:
@@ -168,8 +170,8 @@ def _is_stale(run: Run, finds: Finds, archived: Manifest | None) -> bool:
 
 
 def refusal_text(storage: str, name: str, missing: str, scan: DiskScan) -> str:
-    """Return the text that says why the ensemble does not start, and what to do."""
-    if scan.in_use:
+    """Return the text that says why the ensemble does not start, and what to do. ``missing`` names the absent data."""
+    if scan.in_use:  # Another process has the data locked, which explains why they seem to be missing.
         return _in_use_text(name, scan)
     text = f"The ensemble {name!r} does not start from its data in {storage}: {missing}."
     if scan.faults:
@@ -200,6 +202,7 @@ def choose_run(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
     check_formats(storage, name, finds)
     _check_directories(storage, name, metadata_by_id)
     missing = ""
+    # Ensembles that may have served calls, but have no readable settings. Ignoring them could lose their state.
     unknown = {data.ensemble for _, data in finds if data.may_have_begun} - metadata_by_id.keys()
     if unknown:
         missing = (
@@ -212,7 +215,7 @@ def choose_run(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
     if metadata is None:
         return None, missing
 
-    (directory_name,) = metadata_by_id
+    (directory_name,) = metadata_by_id  # ``_check_directories`` has refused several.
     _check_python(directory_of(storage, name, directory_name), metadata)
     plan = _plan_of(storage, name, directory_name, metadata)
     restart = plan_restart([metadata.view], known_finds)
@@ -220,7 +223,7 @@ def choose_run(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
         plan,
         layout=Layout(restart.size, restart.nodes).sized(restart.size, plan.config),
         view=metadata.view,
-        has_ended=views_of([metadata.view], known_disks)[-1].is_last,
+        has_ended=views_of([metadata.view], known_disks)[-1].is_last,  # Then it may only give up its archive.
         release=_release_of(known_disks),
     )
     return run, missing or restart.missing
@@ -230,7 +233,7 @@ def check_formats(storage: str, name: str, finds: Finds) -> None:
     """Raise OtherVersion if a scan has found data that this release does not read."""
     for _, data in finds:
         directory = directory_of(storage, name, data.ensemble)
-        # A node that has the old release installed finds nothing wrong with its data.
+        # Check here too: a node that itself has the old release installed does not set ``other_format``.
         is_too_old = any(votes.format < OLDEST_FORMAT for votes in all_votes([data]))
         if is_too_old or data.other_format:
             raise OtherVersion(
@@ -243,7 +246,7 @@ def check_formats(storage: str, name: str, finds: Finds) -> None:
 def _check_directories(storage: str, name: str, metadata_by_id: Mapping[str, EnsembleMetadata]) -> None:
     """Raise ConfigurationError if an ensemble's directory was renamed, or if there are several ensembles."""
     for directory_name, metadata in metadata_by_id.items():
-        ensemble, _, _ = directory_name.partition(".")  # A ``Plan.data_name`` is the id with a suffix.
+        ensemble, _, _ = directory_name.partition(".")  # The name is the ensemble's id, perhaps with a ".suffix".
         if metadata.ensemble != ensemble:
             raise ConfigurationError(
                 f"{directory_of(storage, name, directory_name)} has the data of {metadata.ensemble}: give it that name "
@@ -276,9 +279,9 @@ def _plan_of(storage: str, name: str, directory_name: str, metadata: EnsembleMet
         secret=metadata.secret,
         config=msgspec.structs.replace(stored_config, storage=storage),
         generation=metadata.generation,
-        replaced=metadata.replaced,
-        data_name="" if directory_name == metadata.ensemble else directory_name,
-        is_first=metadata.is_first,
+        replaced=metadata.replaced,  # The ids of the ensembles that a recovery has replaced by this one.
+        data_name="" if directory_name == metadata.ensemble else directory_name,  # "" stands for the ensemble's id.
+        is_first=metadata.is_first,  # Whether it started empty, and not from a recovery or an archive.
     )
 
 

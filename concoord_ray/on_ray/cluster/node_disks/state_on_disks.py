@@ -1,7 +1,7 @@
 """Fetch an ensemble's saved state from the nodes' disks, for a recovery or an update; or delete it there.
 
 Unlike in ``start_from_disks``, no member continues with its old data. One state is read, and bootstraps a new run (an
-ensemble's lifetime from one start to its stop).
+ensemble's lifetime from one start to its stop). An **update** moves an ensemble to a later release of this package.
 """
 
 from __future__ import annotations
@@ -72,10 +72,10 @@ def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | No
     Raises ConfigurationError if it is unclear which of several ensembles is the latest.
     """
     scan = disk_scan.scan_nodes(storage, name)
-    finds = [(node, data) for node, data in scan.finds if data.may_have_begun]
+    finds = [(node, data) for node, data in scan.finds if data.may_have_begun]  # Skip ensembles that never served.
     config = None
     if current is not None:
-        current_name = current.boot(Role.REPLICA, 0).data_directory().parent.name
+        current_name = current.boot(Role.REPLICA, 0).data_directory().parent.name  # The directory of that run's data.
         if gcs.find_view(current) is None:
             finds = [(node, data) for node, data in finds if data.ensemble != current_name]
         else:
@@ -91,10 +91,11 @@ def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | No
     saved = disk_scan.read_on(node, read_saved, directory)
     if saved is None:
         return None
-    saved = saved.without_older_log(f"The state in {origin}")
+    saved = saved.without_older_log(f"The state in {origin}")  # Drop an earlier release's log, or raise if it matters.
     metadata = latest_metadata(data for _, data in finds)
     if config is None and metadata is not None:
         config = msgspec.msgpack.decode(metadata.config, type=Config)
+    # Tell the caller whether an ordinary restart is possible too, which unlike a recovery loses no call.
     can_restart = metadata is not None and not plan_restart([metadata.view], finds).missing
     return FoundState(msgspec.structs.replace(saved, config=config), origin, can_restart)
 
@@ -108,8 +109,8 @@ def _find_furthest_replica(storage: str, name: str, scan: DiskScan) -> tuple[str
             f"the directory of one replica as source= (--source). You then have only the objects of that ensemble."
         )
     roots = {node: (directory_of(storage, name, data.ensemble),) for node, data in scan.finds}
-    results, silent = disk_scan.ask_nodes(_reaches, roots)
-    _warn_of_silent_nodes(name, scan.silent | silent)
+    results, silent = disk_scan.ask_nodes(_reaches, roots)  # By node, (end slot, directory) for each replica there.
+    _warn_of_silent_nodes(name, scan.silent | silent)  # A node that does not answer may have a later state.
     replicas = [(next_slot, directory, node) for node, reaches in results.items() for next_slot, directory in reaches]
     if not replicas:
         return None
@@ -129,6 +130,7 @@ def find_last_snapshot(plan: Plan) -> FoundState:
     if run is None or missing:  # Only a majority of the acceptors is sure to know of the last call.
         raise ConfigurationError(refusal_text(storage, plan.name, missing or "its data have just gone", scan))
     votes = all_votes(data for _, data in scan.finds)
+    # Only a later release than the data's computes ``needed_below``, the slot that the snapshot has to reach.
     if any(acceptor.reader_format <= acceptor.format for acceptor in votes):
         raise ConfigurationError(
             f"A node with data in {root} has an earlier release, and cannot tell whether {RELEASE} can start from "
@@ -146,7 +148,8 @@ def find_last_snapshot(plan: Plan) -> FoundState:
 def find_in_temp_dirs(plan: Plan, known: SavedState) -> SavedState:
     """Return ``known``, or a later state from the temporary snapshots and journals of a run without ``storage=``.
 
-    Ray tasks read the files, because Ray may have been unable to restart the members while the disk was full.
+    A recovery calls this with the best state that it has so far. Ray tasks read the files, because Ray may have been
+    unable to restart the members while the disk was full. The acceptors' journals extend the latest snapshot.
     """
     alive = alive_nodes()
     boot = plan.boot(Role.REPLICA, 0)
@@ -175,7 +178,7 @@ def decided_values(journals: Iterable[set[Stored]], slot: int) -> tuple[bytes, .
     A value is decided if a majority of its epoch's view accepted it in one ballot. A stop-sign (a membership change)
     ends an epoch.
     """
-    counts = Counter(record for journal in journals for record in journal)
+    counts = Counter(record for journal in journals for record in journal)  # How many acceptors have each record.
     views = {record.view.epoch: record.view for record in counts if type(record) is Joined}
     chosen = {
         (record.epoch, record.pvalue.slot): record.pvalue.value

@@ -4,7 +4,8 @@ An acceptor, a replica and a registry share an index and a node, and form one **
 They **move** in three steps: **successors** with the same ordinal and a higher index start on the other node; the
 leader adds the successors to the view once they have caught up (``paxos.membership``); the old members
 (**predecessors**) are stopped when no replica needs them. So a move adds before it removes, and a new reconciler can
-continue it from the ``Layout`` (the map from index to node) alone.
+continue it from the ``Layout`` (the map from index to node) alone. ``Layout.newest`` has the highest index of each
+ordinal. ``seen``, an ``Observed``, holds the layout, the live nodes, and the reports of the members that respond.
 
 A node with members never scales down. So under an autoscaler the members stay on the head, unless the user has asked
 for spreading or the cluster can outlive its head (``minimizes_nodes``).
@@ -184,7 +185,7 @@ class Observed:
 
     def serves(self, role: Role, index: int) -> bool:
         """Return whether a member responds and is in the view. A replica must also have reached the view's state."""
-        report = self.reports.get((role, index))
+        report = self.reports.get((role, index))  # ``stopped`` below: a replica is halted at a fault in user code.
         if report is None or report.stopped or self.node_of(index) is None:
             return False
         if role is Role.REPLICA:
@@ -194,7 +195,7 @@ class Observed:
             min_slot = max(self.view.first_slot, 1 if has_any_executed else 0)
             if report.view != self.view or report.applied_slot < min_slot:
                 return False
-        return role is Role.REGISTRY or self.view.has(report.member)
+        return role is Role.REGISTRY or self.view.has(report.member)  # Registries are not part of any view.
 
     def all_serve(self, index: int) -> bool:
         """Return whether ``serves`` is true for every member (acceptor, replica, registry) that has this index."""
@@ -222,7 +223,10 @@ class Observed:
 
 
 def observed_in(directory: Directory) -> Observed:
-    """Build an ``Observed`` from a directory, for a process in another cluster. It lists only nodes with members."""
+    """Build an ``Observed`` from the registries' list of members, to show the status of another cluster's ensemble.
+
+    That cluster's GCS is out of reach, so the layout, nodes and settings are inferred from the members' reports.
+    """
     reports = [report for report in directory.members if report.member.role is not Role.GATEWAY]
     view = directory.newest_view() or _NO_VIEW
     indices = (*view.replicas, *(acceptor.index for acceptor in view.acceptors))
@@ -268,14 +272,14 @@ def _cost(index: int, node: Node, layout: Layout, nodes: Mapping[str, Node], con
     """Return the cost of placing the members with this index on a node, as a tuple. Lower is better.
 
     For each role, the tuple counts the peers that share the node, and then its failure domain. The counts are negated
-    if members should be packed. The last elements say whether the node is a spot instance, and whether it has GPUs.
+    if members should be packed. The last two elements break ties against spot instances, and then against GPU nodes.
     """
     ordinal = ordinal_of(index)
     others = {ordinal_of(other): nodes[layout.nodes[other]] for other in layout.newest if layout.nodes[other] in nodes}
     others.pop(ordinal, None)
     shared = []
     for n_members in (layout.size.acceptors, layout.size.replicas, config.registries):
-        # The nodes of the other members with this role, if this ordinal has the role at all.
+        # The nodes of this role's other members, if this ordinal has the role: only those below ``n_members`` do.
         peers = [peer for peer_ordinal, peer in others.items() if max(peer_ordinal, ordinal) < n_members]
         shared.append(sum(peer.id == node.id for peer in peers))
         shared.append(sum(peer.domain(config) == node.domain(config) for peer in peers))
@@ -375,7 +379,7 @@ def _evacuate(seen: Observed) -> NewLayout | None:
     layout = seen.layout
     for index in layout.newest:
         node = seen.node_of(index)
-        if node is None:
+        if node is None:  # The node is lost, which ``_restart_lost`` handles.
             continue
         if seen.must_leave(index):
             if candidates := _candidates(index, layout, seen.nodes, seen.config):
@@ -402,8 +406,8 @@ def _is_as_safe(new: Tolerance, old: Tolerance) -> bool:
 def _retire(seen: Observed) -> NewLayout | None:
     """Finish a move by stopping the old members.
 
-    Return None while the view's replicas may still need an earlier epoch's log, now or after a restart from their
-    disks: until enough of them have the state durably, and all that respond have caught up.
+    Return None while the view's replicas may still need the old acceptors' log, now or after a restart from their
+    disks: until ``COPIES`` of them have all slots before the current view on disk, and all that respond have caught up.
     """
     view = seen.view
     answering = [index for index in view.replicas if index in seen.replicas]
@@ -424,7 +428,8 @@ def _resize(seen: Observed) -> NewLayout | PendingResize | None:
     """Return the next step of a resize, if any.
 
     A resize starts the new members, then puts the new size into the log, and stops the surplus members once the view
-    has that size.
+    has that size. ``layout.size`` counts the members that run, ``request`` is a resize that is not logged yet, and
+    ``wanted`` is the size that was logged in ``resized_slot``. Returning a ``PendingResize`` means: log it.
     """
     layout = seen.layout
     view = seen.view
@@ -497,5 +502,5 @@ def best_move(seen: Observed, layout: Layout) -> tuple[int, Node] | None:
             if _is_as_safe(planned_tolerance(layout.at({index: to.id}), nodes, config), tolerance):
                 gain = tuple(old - new for old, new in zip(old_cost, new_cost, strict=True))
                 moves_by_merit[gain, index != seen.leader, ordinal_of(index)] = index, to
-                break
+                break  # The candidates come best first, so this is the best safe move for this index.
     return moves_by_merit[max(moves_by_merit)] if moves_by_merit else None

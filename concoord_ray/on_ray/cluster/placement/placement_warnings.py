@@ -1,6 +1,8 @@
 """Explain to operators what is wrong with the placement of members, and why a drained node cannot be removed yet.
 
-An **ordinal** is an acceptor, a replica and a registry that share an index and a node, and move together.
+An **ordinal** is an acceptor, a replica and a registry that share an index and a node, and move together. A move starts
+new members under a higher index (``layout.newest``), and later stops their **predecessors**. Members are **stranded**
+if they need another node and none fits. ``seen`` holds the observed layout, nodes and reports.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ def _badly_spread(seen: Observed) -> Iterator[str]:
     while move := best_move(seen, best):
         index, node = move
         best = best.at({index: node.id})
-    tolerated = max(0, seen.tolerance().nodes)
+    tolerated = max(0, seen.tolerance().nodes)  # The node failures that it survives now; -1 if it lacks a quorum.
     possible = planned_tolerance(best, seen.nodes, seen.config).nodes
     if tolerated < possible:
         yield f"it tolerates {tolerated} node failures, and this cluster would allow {possible}."
@@ -82,10 +84,10 @@ def notices_of(seen: Observed) -> Iterator[str]:
             f"call concoord.restart(ENSEMBLE, ...) with placement='STRICT_SPREAD', label_selector or failure_domain, "
             f"or make Ray's GCS fault-tolerant."
         )
-    if pinned := seen.pinned_nodes:
+    if pinned := seen.pinned_nodes:  # The worker nodes that the autoscaler cannot remove, since they have members.
         if seen.stays_on_head:
             reason = "until they have moved to the head"
-        elif minimizes_nodes(seen.nodes, seen.config):
+        elif minimizes_nodes(seen.nodes, seen.config):  # They would belong on the head, but it is too small or failed.
             reason = "because the head cannot run them"
         else:
             reason = "until the ensemble is shut down"
@@ -98,7 +100,7 @@ def why_needed(seen: Observed, node_id: str) -> str:
     indices = {index for index, node in seen.layout.nodes.items() if node == node_id}
     if not indices:
         return ""
-    if (head := sole_node(seen.nodes, seen.config)) is not None and head.id == node_id:
+    if (head := sole_node(seen.nodes, seen.config)) is not None and head.id == node_id:  # All members belong there.
         return (
             "its members stay on the head, since Ray ends with that node. Shut the ensemble down first, which deletes "
             "its objects unless it has storage= or archive="
@@ -107,6 +109,7 @@ def why_needed(seen: Observed, node_id: str) -> str:
         return "it has no leader, so its members cannot move"
     if not indices <= set(find_stranded(seen)):
         return "its members are still moving"
+    # The members have nowhere to go. The node may be removed anyway, if a quorum and the leader remain without it.
     if seen.tolerance(after_drains=True).nodes < 0:
         return "no other node can take its members, and it cannot do without them"
     return "its leader is there" if seen.leader in indices else ""

@@ -43,13 +43,13 @@ def alive_nodes() -> dict[str, Any]:
 def find_nodes(failed: Collection[str] = ()) -> dict[str, Node]:
     """Describe the live nodes for ``placement``, by id. ``failed`` lists the nodes where members recently failed."""
     nodes = alive_nodes()
-    draining = draining_nodes() | gcs_entries.drained_nodes()
+    draining = draining_nodes() | gcs_entries.drained_nodes()  # Drained by Ray, or by ``concoord drain``.
     head_id = _head_of(nodes)
-    mode = head_id and gcs_entries.find_monitor_mode(head_id)
+    mode = head_id and gcs_entries.find_monitor_mode(head_id)  # Of Ray's monitor process, which runs the autoscaler.
     has_groups = any(GROUP_LABEL in node["Labels"] for node in nodes.values())
     # Under KubeRay the autoscaler is not in Ray's monitor, but the nodes belong to worker groups.
     is_autoscaled = mode is MonitorMode.SCALING or (mode is MonitorMode.ABSENT and has_groups)
-    ends_with_head = is_autoscaled and is_gcs_in_memory()
+    ends_with_head = is_autoscaled and is_gcs_in_memory()  # Then members on workers cost money, yet die with the head.
     return {
         node_id: Node(
             id=node_id,
@@ -58,7 +58,7 @@ def find_nodes(failed: Collection[str] = ()) -> dict[str, Node]:
             has_gpus=node["Resources"].get("GPU", 0) > 0 or bool(node["Labels"].get(ACCELERATOR_LABEL)),
             is_head=HEAD_RESOURCE in node["Resources"],
             may_scale_down=is_autoscaled and HEAD_RESOURCE not in node["Resources"],
-            is_default_node=ends_with_head and node_id == head_id,
+            is_default_node=ends_with_head and node_id == head_id,  # All members go there, unless told to spread.
             is_draining=node_id in draining,
             has_failed=node_id in failed,
         )

@@ -13,7 +13,7 @@ over the name atomically, so no other ensemble can take it in between. And the r
 deleted: its last value is a tombstone.
 
 The name also passes directly from one run to the next (``replace_run``): in a restart, and when a cluster with an
-archive changes its ownership state (whether it owns that archive). These runs have the same ``first_run_id``.
+archive changes its **ownership record** (whether it owns that archive). These runs have the same ``first_run_id``.
 
 During a restart two runs have members, so each name has a **secondary** record. It first holds the next run, whose
 members wait, and then the previous run, whose members have the state (``operations.restart_members``).
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 _EVENTS_PER_KIND = 8
 #: The prefixes of the keys of a name's two records.
 _CURRENT = "plan"
-_SECONDARY = "beside"
+_SECONDARY = "beside"  # The secondary record. Other releases use the same key.
 
 
 class Phase(str, enum.Enum):
@@ -100,7 +100,7 @@ class Run(msgspec.Struct, frozen=True):
     encoded_ownership: bytes = b""
     #: The ``Reason`` why the controller waits, if it does; and a text that describes the blocker or the last error.
     waits_for: str = ""
-    obstacle: str = ""
+    obstacle: str = ""  # The blocker. The name is stored in the GCS.
     protocol: int = PROTOCOL_VERSION
     #: The replicas and registries, as each reported itself at its last start. These are only address hints.
     started: tuple[MemberReport, ...] = ()
@@ -208,16 +208,16 @@ def find_record(name: str, prefix: str = _CURRENT) -> NameRecord:
     Raises OtherVersion if the ensemble's release is too old, or uses another protocol. This release would misread its
     record, and could stop it without saving its last calls.
     """
-    number, value = Register(prefix, name).read()
-    header = msgspec.msgpack.decode(value or _NO_RUN, type=_AnyRun | None)
-    if value is None or header is None:
+    number, value = Register(prefix, name).read()  # ``prefix`` selects the current or the secondary record.
+    header = msgspec.msgpack.decode(value or _NO_RUN, type=_AnyRun | None)  # The part that every release can read.
+    if value is None or header is None:  # The record was never written, or is a tombstone.
         return NameRecord(name, number, None, prefix)
     if header.protocol != PROTOCOL_VERSION:
         raise _too_far_apart(name)
     run = msgspec.msgpack.decode(value, type=Run)
     if header.writer != RELEASE:
         run = _with_origin(run)
-    if is_older(run.release, LAST_RELEASE):
+    if is_older(run.release, LAST_RELEASE):  # Only the previous release and later ones are compatible.
         raise _too_far_apart(name)
     return NameRecord(name, number, run, prefix)
 
@@ -252,16 +252,16 @@ def _change(record: NameRecord, run: Run | None) -> bool:
     This also writes the origin of a new run, and deletes the origin of a run that is no longer in any record.
     """
     old = record.run
-    if run is not None and run.release == RELEASE:
+    if run is not None and run.release == RELEASE:  # Only the run's own release knows all of its settings.
         has_origin = old is not None and old.plan == run.plan and old.release == RELEASE
         if not has_origin:  # Written first, so that any reader of the run also finds its origin.
             origin = _Origin(RELEASE, run.plan.config)
             records().put(_origin_key(run.plan), msgspec.msgpack.encode(origin), overwrite=True)
     is_stored = Register(record.prefix, record.name).compare_and_set(record.number, msgspec.msgpack.encode(run))
-    if _id_of(old) != _id_of(run):
+    if _id_of(old) != _id_of(run):  # Whether or not the write succeeded: each deletion rereads both records.
         if run is None or record.prefix == _CURRENT:  # Otherwise ``old`` is a next run, about to become current.
-            _delete_origin_if_gone(old)  # It may have ended.
-        _delete_origin_if_gone(run)  # It may have lost the race for the name.
+            _delete_origin_if_gone(old)  # ``old`` may have ended.
+        _delete_origin_if_gone(run)  # ``run`` may have lost the race for the name.
     return is_stored
 
 
@@ -334,7 +334,7 @@ def propose(run: Run, record: NameRecord) -> bool:
 
 
 def _update(plan: Plan, change: Callable[[Run], Run | None]) -> Run | None:
-    """Apply ``change`` to the plan's run and return the result. Return None if that is not the current run.
+    """Apply ``change`` to the plan's run and return the result; None if that run is neither current nor next.
 
     If another process changes the record meanwhile, ``change`` is applied again, to the new value.
     """
@@ -411,11 +411,12 @@ def replace_run(old: Run, new: Run) -> bool:
         if run.ownership != old.ownership or run.phase is Phase.ENDING:
             return run
         if new.plan.run_id != run.plan.run_id:
-            return replace(new, events=run.events)
+            return replace(new, events=run.events)  # The history of events carries over to the new run.
+        # It is the same run. Copy only the fields about ownership, so that concurrent changes to other fields survive.
         return replace(run, encoded_ownership=new.encoded_ownership, waits_for=new.waits_for, obstacle=new.obstacle)
 
-    _update(old.plan, succeeded)
-    run = find_run(new.plan)
+    _update(old.plan, succeeded)  # A compare-and-set loop, which calls the function again after a conflict.
+    run = find_run(new.plan)  # Judge success by what is stored now.
     return run is not None and run.ownership == new.ownership and run.phase is not Phase.ENDING
 
 
@@ -474,16 +475,16 @@ def change_layout(plan: Plan, old: Layout, new: Layout) -> bool:
 
 
 def add_events(plan: Plan, events: list[LoggedEvent]) -> None:
-    """Add events to the run's record, which keeps only the newest events of each kind. Safe to repeat."""
+    """Add events that members have logged, such as elections, to the run's record. Safe to repeat."""
 
     def added(run: Run) -> Run:
         kept: list[LoggedEvent] = []
-        for event in sorted({*events, *run.events}, reverse=True):
+        for event in sorted({*events, *run.events}, reverse=True):  # Newest first. A cap per kind protects rare kinds.
             if sum(other.kind == event.kind for other in kept) < _EVENTS_PER_KIND:
                 kept.append(event)
         return replace(run, events=tuple(kept))
 
-    if (run := find_current(plan)) is not None:
+    if (run := find_current(plan)) is not None:  # The run of ``plan``, or the run that has replaced it.
         _update(run.plan, added)
 
 
@@ -512,9 +513,10 @@ def set_starved(plan: Plan, role: Role, index: int, starved: Starved | None) -> 
 
 
 def set_started(plan: Plan, report: MemberReport) -> None:
-    """Record a member's address, replacing the address of its predecessor with the same role and ordinal.
+    """Record a member's address, as a hint for new clients. It replaces any address with the same role and ordinal.
 
-    A cluster may have thousands of gateways, so each has a separate key.
+    An ordinal is a position, as in a StatefulSet, which a member's successor on another node inherits. A cluster may
+    have thousands of gateways, so each has a separate key instead of a place in the record.
     """
 
     def role_and_ordinal(member: Member) -> tuple[Role, int]:

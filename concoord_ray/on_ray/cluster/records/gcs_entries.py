@@ -54,7 +54,7 @@ def set_monitor_mode(head_id: str, mode: MonitorMode) -> None:
 
 def find_ray_failures() -> list[str]:
     """Return the features that fail with this Ray, according to a registry's last ``ray_private.self_test``."""
-    encoded = records().get("losses")
+    encoded = records().get("losses")  # The failures. Other releases use the same key.
     return msgspec.msgpack.decode(encoded, type=list[str]) if encoded else []
 
 
@@ -72,7 +72,7 @@ def explain_waiting_start(name: str) -> str:
     if encoded is None:
         return ""
     n_joined, n_wanted, recorded_s = msgspec.msgpack.decode(encoded)
-    if time.time() > recorded_s + _WAITING_VALID_S:
+    if time.time() > recorded_s + _WAITING_VALID_S:  # The waiting process renews the entry, so it must have died.
         return ""
     return (
         f"A start of it is waiting for nodes: {n_joined} of {n_wanted} have joined the cluster. Wait for it with "
@@ -138,6 +138,7 @@ def mark_spread(family: str, spread: Spread, *, is_spread: bool) -> None:
 
 def find_referrers(name: str) -> list[str]:
     """Return the jobs and processes whose end has yet to be reported to this ensemble (``ended_jobs``)."""
+    # "Keeper" is the stored name of a referrer: a job or process whose handles keep unnamed objects alive.
     return [key.removeprefix(f"keeper:{name}:") for key in records().keys(f"keeper:{name}:")]
 
 

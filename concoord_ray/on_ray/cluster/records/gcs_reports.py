@@ -87,11 +87,11 @@ async def report_starvation(boot: Boot, node_id: str) -> None:
         before = waits
         # The first result is always recorded, to overwrite whatever an earlier process left.
         if is_starved is was_starved:
-            continue
+            continue  # With its niceness.
         starved = Starved(node_id, os.getpriority(os.PRIO_PROCESS, 0)) if is_starved else None
         try:
             await asyncio.to_thread(gcs.set_starved, Plan.of(boot), boot.role, boot.index, starved)
         except Exception as error:  # Ray raises various errors while its GCS is down.
             logger.info("cannot record whether this member is starved (%s); trying again", error)
         else:
-            was_starved = is_starved
+            was_starved = is_starved  # Only after a successful write, so that a failed write is retried.

@@ -5,8 +5,6 @@ and restarted from its disks has had two runs. Each run has a random ``run_id``,
 the names of its actors. So a slow process that is still starting or stopping an earlier run cannot touch a later run.
 """
 
-# Annotations are evaluated at once here. msgspec would look for their names in the module that ``formerly_in`` names.
-
 import hashlib
 import secrets
 

@@ -108,11 +108,11 @@ def _checked(name: str, value: Any) -> Any:
     if name == "archive" and value != "":
         return checked_url(value)
     if name == "log_to" and value:
-        return str(Address.parse(str(value), logs.DEFAULT_PORT))
+        return str(Address.parse(str(value), logs.DEFAULT_PORT))  # Normalize the log server's address.
     if name == "log_level" and value:
-        logs.level_of(str(value))
+        logs.level_of(str(value))  # This only validates: it raises for an unknown level.
     value = _with_type_of_default(name, value)
-    _check_labels(name, value)
+    _check_labels(name, value)  # Only for the settings that name Ray's node labels.
     return _runtime_env(value) if name == "runtime_env" else value
 
 
@@ -179,14 +179,15 @@ def _directory(storage: Any) -> str:
 def check_agreement(run: Run, given: Mapping[str, Any]) -> None:
     """Raise ConfigurationError if the ``given`` settings differ from the settings of an existing ensemble.
 
-    After a resize, both the original size and the new size are accepted.
+    ``run`` is the ensemble's record in the GCS. After a resize, both its original and its new size are accepted.
     """
     name = run.plan.name
     differences = []
-    size = {} if run.layout is None else (run.layout.wanted or run.layout.size)._asdict()
+    size = {} if run.layout is None else (run.layout.wanted or run.layout.size)._asdict()  # Numbers of members.
     for setting, value in given.items():
         original = getattr(run.plan.config, setting)
         current = size.get(setting, original)
+        # A cluster may have inherited a longer retention from the archive's previous owner, so that is no conflict.
         if setting == "archive_retention_s" and run.ownership is not None and value < original:
             logger.warning("%r keeps old states for %g s, and not only for the %g s given here", name, original, value)
         elif value not in (original, current):

@@ -1,4 +1,7 @@
-"""Bytecode analysis: which variables a function uses, which of them it mutates, and which modules it imports."""
+"""Bytecode analysis: which variables a function uses, which of them it mutates, and which modules it imports.
+
+A mutated variable is a counter or a cache, so its value must be left out of the hash that identifies a class's code.
+"""
 
 from __future__ import annotations
 
@@ -105,7 +108,7 @@ def _find_target(steps: list[dis.Instruction], index: int, *, skipped: int) -> i
             index -= 1
         skipped += 1
     for _ in range(skipped):
-        height = 0  # Go back until the instructions so far have pushed exactly one operand.
+        height = 0  # Walk backwards until the instructions passed have pushed exactly one operand, net.
         while height != 1 and index:
             index -= 1
             height += dis.stack_effect(steps[index].opcode, steps[index].arg, jump=False)

@@ -49,9 +49,10 @@ def name_of(code: Any) -> str:
 def _name_copies(module: str) -> None:
     """Reconstruct the qualified names of Ray's copies of a module's classes.
 
-    Ray's copy of ``Outer.Inner`` is just called ``Inner``, so this looks for the class that has it as an attribute.
+    Ray's copy of ``Outer.Inner`` is just called ``Inner``, so this looks for the class that has it as an attribute. The
+    names are cached in ``_copies``.
     """
-    # The module is read without ``getattr``, since the metaclass of any class in the process may raise there.
+    # Read ``__module__`` without ``getattr``, since the metaclass of any class in the process may raise there.
     read_members = vars(type)["__dict__"].__get__
     classes = [cls for cls in all_classes() if read_members(cls).get("__module__") == module]
     outer_classes: dict[int, type] = {}

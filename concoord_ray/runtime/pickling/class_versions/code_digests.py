@@ -36,7 +36,7 @@ _FLAT_ITEMS: dict[str, Callable[[Any], Any]] = {
 
 
 def digest(value: Any, *, budget: int, seed: int, substitute: Substitute = lambda _: None) -> bytes:
-    """Return a 16-byte hash of a value, or of a sample of it. ``sampled_walk`` explains the budget and the seed.
+    """Return a 16-byte hash of a value. Beyond ``budget`` items it covers only a sample, which ``seed`` chooses.
 
     Classes, functions and modules are hashed by name. ``substitute`` may return the values to digest in place of an
     object; for a class it returns one value, the name. Raises MemoryError if this process has no memory left.
@@ -63,14 +63,14 @@ class _CodeWalk(SampledWalk):
         """Return the values to hash for an object: its name, an array sample, or the contents of its pickle."""
         if issubclass(type(value), type):
             return [type_name(value)]
-        name = name_parts(value)
+        name = name_parts(value)  # Functions, modules and enum members are hashed by name too.
         if name is not None:
             return name
-        if info.pickled_by in _FLAT_ITEMS:
+        if info.pickled_by in _FLAT_ITEMS:  # An array or a tensor, which may be too large to read in full.
             items = _FLAT_ITEMS[info.pickled_by](value)
             sample = self._sample(len(items), budget, lambda start, stop: items[start:stop].tolist())
             return [str(value.dtype), *value.shape, sample]
-        if info.container is not None:
+        if info.container is not None:  # A subclass of list, dict or the like. The caller hashes its items separately.
             get_state = getattr(type(value), "__getstate__", vars)  # Python 3.10 has no object.__getstate__.
             return _state_parts(get_state(value), info)
 

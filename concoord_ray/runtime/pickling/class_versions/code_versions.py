@@ -14,7 +14,8 @@ of the code, and only a new version can replace it. The annotations of a functio
 since they decide which calls it accepts.
 
 The code that a class uses forms a graph. Each by-value class or function is a *vertex*, and has a *token*: the hash of
-its content, in which other vertices appear only by name. A version is the hash of all reachable tokens.
+its content, in which other vertices appear only by name. A version's ``id`` is the hash of all reachable tokens. The
+version also lists the (name, id) of each class that it ``uses``, and its class's fields, for converting instances.
 """
 
 from __future__ import annotations
@@ -175,7 +176,7 @@ def _compute_versions(root: Any) -> None:
     for index, cls in classes.items():
         if cls in _versions:
             continue
-        reach = graph.reach[index]
+        reach = graph.reach[index]  # A bitset of the vertices that this class reaches.
         if reach not in uses_by_reach:
             used = (other for other in classes if full_names[other] and reach >> other & 1)
             uses_by_reach[reach] = tuple(sorted((full_names[other], ids[other]) for other in used))
@@ -192,13 +193,13 @@ def fields_of(cls: Any) -> tuple[str, ...]:
     """
     if not issubclass(type(cls), type) or issubclass(cls, enum.Enum):
         return ()
-    if is_model(cls):
+    if is_model(cls):  # A model of pydantic.
         return tuple(cls.model_fields)
     if issubclass(cls, tuple):
         return tuple(getattr(cls, "_fields", ()))
     members: dict[str, Any] = {}
     for base in reversed(cls.__mro__):
-        members.update(without_additions(vars(base)))
+        members.update(without_additions(vars(base)))  # Omits the methods that this package has injected.
     slots = _slots_among(members)
     compares_by_value = type(members["__eq__"]) is FunctionType
     if "__dataclass_fields__" in members and (slots or compares_by_value):
@@ -246,9 +247,9 @@ class _Graph:
     ) -> None:
         """Discover the vertices breadth-first from ``root``, hash each, and compute the transitive closure.
 
-        A Ray task affects the version but is not a vertex, since replicas do not run it: it gets a separate graph, with
-        ``is_task``. ``follows_annotations`` is set only when computing a version. Replicas may never run a class that
-        is merely named in an annotation, so the checks of user code must not reject such a class.
+        ``is_task`` says that ``root`` is a Ray task's function. A task gets a separate graph, whose tokens count for
+        the version, because replicas do not run it. ``follows_annotations`` adds the classes that annotations name.
+        Versions need those, but the checks of user code must not reject a class that replicas may never run.
         """
         self._is_task = is_task
         self.vertices = [root]
@@ -264,12 +265,12 @@ class _Graph:
         indexes = {identity(root): 0}
         successors: list[list[int]] = []
         for vertex in self.vertices:  # The loop appends to it.
-            seen: dict[int, Any] = {}
+            seen: dict[int, Any] = {}  # The vertex's successors, which ``substitute`` collects during hashing.
             substitute = functools.partial(self._substitute, seen)
             content = _content_of(vertex)
             self._uses_pydantic = has_schema(vertex)
             if self._uses_pydantic:
-                complete_model(vertex)  # Only then do quoted annotations have their classes.
+                complete_model(vertex)  # Make pydantic resolve its forward references.
                 content += declarations_of(vertex)
             self._has_checked_hints = follows_annotations and hashes_hints and is_beartype_wrapper(vertex)
             if self._has_checked_hints:
@@ -294,36 +295,37 @@ class _Graph:
         the current vertex. Handles, Ray tasks and library internals are replaced with process-independent values.
         """
         kind = type(value)
-        if kind is FunctionType and (task := task_behind(value)) is not None:
+        if kind is FunctionType and (task := task_behind(value)) is not None:  # The ``.remote`` of a Ray task.
             return [task]
         if issubclass(kind, type) and is_actor_class(value):  # Ray derives this type from the user's class.
             return [value.__name__]
         if kind is FunctionType or issubclass(kind, (type, TypeVar)):
             if not goes_by_value(value):
-                self.installed.add(value.__module__ or "")
+                self.installed.add(value.__module__ or "")  # Replicas must be able to import it.
                 return None
             seen[identity(value)] = value
             return [name_of(value)]
-        if issubclass(kind, Reference):
+        if issubclass(kind, Reference):  # A handle counts by its target, and its ensemble's identity across restarts.
             ensemble, target = value.concoord_reference()
             return [lineage_of(ensemble), target]
         if is_task_of_ray(kind):
             function, options = task_parts(value)
             is_code = type(function) is FunctionType or (isinstance(function, type) and goes_by_value(function))
-            if self._is_task or not is_code:
+            if self._is_task or not is_code:  # Within a task's graph, other tasks are ordinary vertices.
                 return [function, options]
+            # Replicas do not run a task, so its code counts for the hash but stays out of this graph.
             return [sorted(_Graph(function, is_task=True).reached_by(0)), options]
         if type_name(kind) == "loguru._logger.Core":  # A logger's settings are not code, and differ in each process.
             return []
-        if self._has_checked_hints and (parts := _parts_of_hint(value)):
+        if self._has_checked_hints and (parts := _parts_of_hint(value)):  # A type hint that ``@beartype`` enforces.
             return parts
-        if is_adapter(kind):
+        if is_adapter(kind):  # The rest of this vertex may now contain pydantic's objects, from a ``TypeAdapter``.
             self._uses_pydantic = True
         if self._uses_pydantic and (written := as_written(value)) is not None:
             return written
         if kind is ModuleType and not goes_by_value(value):
             self.installed.add(value.__name__)
-        return _parts_of_code(value)
+        return _parts_of_code(value)  # Decomposes bytecode, cells, properties and the like.
 
     def _annotated_classes(self, function: FunctionType) -> dict[int, Any]:
         """Return the classes in a function's annotations that are sent by value, by their identities."""
@@ -366,7 +368,7 @@ def behaviour_of(root: Any) -> frozenset[bytes]:
     """Return a set of hashes for a value and all functions that it reaches, to detect whether an upgrade changes them.
 
     Unlike a version, this covers the current values of variables. Classes and Ray tasks are hashed by name only, since
-    an upgrade replaces them for old code too.
+    an upgrade replaces them everywhere, even in the old functions that suspended calls still run.
     """
     todo = [[root]]
     seen = set()
@@ -459,17 +461,17 @@ def _content_of(vertex: Any) -> list[Any]:
 
 def _counted_members(cls: Any) -> dict[str, Any]:
     """Return the attributes of a class that count for its version, which are the same in every copy of the class."""
-    written = without_additions(vars(cls))
-    members = {name: member for name, member in written.items() if _is_content(cls, name, member)}
-    if HAS_LAZY_ANNOTATIONS:
+    written = without_additions(vars(cls))  # Omits the methods that this package has injected.
+    members = {name: member for name, member in written.items() if _is_content(cls, name, member)}  # No bookkeeping.
+    if HAS_LAZY_ANNOTATIONS:  # Python 3.14 and later.
         members = {name: member for name, member in members.items() if name not in OF_ANNOTATIONS}
         # Ray's copy of a class lacks unevaluated annotations. They count only with a metaclass that evaluates them.
         if type(cls) not in (type, abc.ABCMeta, enum.EnumMeta):
             members["__annotations__"] = annotations_of(cls)
-    if issubclass(cls, enum.Enum):
+    if issubclass(cls, enum.Enum):  # Enum's ``_sunder_`` internals differ in a copy, so hash just names and values.
         constants = cls.__members__
         members = {name: member for name, member in members.items() if name not in constants and not _is_sunder(name)}
-        members[""] = [(name, constant._value_) for name, constant in constants.items()]
+        members[""] = [(name, constant._value_) for name, constant in constants.items()]  # One entry keeps their order.
     return members
 
 
@@ -495,13 +497,13 @@ def _is_sunder(name: str) -> bool:
 
 def _function_content(function: FunctionType) -> list[Any]:
     """Return the values to hash for a function: its bytecode, defaults, closure, attributes and globals."""
-    if is_dispatcher(function):
+    if is_dispatcher(function):  # A ``functools.singledispatch`` function consists of its implementations.
         return [dict(function.registry)]  # type: ignore[attr-defined]
     code = function.__code__
-    if is_beartype_wrapper(function):  # This generated wrapper has addresses and hashes of its process.
+    if is_beartype_wrapper(function):  # Its generated code differs in each process, so hash the wrapped function.
         return [vars(function).get("__wrapped__"), sys.modules.get("beartype")]
     variables = variables_of(function)
-    names = [name for inner in nested_code(code) for name in inner.co_names]
+    names = [name for inner in nested_code(code) for name in inner.co_names]  # Only these attributes of a module count.
     changed = set(changed_by(code))
     # A global that the function changes is a counter or a cache, so only its type counts.
     used = {
@@ -530,14 +532,15 @@ def codes_in(member: Any) -> Iterator[CodeType]:
 def _used_content(value: Any, names: list[str], inside: tuple[int, ...] = ()) -> Any:
     """Return the value to hash for a global that a function uses.
 
-    For a module that is sent by value, the result has only the module's attributes that appear in ``names``.
+    For a module that is sent by value, the result has only the attributes in ``names``, which the function mentions.
+    ``inside`` has the identities of the modules that are already being expanded.
     """
     if type(value) is not ModuleType or not goes_by_value(value):
         return value
     if identity(value) in inside:  # Modules may import one another.
         return value.__name__
     attributes = [name for name in dict.fromkeys(names) if name in vars(value)]
-    _used_names.setdefault(value, set()).update(attributes)
+    _used_names.setdefault(value, set()).update(attributes)  # Only these will be sent. Others may be unpicklable.
     return [(name, _used_content(vars(value)[name], names, (*inside, identity(value)))) for name in attributes]
 
 
@@ -553,13 +556,13 @@ def used_part(module: ModuleType) -> dict[str, Any]:
 def _bytecode_parts(code: CodeType) -> list[Any]:
     """Return the values to hash for a code object: everything except its file, line numbers and docstring."""
     steps = code.co_code
-    consts = original_constants(code)
+    consts = original_constants(code)  # Without the source lines that this package attaches.
     if PYTHON >= (3, 14):  # A docstring shifts the numbers of the other constants, so these count in the order of use.
         used = list(dis.get_instructions(code))
         steps = repr([(step.opcode, 0 if step.opcode in dis.hasconst else step.arg) for step in used]).encode()
         consts = tuple(step.argval for step in used if step.opcode in dis.hasconst)
-    elif consts and type(consts[0]) is str and not code.co_name.startswith("<"):
-        consts = (None, *consts[1:])  # The docstring.
+    elif consts and type(consts[0]) is str and not code.co_name.startswith("<"):  # A comprehension has no docstring.
+        consts = (None, *consts[1:])  # A function without a docstring has None there.
     return [
         code.co_name,
         code.co_argcount,

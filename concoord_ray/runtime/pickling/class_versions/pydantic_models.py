@@ -85,6 +85,7 @@ def declarations_of(cls: Any) -> list[Any]:
         for kind in _DECORATORS
         for name, decorator in getattr(members.get("__pydantic_decorators__"), kind, {}).items()
     ]
+    # A model's config is the ordinary attribute ``model_config``, which is hashed anyway.
     config = None if is_model(cls) else getattr(cls, "__pydantic_config__", None)
     return [
         *([name, _field_parts(field)] for name, field in (*fields.items(), *private)),
@@ -103,12 +104,12 @@ def default_factories(cls: type) -> dict[str, Any]:
 def as_written(value: Any) -> list[Any] | None:
     """Return the values to hash in place of a part of a model or of an adapter, or None to hash the value itself."""
     kind = type(value)
-    if is_adapter(kind):  # Its schema contains the addresses of classes.
+    if is_adapter(kind):  # A ``TypeAdapter`` counts by its arguments, since its schema contains addresses of classes.
         return [getattr(value, "_type", None), getattr(value, "_config", None)]
     if kind is typing.ForwardRef:  # It caches its latest value, and is shared by all modules that use the same text.
         return [value.__forward_arg__]
     if kind.__module__ in ("typing", "typing_extensions", "types"):
-        return _type_parts(value)
+        return _type_parts(value)  # This ignores the order within a union, which depends on the order of imports.
     if str(kind.__module__).partition(".")[0] in ("pydantic", "annotated_types"):
         if kind.__name__ == "FieldInfo":
             return _field_parts(value)
@@ -159,6 +160,7 @@ def _classes_in_schema(cls: type) -> list[type]:
             continue
         if part.get("type") in ("dataclass", "enum", "model", "typed-dict") and "cls" in part:
             classes.append(part["cls"])
+        # In a schema node (a dict with "type"), "default" and "metadata" hold no schemas. Elsewhere they name fields.
         parts += (inner for key, inner in part.items() if key not in ("default", "metadata") or "type" not in part)
     return classes
 

@@ -56,7 +56,7 @@ def as_instance_of(cls: Any, value: Any) -> Any:
 
     if issubclass(cls, tuple):
         return tuple.__new__(cls, (attributes[name] for name in new_fields))
-    if has_fixed_layout(cls):  # It cannot store the dropped fields.
+    if has_fixed_layout(cls):  # A class with ``__slots__`` cannot store the dropped fields. Others keep them.
         attributes = {name: attribute for name, attribute in attributes.items() if name not in dropped}
     return _recast(value, cls, attributes)
 
@@ -110,7 +110,7 @@ def _declared_default(cls: Any, name: str) -> tuple[Any, Any]:
     if field := getattr(cls, "__dataclass_fields__", {}).get(name):
         return field.default, field.default_factory
     if field := getattr(getattr(cls, "__attrs_attrs__", None), name, None):
-        # These are the classes of ``attrs.NOTHING`` and ``attrs.Factory``.
+        # ``attrs.NOTHING`` (no default) and ``attrs.Factory`` are recognized by module, to avoid importing attrs.
         has_constant = type(field.default).__module__ != "attr._make"
         return field.default if has_constant else dataclasses.MISSING, getattr(field.default, "factory", None)
     return getattr(cls, name, dataclasses.MISSING), None

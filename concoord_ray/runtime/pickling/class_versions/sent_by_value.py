@@ -29,15 +29,15 @@ _by_value: dict[str, bool] = {"__main__": True, **dict.fromkeys(NEVER_SENT, Fals
 def register_if_by_value(package: str) -> bool:
     """Return whether a top-level package is sent by value, and if so, register it with cloudpickle.
 
-    A package is sent by value if it is not installed, or if ``pin`` was called for it.
+    A package is sent by value if it is not installed, or is ``pinned``, as the package of a replicated class is.
     """
     answer = _by_value.get(package)
     # A package may be pinned after it was found to be installed.
     if answer is None or (not answer and package in pinned):
         module = sys.modules.get(package)
-        if module is None:
+        if module is None:  # Not imported yet, so do not cache the answer.
             return False
-        # A namespace package has only folders, and a builtin module has neither.
+        # A namespace package has no file, only folders. A builtin module has neither, and is always sent by name.
         file = getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), None)
         _by_value[package] = file is not None and (package in pinned or not is_installed(file))
         if _by_value[package]:

@@ -5,8 +5,10 @@ All of that can differ between equal values, and can be changed by a snapshot or
 lose information. So each *reader* here returns a list of parts: a value's item type, its shape or labels, and its
 items.
 
-A reader's cost does not depend on the value's size, since the items are read lazily, when ``Items.cut`` requests a
-slice. This module imports none of those packages: a process that has such a value has imported its package.
+A reader's cost does not depend on the value's size, since it returns the items lazily, as
+``Items(count, cut, items per unit of budget)``. A hasher calls ``cut`` for the slice that its work *budget* allows, and
+decomposes the returned parts recursively. This module imports none of those packages: a process that has such a value
+has imported its package.
 """
 
 from __future__ import annotations
@@ -93,7 +95,7 @@ def read_small_array(value: Any, budget: int) -> tuple[bytes, int] | None:
         return None
     dtype = value.dtype
     cost = _SMALL_ARRAY_UNITS + int(value.size / _NUMBERS)
-    if cost > budget or dtype.kind not in "biuf" or dtype.char == "g":
+    if cost > budget or dtype.kind not in "biuf" or dtype.char == "g":  # Bools, ints and floats, but no long double.
         return None
     about = f"array{value.shape}{dtype.kind}{dtype.itemsize}"
     return about.encode() + _numpy_items(value.ravel(), checksum_of), cost
@@ -108,7 +110,7 @@ def _masked_array(value: Any) -> list[Any]:
     def cut_visible(start: int, stop: int) -> Any:
         return numpy.ma.array(data.flat[start:stop], mask=mask.flat[start:stop]).filled(numpy.zeros((), data.dtype))
 
-    is_constant = value is numpy.ma.masked  # It has no fill value.
+    is_constant = value is numpy.ma.masked  # This singleton has no fill value.
     fill = None if is_constant else numpy.asarray(value.fill_value).astype(data.dtype)
     return [*_array_contents(data.dtype, data.shape, cut_visible), fill, mask]
 
@@ -132,7 +134,7 @@ def _numpy_items(items: Any, hash_of: Hash) -> Any:
     """Return a value to hash for a flat array, independent of byte order, padding and the bit patterns of NaNs."""
     numpy = sys.modules["numpy"]
     dtype = items.dtype
-    if dtype.names is not None:
+    if dtype.names is not None:  # A structured array may have padding between its fields.
         return [_numpy_items(items[name].flatten(), hash_of) for name in dtype.names]
     if dtype.hasobject:
         return items.tolist()
@@ -156,11 +158,11 @@ def _tensor(value: Any) -> list[Any]:
     if tensor.is_nested:
         return [*about, *tensor.unbind()]
     about.append(repr(tuple(tensor.shape)))
-    if tensor.is_meta:
+    if tensor.is_meta:  # It has a shape, but no data.
         return about
     if tensor.is_quantized:
         return [*about, tensor.int_repr(), tensor.dequantize()]
-    if tensor.layout != torch.strided:
+    if tensor.layout != torch.strided:  # Bring a sparse tensor into a canonical form: sorted, without duplicates.
         entries = tensor.to_sparse().coalesce()
         return [*about, entries.indices(), entries.values()]
 
@@ -169,7 +171,7 @@ def _tensor(value: Any) -> list[Any]:
             part = tensor.reshape(-1)[start:stop]
         else:  # Flattening would copy the entire tensor.
             part = tensor[_unravelled(torch.arange(start, stop), tensor.shape)]
-        copy = torch.empty(stop - start, dtype=tensor.dtype, device="cpu").copy_(part)
+        copy = torch.empty(stop - start, dtype=tensor.dtype, device="cpu").copy_(part)  # Contiguous, readable memory.
         return hash_of((ctypes.c_ubyte * copy.nbytes).from_address(copy.data_ptr()))
 
     return [*about, Items(tensor.numel(), cut, _NUMBERS)]
@@ -226,7 +228,7 @@ def _column(value: Any) -> list[Any]:
         return [value.__arrow_array__()]
     if hasattr(type(value), "asi8"):  # Times, durations and periods.
         return [dtype, value.asi8]
-    numbers = getattr(dtype, "numpy_dtype", None)
+    numbers = getattr(dtype, "numpy_dtype", None)  # Set for nullable numbers, which can be hashed in bulk.
 
     def cut(start: int, stop: int, _: Hash) -> list[Any]:
         part = value[start:stop]
@@ -269,7 +271,7 @@ def _arrow_items(part: Any, hash_of: Hash) -> list[Any]:
         return [part.storage]
     if types.is_dictionary(kind):
         return [part.dictionary, part.indices]
-    if types.is_union(kind) or types.is_run_end_encoded(kind):
+    if types.is_union(kind) or types.is_run_end_encoded(kind):  # Read these item by item, whatever their layout.
         return [[getattr(scalar, "type_code", None), scalar.value] for scalar in part]
     if types.is_map(kind):
         return [scalar.values for scalar in part]

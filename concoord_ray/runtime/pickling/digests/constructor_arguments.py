@@ -1,7 +1,8 @@
 """Describe constructor arguments as *texts*, to warn a process that asks for an existing object with other arguments.
 
 The text of a short plain value, or of a handle, is its repr. Any other repr may hide a difference, or differ between
-equal values, so it is only displayed, and is followed by a hash that is compared.
+equal values, so it is only displayed, and is followed by a hash that is compared. ``info_of`` identifies the replicated
+object behind a handle, and returns None for other values.
 
 The text of a large configuration is truncated, and may not show where it differs. So its first *fields* get texts too,
 under names such as ``config.retries`` or ``options['rate']``. Only the warning uses these, once a hash has differed.
@@ -121,16 +122,17 @@ def _field_texts(parameter: str, fields: dict[str, Any], info_of: InfoOf) -> dic
         name, value = todo.popleft()
         if inner := _fields_of(name, value, info_of):
             todo += inner.items()
-        elif _is_simple(value) or info_of(value) is not None:
+        elif _is_simple(value) or info_of(value) is not None:  # Hashing a compound field could repeat much work.
             leaves[name] = value
+    # If fields remain, add a marker, so that the warning does not report an unvisited field as missing.
     return _texts(leaves, info_of) | ({_INCOMPLETE.format(parameter): ""} if todo else {})
 
 
 def _fields_of(name: str, value: Any, info_of: InfoOf) -> dict[str, Any]:
     """Return the first items of a dict or list, or the public attributes of a record, keyed like ``name[0]``."""
-    if _normalized(info_of, value) is not value:  # A handle, or a value of Ray.
+    if _normalized(info_of, value) is not value:  # A handle or a Ray object is compared as a whole, without fields.
         return {}
-    limit = _MAX_FIELDS + 1
+    limit = _MAX_FIELDS + 1  # The extra item lets the caller notice that it has not visited all fields.
     if isinstance(value, dict):
         items = islice(value.items(), limit)
         return {f"{name}[{key!r}]": item for key, item in items if _is_short_key(key)}
@@ -204,6 +206,6 @@ def _normalized(info_of: InfoOf, value: Any) -> Any:
         return task_parts(value)
     if is_actor_handle(type(value)) or is_ref_of_ray(type(value)) or issubclass(type(value), ReplicatedRef):
         return repr(value)
-    if type(value) is CodeType:  # A function that was sent to the replicas carries its source lines.
+    if type(value) is CodeType:  # Strip the source lines that are attached to a function when it is sent to replicas.
         return value.replace(co_consts=original_constants(value))
     return int(value) if type(value) is float and value.is_integer() else value

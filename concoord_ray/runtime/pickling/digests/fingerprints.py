@@ -2,7 +2,8 @@
 
 Idempotency keys store these hashes, and so do objects for their constructors (``constructor_arguments``). Callers of
 different releases compare them, so they must never change. An object is hashed as a list of *tokens* (byte strings) for
-its class, its *parts* (what its pickle would contain) and its items.
+its class, its *parts* (what its pickle would contain) and its items. A class's ``TypeInfo`` has its token, and its
+builtin ``container`` base, if any. A *plain* value is a number, string, bytes or None.
 """
 
 from __future__ import annotations
@@ -98,11 +99,10 @@ class ExactHasher:
         normalize: Callable[[Any], Any] | None = None,
         ignores_json_trip: bool = False,
     ) -> None:
-        """``name_class`` returns the name that represents a class.
+        """Prepare to hash one value. ``name_class`` returns the name that represents a class.
 
         ``normalize`` may replace each value, at any depth. ``substitute`` may replace the parts of an object, whose
-        class still counts. With ``ignores_json_trip``, a request hashes the same after a round trip through JSON, as in
-        a retry.
+        class still counts. With ``ignores_json_trip``, a request that is retried via JSON keeps its hash.
         """
         self._name_class = name_class
         self._substitute = substitute
@@ -117,14 +117,14 @@ class ExactHasher:
         #: The hashes of cyclic objects whose cycles do not pass through an ancestor. Such a hash can be reused while no
         #: object is being revisited, since no part of its cycles is then on the current path.
         self._closed: dict[int, bytes] = {}
-        self._n_open_repeats = 0
+        self._n_open_repeats = 0  # How many objects on the current path are being revisited.
         #: The outermost nesting level that a back reference from the current object has reached.
         self._lowest_level = MAX_DEPTH
-        self._json_forms: _JsonForms = {}
-        self._n_cycles = 0
-        self._n_repeats = 0
-        self._n_repeated_items = 0
-        self._texts = LongTexts(strong_hash_of)
+        self._json_forms: _JsonForms = {}  # The memo for ``ignores_json_trip``.
+        self._n_cycles = 0  # The back references so far. If it grows while an object is read, that leads to a cycle.
+        self._n_repeats = 0  # The revisits so far. They are limited, since a clique has exponentially many paths.
+        self._n_repeated_items = 0  # The items that those revisits have read, which are limited too.
+        self._texts = LongTexts(strong_hash_of)  # Memoizes the hashes of long strings.
 
     def hashed(self, value: Any) -> bytes:
         """Return the hash of a value, or its encoding if it is short and plain. Raises NoFingerprint.
@@ -142,8 +142,8 @@ class ExactHasher:
             _, known_hash = self._visited[key]
             if known_hash is not None:
                 return known_hash
-            if key in self._closed and not self._n_open_repeats:
-                self._n_cycles += 1
+            if key in self._closed and not self._n_open_repeats:  # In a revisit, the path may be inside its cycles.
+                self._n_cycles += 1  # Its ancestors lead to a cycle too.
                 return self._closed[key]
             self._n_repeats += 1
         if self._n_repeats > _MAX_REPEATS or self._n_repeated_items > _MAX_REPEATED_ITEMS:
@@ -170,7 +170,7 @@ class ExactHasher:
         value_hash = _joined(tokens)
         has_cycles = self._n_cycles > cycles_before
         self._visited[key] = value, None if has_cycles else value_hash
-        if has_cycles and self._lowest_level == depth:
+        if has_cycles and self._lowest_level == depth:  # No back reference has pointed above this object.
             self._closed[key] = value_hash
         self._lowest_level = min(self._lowest_level, lowest_before)
         return value_hash
@@ -183,7 +183,7 @@ class ExactHasher:
             if replacement is not None:
                 return [info.token, *self._item_tokens(list, replacement)]
         tokens = [info.token]
-        if not info.has_only_items:
+        if not info.has_only_items:  # A builtin container has no parts, but a subclass may have attributes.
             tokens += self._item_tokens(list, self._parts(value, info))
         if info.container is not None:
             tokens += self._item_tokens(info.container, value)
@@ -209,9 +209,9 @@ class ExactHasher:
                 parameters = value.co_varnames[: value.co_argcount + value.co_kwonlyargcount]
                 return [value.co_code, value.co_consts, value.co_names, value.co_argcount, parameters]
             parts = parts_of(value, info, self._select_attributes)
-            if cls is FunctionType and not _is_known_by_name(value):
+            if cls is FunctionType and not _is_known_by_name(value):  # Different lambdas or closures may share a name.
                 parts += _code_and_variables(value)
-            return [
+            return [  # ``Items`` is an array's lazy sequence of items. Read all of it.
                 [part.size, part.cut(0, part.size, strong_hash_of)] if type(part) is Items else part for part in parts
             ]
         except Exception as error:  # User code may raise anything.
@@ -221,10 +221,10 @@ class ExactHasher:
 
     def _describe(self, cls: type) -> TypeInfo:
         """Return how to decompose instances of a class, covering all data that would be sent with an argument."""
-        read = reader_of(cls, READERS)
+        read = reader_of(cls, READERS)  # Arrays and tables have readers, since their pickles expose memory layout.
         if self._ignores_json_trip:
-            read = _JSON_READERS.get(type_name(cls), read)
-        info = describe_type(cls, self._name_class(counts_as(cls)), read)
+            read = _JSON_READERS.get(type_name(cls), read)  # Hash times, UUIDs and decimals by what JSON preserves.
+        info = describe_type(cls, self._name_class(counts_as(cls)), read)  # A ``RangeIndex`` counts as an ``Index``.
 
         def reduce(value: Any) -> Any:
             """Read all that is sent: the items of an iterator, and what needs cloudpickle, like ``dict.keys()``."""
@@ -236,14 +236,14 @@ class ExactHasher:
 
     def _select_attributes(self, value: Any, info: TypeInfo, attributes: dict[str, Any]) -> dict[str, Any]:
         """Return the attributes to hash: all but cached values and, optionally, what a JSON round trip would change."""
-        is_model = not _FIELDS_SET.isdisjoint(attributes) and type(attributes.get("__dict__")) is dict
+        is_model = not _FIELDS_SET.isdisjoint(attributes) and type(attributes.get("__dict__")) is dict  # Of pydantic.
         if is_model and self._ignores_json_trip:
             # A model parsed from JSON has all its fields marked as set, including those that were at their defaults.
             attributes = {name: attribute for name, attribute in attributes.items() if name not in _FIELDS_SET}
             attributes["__dict__"] = _as_in_json(attributes["__dict__"], self._json_forms)
         return {
             name: attribute
-            for name, attribute in list(attributes.items())
+            for name, attribute in list(attributes.items())  # A cached property counts if it was assigned or mutated.
             if not (name in info.cached and self._is_mere_cache(value, name, attribute))
         }
 

@@ -3,7 +3,9 @@
 The hash goes into the log, and a replay may compare it years later, with other versions of libraries. If equal results
 hashed differently, the object would be suspected of divergence. So the hash ignores the order of a dict, the module of
 a class, and the private attributes of a library's object, which are often caches. *Plain* values are numbers, strings,
-bytes and None.
+bytes and None. An object's *parts* are what its pickle would contain, except a container's items. A class's
+``TypeInfo`` has the ``token`` that represents it in hashes, and its builtin ``container`` base, if any. ``_work``
+counts the cost, in plain values. A result that exceeds ``_MAX_WORK`` (a few seconds) is not compared.
 
 Large results are mostly **tables**: many rows of one shape. These are read by **columns**, so that Python code runs for
 each column, and only C code for each row. ``[{"id": 7, "tags": ["a"]}, {"id": 8, "tags": ["b", "c"]}]`` becomes the
@@ -88,10 +90,10 @@ class ResultHasher:
     """
 
     def __init__(self, seed: int, replicated: Iterable[Any]) -> None:
-        """``replicated`` are the objects that reach the caller as handles, so that their state does not count."""
+        """Prepare to hash one result. ``replicated`` objects reach the caller as handles, so their state is skipped."""
         #: The versions of the packages whose pickles were read. With other versions, equal values may hash differently.
         self.versions: dict[str, str] = {}
-        self._seed = seed
+        self._seed = seed  # Chooses the sample of a very long column. It is the log slot, so all replicas agree.
         self._replicated_identities = set(map(identity, replicated))
         self._types = TypeInfos(lambda cls: describe_on_replica(cls, counts_as(cls).__name__))
         #: A cache of ``_package_versions``, by the identity of the class.
@@ -100,7 +102,7 @@ class ResultHasher:
         self._hashes: dict[tuple[int, int], tuple[Any, bytes]] = {}
         #: (object, its parts) by identity. The object is held for the same reason.
         self._parts: dict[int, tuple[Any, list[Any]]] = {}
-        self._texts = LongTexts(checksum_of)
+        self._texts = LongTexts(checksum_of)  # Memoizes the hashes of long strings.
         self._work = 0
 
     def hashed(self, value: Any, depth: int = 0) -> bytes:
@@ -110,9 +112,10 @@ class ResultHasher:
             return b""
         if type(value) in PLAIN_TYPES:
             return encode_plain_tree(self._texts.shortened(value))
-        if type(value) is Items:
+        if type(value) is Items:  # The lazy items of an array. ``cut`` reads them, and a failure counts as empty.
             self._work += int(value.size / value.per_unit)
             return self.hashed([value.size, call_or_empty(value.cut, 0, value.size, checksum_of)], depth)
+        # The hash depends on the depth, as the walk stops at a fixed depth, even in a cycle.
         key = identity(value), depth
         if key not in self._hashes:
             info = self._types.of(type(value))
@@ -127,11 +130,11 @@ class ResultHasher:
         if cls is list or cls is tuple:
             return [self._in_order(value, depth)]
         if cls is dict:
-            return [[], *self._unordered(value, depth)]
-        if identity(value) in self._replicated_identities:
+            return [[], *self._unordered(value, depth)]  # It has no parts.
+        if identity(value) in self._replicated_identities:  # The caller gets only a handle, not the object's state.
             return []
         parts = self._in_order(self._parts_of(value), depth)
-        self._record_versions(cls, info)
+        self._record_versions(cls, info)  # The parts may depend on a library's version, which comparisons must know.
         if info.container is None:
             return parts
         if info.container is OrderedDict:
@@ -145,14 +148,14 @@ class ResultHasher:
         is_dict = issubclass(type(value), dict)
         entries = dict.items(value) if is_dict else value
         self._work += len(entries)
-        if not _are_sortable(dict.keys(value) if is_dict else value):
-            if len(entries) > _RESULT_ENTRIES:
+        if not _are_sortable(dict.keys(value) if is_dict else value):  # Unless all are str or all int, sort the hashes.
+            if len(entries) > _RESULT_ENTRIES:  # Too many to hash, and without an order they cannot be sampled.
                 return [len(entries)]
             return [sorted(self.hashed(entry, depth) for entry in entries)]
         if not is_dict:
             return [self._in_order(sorted(entries), depth)]
         keys = sorted(dict.keys(value))
-        values = list(map(dict.get.__get__(value), keys))
+        values = list(map(dict.get.__get__(value), keys))  # This bypasses the overrides of a subclass.
         return [self._in_order(keys, depth), self._in_order(values, depth)]
 
     def _in_order(self, items: Sequence[Any], depth: int) -> list[Any]:
@@ -166,6 +169,7 @@ class ResultHasher:
             column, depth = columns.popleft()
             self._work += _WORK_PER_CALL + len(column)
             types = set(map(type, column))
+            # A few values, some of them plain, are probably the fields of a single row rather than a table.
             min_rows = _MIN_ROWS if types.isdisjoint(PLAIN_TYPES) else _MIN_MIXED_ROWS
             may_split = len(column) >= min_rows and depth < _RESULT_DEPTH
             if types <= PLAIN_TYPES:
@@ -174,7 +178,7 @@ class ResultHasher:
                 contents.append([split.shape, len(split.columns)])
                 capacity -= sum(map(len, split.columns))
                 columns.extend((inner, depth + 1) for inner in split.columns)
-            else:
+            else:  # Hashing value by value is slow, so a very long column is sampled.
                 contents.append([len(column), self._each_hashed(self._sample(column), depth)])
         return contents
 
@@ -218,17 +222,17 @@ class ResultHasher:
         if cls in PLAIN_TYPES:
             return b"", None
         info = self._types.of(cls)
-        if info.has_only_items:
+        if info.has_only_items:  # A builtin list, tuple, set or dict.
             return info.token, _BUILTIN_SPLITTERS[cls]
         if cls.__module__ == "numpy" and issubclass(cls, (sys.modules["numpy"].number, sys.modules["numpy"].bool_)):
             return info.token, _split_numpy_scalars
-        if cls is Items or info.read is not None:
+        if cls is Items or info.read is not None:  # Arrays and the like are already read in bulk, one at a time.
             return info.token, None
-        self._record_versions(cls, info)
+        self._record_versions(cls, info)  # Its pickle may depend on a library's version, which comparisons must know.
         if info.container is not None:
             is_named_tuple = info.container is tuple and hasattr(cls, "_fields")
             return info.token, _split_tuples if is_named_tuple else None
-        if pickles_as_model(cls):
+        if pickles_as_model(cls):  # A model of pydantic.
             return info.token, self._split_models
         return info.token, self._split_instances if info.has_only_dict else self._split_objects
 
@@ -244,7 +248,7 @@ class ResultHasher:
         if self._work > _MAX_WORK:
             return None
         names = dict.fromkeys(set().union(*rows))
-        counted = self._select_attributes(column[0], self._types.of(type(column[0])), names)
+        counted = self._select_attributes(column[0], self._types.of(type(column[0])), names)  # All rows are alike.
         if len(counted) < len(names):
             rows = [{name: row[name] for name in row if name in counted} for row in rows]
         return _split_dicts(rows, capacity)
@@ -336,9 +340,9 @@ def _split_dicts(rows: Sequence[Any], capacity: int) -> _Split | None:
         return None
     if lengths.count(lengths[0]) == len(rows) and _are_sortable(rows[0]):
         keys = sorted(rows[0])
-        with contextlib.suppress(KeyError):
+        with contextlib.suppress(KeyError):  # Some row has other keys after all.
             return _Split(len(rows), [keys, *(list(map(itemgetter(key), rows)) for key in keys)])
-    if not _are_sortable(_joined(rows)):
+    if not _are_sortable(_joined(rows)):  # Only sorting the keys makes the hash independent of their order.
         return None
     entries = _joined(chain.from_iterable(map(sorted, map(dict.items, rows))))
     return _Split(lengths, [entries[::2], entries[1::2]])
@@ -379,7 +383,8 @@ def _are_short(plain: Sequence[Any], types: set[Any]) -> bool:
 def _package_versions(cls: type) -> dict[str, str]:
     """Return the versions of the packages that define a class and its bases. The standard library is "python".
 
-    A version is empty if the package has none, or is not imported here, as when its class has come by value.
+    Hashes are comparable only between equal versions. A version is empty if the package has none, or is not imported
+    here, as when its class was sent by value.
     """
     versions = {}
     for package in {str(base.__module__).partition(".")[0] for base in cls.__mro__[:-1]}:

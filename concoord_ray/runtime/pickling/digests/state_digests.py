@@ -3,8 +3,9 @@
 A ``Sampler`` reads a sample, limited by a *budget*, for the periodic comparisons. It collects *tokens* (byte strings to
 hash), and each ``_add`` method returns the budget that it used. ``digest_graph`` computes a full checksum, for an
 object whose result has diverged: it hashes *plain* values (numbers, strings, bytes, None) inline, and every other value
-as a graph node. Both decompose objects with ``value_parts``, and define equality as ``sampled_walk`` does. Only
-replicas of the same release compare these digests, so a new release may change them.
+as a graph node. Both decompose objects into *parts* (``value_parts``), and define equality as ``sampled_walk`` does.
+``Items`` is an array's lazy sequence: ``cut`` reads a slice, and ``per_unit`` items cost one unit, like a plain value.
+Only replicas of the same release compare these digests, so a new release may change them.
 
 **The costs in this module determine replicated state.** ``Sampler.work`` sets the time of the next comparison, which
 every replica stores (``tables.comparison_schedule``), and the budget determines what a logged digest covers. So costs
@@ -142,7 +143,7 @@ class Sampler(SampledWalk):
         Calls usually add items at the tail, and a random sample of a large container would miss them.
         """
         self.work = 0
-        self._top_parts = []
+        self._top_parts = []  # The walk adds a checksum per attribute, to identify one that diverges.
         used = self._walk(instance, budget)
         is_large = 2 * used >= budget
         if is_large:
@@ -198,7 +199,7 @@ class Sampler(SampledWalk):
         else:
             self.work += _ENTERING_WORK
             used = super()._add(value, budget)
-        is_top_part = len(self._on_path) == 1
+        is_top_part = len(self._on_path) == 1  # The value's only ancestor is the replicated object.
         if is_top_part and len(self._top_parts) < _MAX_CHECKSUMS:
             self._top_parts.append((identity(value), zlib.crc32(b"".join(self.tokens[first_token:]))))
         return used
@@ -207,9 +208,9 @@ class Sampler(SampledWalk):
         """Add as many consecutive items of an array or a table as the budget allows."""
         self.tokens.append(b"%d:" % items.size)
         count = min(items.size, math.ceil(budget * items.per_unit))
-        self.work += _LIBRARY_WORK + int(2 * count / items.per_unit)  # They may have to be gathered first.
+        self.work += _LIBRARY_WORK + int(2 * count / items.per_unit)  # Doubled, as strided items must be copied first.
         last_start = items.size - count
-        if self._is_tail_pass:
+        if self._is_tail_pass:  # The second pass over a large state covers the newest items.
             start = last_start
         else:
             # The random window may overhang either end, and is then clamped. This way the first and last items are
@@ -217,7 +218,7 @@ class Sampler(SampledWalk):
             drawn = random_index(self._seed, len(self.tokens), items.size + count) - count
             start = max(0, min(drawn, last_start))
         used = self._add(call_or_empty(items.cut, start, start + count, checksum_of), budget) if budget > 1 else 1
-        return min(budget, max(used + _CUT_COST, math.ceil(count / items.per_unit)))
+        return min(budget, max(used + _CUT_COST, math.ceil(count / items.per_unit)))  # ``used`` omits bulk hashing.
 
     @override
     def _add_items(self, container: Any, value: Any, budget: int) -> int:
@@ -314,7 +315,7 @@ class _GraphHasher:
 
     def digest(self, value: Any) -> bytes:
         """Return the Merkle hash of a value, computed by an iterative depth-first walk, then refined for cycles."""
-        root = [value]
+        root = [value]  # The wrapper gives even a plain value a node.
         path = [self._enter(root)]
         while path:
             key, children = path[-1]
@@ -324,7 +325,9 @@ class _GraphHasher:
                     break
             else:
                 path.pop()
-                self._leave(key)
+                self._leave(key)  # Combine its children's digests, unless it leads to a cycle.
+        # Nodes that lead to a cycle are rehashed from their children for a few rounds (colour refinement). That may not
+        # carry a distant difference to the root, so their digests count too.
         in_cycles = self._refine()
         return hash_tokens([self._digests[identity(root)], *sorted(in_cycles)])
 
@@ -373,18 +376,18 @@ class _GraphHasher:
 
     def _read(self, value: Any) -> _GraphNode:
         """Turn a value into a graph node: a label that hashes its class and plain contents, plus its other children."""
-        self._spend(_WORK_PER_NODE)
+        self._spend(_WORK_PER_NODE)  # Raises once the work limit is exceeded.
         if type(value) is Items:
             self._spend(int(value.size / value.per_unit))
             value = [value.size, call_or_empty(value.cut, 0, value.size, checksum_of)]
         info = self._types.of(type(value))
-        ordered: list[Any] = []
+        ordered: list[Any] = []  # ``_split`` returns the plain values, and appends the others to these lists.
         unordered: list[Any] = []
         contents = [] if info.has_only_items else [self._split(self._parts(value, info), ordered)]
         container = info.container
         if container is set or container is frozenset:
             contents.append(self._split_members(list(container.__iter__(value)), unordered))
-        elif container is OrderedDict and not can_read_in_order(value):
+        elif container is OrderedDict and not can_read_in_order(value):  # Iterating would run a user's ``__hash__``.
             contents.append(self._split_members(list(dict.items(value)), unordered))
         elif container is dict or container is OrderedDict:
             contents.append(self._split(list(container.keys(value)), ordered))
@@ -404,12 +407,12 @@ class _GraphHasher:
         self._spend(len(values))
         if are_short_and_plain(values):
             return values
-        if len(values) > SHORT_ROW and (rows := self._encode_rows(values)) is not None:
+        if len(values) > SHORT_ROW and (rows := self._encode_rows(values)) is not None:  # Inline small records in bulk.
             return rows
         plain = []
         for value in values:
             if identity(type(value)) in PLAIN:
-                plain.append(self._texts.shortened(value))
+                plain.append(self._texts.shortened(value))  # A long string is replaced by its hash.
             else:
                 plain.append(())
                 children.append(value)

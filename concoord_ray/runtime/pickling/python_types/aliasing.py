@@ -169,12 +169,13 @@ class MemoryTracker:
     def reducer_of(self, kind: type) -> Reducer | None:
         """Return the reducer that preserves a type's shared memory or attributes, or None for default pickling.
 
-        An array subclass with a user-defined ``__reduce__`` also gets None.
+        An array subclass with a user-defined ``__reduce__`` also gets None. Types are matched by name, to avoid
+        imports.
         """
         base_names = {type_name(base) for base in kind.__mro__}
         if "torch.Tensor" in base_names:
             return _reduce_tensor
-        reducer = lossless_reducer(kind)
+        reducer = lossless_reducer(kind)  # For other types whose default pickle loses attributes or the class.
         if reducer is not None:
             return reducer
         by_base: dict[str, Reducer] = {
@@ -182,8 +183,8 @@ class MemoryTracker:
             "torch.storage.UntypedStorage": self._reduce_storage,
             "pandas._libs.internals.Block": _reduce_copy_on_write,
             "pandas.Index": _reduce_copy_on_write,
-            "numpy.vectorize": _reduce_vectorized,
-            "numpy.void": self._reduce_record,
+            "numpy.vectorize": _reduce_vectorized,  # It caches unpicklable ufuncs.
+            "numpy.void": self._reduce_record,  # An item of a structured array shares the array's memory.
         }
         for base_name, reducer in by_base.items():
             if base_name in base_names:
@@ -215,8 +216,8 @@ class MemoryTracker:
             return self._reduce_as_copy(value, plain)
         attributes = getattr(value, "__dict__", None)
         may_write = plain.flags.writeable
-        if owner is value or not plain.size:
-            self._record_memory(value, _start_address(plain), plain.nbytes)
+        if owner is value or not plain.size:  # An empty view shares nothing, so it is restored as a base array too.
+            self._record_memory(value, _start_address(plain), plain.nbytes)  # Raises if another base overlaps it.
             contents = memory.tolist() if plain.dtype.hasobject else pickle.PickleBuffer(memory.view("u1"))
             state = contents if plain.size else None, may_write, attributes
             return (
@@ -228,7 +229,8 @@ class MemoryTracker:
                 _fill_array,
             )
         offset = _start_address(plain) - _start_address(memory)
-        if type(owner) is bytes:  # See ``_copies``.
+        # An array that NumPy has unpickled may be writable although it lies on ``bytes``. So use one shared bytearray.
+        if type(owner) is bytes:
             if identity(owner) not in self._copies:
                 self._copies[identity(owner)] = owner, bytearray(owner)
             _, owner = self._copies[identity(owner)]
@@ -259,9 +261,9 @@ class MemoryTracker:
     def _record_memory(self, owner: Any, first: int, size: int) -> None:
         """Record a range of memory that is pickled as part of the array or tensor storage ``owner``.
 
-        Raises TypeError if the range overlaps memory that was pickled as part of a different object.
+        Raises TypeError if the range overlaps that of a different object, since a restore would separate the two.
         """
-        written = self._written
+        written = self._written  # Sorted and disjoint, so only the two neighbours need checking.
         after = bisect.bisect(written, (first, 0, 0))
         for begin, end, other_owner in written[max(0, after - 1) : after + 1]:
             if begin < first + size and first < end and other_owner != identity(owner):
@@ -303,7 +305,7 @@ def _reduce_tensor(tensor: Any) -> Any:
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "backward hook")  # It says that the hook is dropped.
         reduced = tensor.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
-    if not tensor.is_leaf:
+    if not tensor.is_leaf:  # Its autograd graph cannot be pickled, so restore it such that ``backward`` raises.
         return (_without_graph, reduced[:2], *reduced[2:])
     preserved = {name: getattr(tensor, name) for name in _OF_TENSORS if getattr(tensor, name, None) is not None}
     # After an assignment to ``data`` the gradient may not fit any more. PyTorch would refuse it then.
@@ -360,7 +362,7 @@ def _reduce_copy_on_write(value: Any) -> Any:
     references = getattr(value, "refs", None) or getattr(value, "_references", None)
     pandas = sys.modules["pandas"]
     copies_on_write = int(pandas.__version__.partition(".")[0]) >= 3 or pandas.options.mode.copy_on_write is True
-    if copies_on_write and references is not None and references.has_reference():
+    if copies_on_write and references is not None and references.has_reference():  # It shares its memory right now.
         values, *others = args
         if isinstance(values, type):  # An index is reduced to its class and a dict that has its values.
             (named,) = others

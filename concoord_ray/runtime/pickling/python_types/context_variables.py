@@ -2,7 +2,9 @@
 
 A library's variable is pickled as its *path*: the module, global and attributes that lead to it
 (``library_sentinels``). Any other variable is pickled by value, and keeps its identity only within one pickle, or as
-part of a class's code. The variables' values are handled by ``coroutines.contexts``.
+part of a class's code. The variables' values are handled by ``coroutines.contexts``. A variable cannot have attributes,
+so the type of its name records its origin: a ``SentName`` marks a user's variable that was sent with code or a value,
+and a ``_LoadedName`` any other variable that was restored from a snapshot by value.
 """
 
 from __future__ import annotations
@@ -41,14 +43,14 @@ class VariableReducer:
 
     def __call__(self, variable: ContextVar[Any]) -> Any:
         """Reduce a variable to its path if a library holds it, and otherwise to a new variable with the same name."""
-        if variable is _decimal_variable():
+        if variable is _decimal_variable():  # No module exposes the variable of ``decimal``, so it has no path.
             return _decimal_variable, ()
         if not (self._has_searched or type(variable.name) is _LoadedName or belongs_to_code(variable)):
-            self._has_searched = True
-            search_libraries(_SEARCHED_LEVELS if self._is_state else 0)
+            self._has_searched = True  # The search is slow, so it runs at most once, and only for an unknown origin.
+            search_libraries(_SEARCHED_LEVELS if self._is_state else 0)  # It fills ``_paths``.
         path = _paths.get(variable, ())
-        # In a caller, a path through a library may reach the user's variables, as IPython does for a notebook. So a
-        # caller uses a path only if it is just (module, global).
+        # A caller's pickler (not ``_is_state``) uses a path only if it is just (module, global). There, a longer path
+        # through a library may reach the user's variables, as IPython does for a notebook.
         if path and (self._is_state or len(path) == 2):
             return _library_variable, (path, variable.name, *default_of(variable))
         is_sent = not self._is_state or type(variable.name) is SentName
@@ -76,7 +78,7 @@ def _library_variable(path: Path, name: str, *default: Any) -> ContextVar[Any]:
     """Unpickle a library's variable. If the library creates it lazily and has not yet done so, create it there."""
     variable = value_at(path)
     if type(variable) is not ContextVar:
-        variable = new_variable(name, *default)
+        variable = new_variable(name, *default)  # ``default`` holds the variable's default value, if it has one.
         holder = value_at(path[:-1])
         if type(holder) is dict:
             holder[path[-1]] = variable
@@ -84,7 +86,7 @@ def _library_variable(path: Path, name: str, *default: Any) -> ContextVar[Any]:
             setattr(holder, path[-1], variable)
         else:
             logger.warning("Suspended tasks have lost the context variable %s, which is not there.", ".".join(path))
-    _paths.setdefault(variable, path)
+    _paths.setdefault(variable, path)  # So the next snapshot pickles it by path again.
     return variable
 
 

@@ -78,7 +78,8 @@ class Corrections:
         """Return the corrections for a finished pickle. They refer only to values that the pickle contains.
 
         ``seen`` lists the pickle's values, once per reference. ``elsewhere`` contains the identities of values that it
-        refers to by name. An object's ``__dict__`` is re-linked only if the pickle also refers to that dict directly.
+        refers to by name, as they are saved with the code. ``_with_held_dicts`` lists the objects whose ``__dict__``
+        had other references. Such a dict is made the object's ``__dict__`` again only if the pickle contains that dict.
         """
         corrections = self._of_iterators.copy()
         if self._with_held_dicts:
@@ -86,9 +87,10 @@ class Corrections:
             n_references = Counter(filter(held.__contains__, map(identity, seen)))
             for obj, attributes in self._with_held_dicts:
                 if n_references[identity(attributes)] > 1 or identity(attributes) in elsewhere:
-                    corrections.append((_join_attributes, obj, attributes))
+                    corrections.append((_join_attributes, obj, attributes))  # Merge: the object's copy may be partial.
+                # The object is complete, so its attributes replace the dict's.
                 elif n_references[identity(attributes)]:
-                    corrections.append((_move_attributes, obj, attributes))
+                    corrections.append((_move_attributes, obj, attributes))  # ``__setstate__`` may have dropped some.
         return corrections
 
     def clear(self) -> None:
@@ -157,7 +159,7 @@ def _join_attributes(obj: Any, shared: dict[str, Any]) -> None:
     except AttributeError:  # ``SimpleNamespace`` refuses it.
         # Unsafe for ordinary objects: from Python 3.13 on, they store attributes inline, and would keep using those.
         _self_test()
-        _set_dict(ctypes.py_object(obj), ctypes.py_object(shared), None)
+        _set_dict(ctypes.py_object(obj), ctypes.py_object(shared), None)  # The C API's ``PyObject_GenericSetDict``.
 
 
 @stored("move_attributes")
@@ -265,12 +267,12 @@ def _can_move_in_deques() -> bool:
     iterator: Any = iter(deque())
     if len(_fields_of(iterator)) != ctypes.sizeof(_DequeIterator):
         return False
-    _swap_fields(iterator, iter(items))
-    items.append("c")
+    _swap_fields(iterator, iter(items))  # Test 1: swapping the fields makes it an iterator over ``items``.
+    items.append("c")  # Normally the iterator would now raise "deque mutated during iteration".
     fields = _DequeIterator.of(iterator)
     if (fields.deque, fields.n_left) != (id(items), 2):
         return False
-    fields.n_changes += 1
+    fields.n_changes += 1  # Test 2: patching its mutation count and its remaining count hides the append.
     fields.n_left += 1
     return list(iterator) == list(items)
 
@@ -299,12 +301,12 @@ def count_keys(values: Collection[Any]) -> int:
 def check_keys(loaded: Collection[Any], n_written: int) -> None:
     """Raise KeyError if a loaded dict or set cannot find one of its keys, or has merged two distinct keys.
 
-    Both happen if a key was hashed while half-loaded. Such a hash usually raises, but not if the class has defaults.
-    ``n_written`` is the result of ``count_keys`` at pickling time.
+    Both happen if a key in a reference cycle was hashed while half-loaded. Such a hash usually raises, but not if the
+    class has defaults. ``loaded`` are all unpickled values; ``n_written`` is ``count_keys`` of them at pickling time.
     """
     are_found = all(
         all(map(base.__contains__.__get__(table), base.__iter__(table)))
-        for base, tables in _tables_among(loaded)
+        for base, tables in _tables_among(loaded)  # The builtin base's methods bypass a subclass's overrides.
         for table in tables
     )
     if not are_found or count_keys(loaded) < n_written:

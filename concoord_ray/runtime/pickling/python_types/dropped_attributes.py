@@ -110,16 +110,16 @@ def _fill_with_attributes(made: Any, both: tuple[Any, dict[str, Any]]) -> None:
 
 def lossless_reducer(kind: type) -> Reducer | None:
     """Return a reducer for a type whose default pickle loses data or changes the class, or None for other types."""
-    if _overrides_filling(kind):
+    if _overrides_filling(kind):  # Pickle would add the items through a subclass's overridden methods.
         return reduce_container
-    pickled_by = type_name(_pickled_by(kind))
-    if pickled_by in _LOSSY_PICKLES and kind.__dictoffset__:
+    pickled_by = type_name(_pickled_by(kind))  # The nearest base that defines a pickling method.
+    if pickled_by in _LOSSY_PICKLES and kind.__dictoffset__:  # Known to omit attributes of the ``__dict__``.
         return partial(_reduce_with_attributes, _LOSSY_PICKLES[pickled_by])
-    if pickled_by == "tenacity.BaseRetrying":
+    if pickled_by == "tenacity.BaseRetrying":  # Its progress is in a ``threading.local``, which is not pickled.
         return _reduce_retrying
     if type_name(kind) == "functools._HashedSeq":  # The key of a cache. Its stored hash may come from an address.
         return lambda key: (kind, (tuple(key),))
-    return _reduce_exactly if _has_custom_new(kind) else None
+    return _reduce_exactly if _has_custom_new(kind) else None  # A ``__new__`` in Python may choose another class.
 
 
 def _container_base(kind: type) -> Any:
@@ -152,7 +152,7 @@ def reduce_container(container: Any) -> Any:
     base = _container_base(type(container))
     items = base.items(container) if issubclass(base, dict) else base.__iter__(container)
     make, args, *_ = container.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
-    if make is type(container):
+    if make is type(container):  # Call only ``__new__``, and not the subclass's constructor.
         make, args = vars(copyreg)["__newobj__"], (make,)
     setting = next((field.__get__(container) for cls, field in _SETTINGS.items() if isinstance(container, cls)), None)
     return make, args, (state_of(container), setting, list(items)), None, None, _fill_container
@@ -167,7 +167,7 @@ def _fill_container(container: Any, saved: tuple[Any, Any, list[Any]]) -> None:
     state, setting, items = saved
     fill(container, state)
     base = _container_base(type(container))
-    if base is None:
+    if base is None:  # An upgrade has changed the class's bases since the snapshot was taken.
         raise TypeError(f"{type(container).__name__} is no container any more, so its items would be lost")
     if issubclass(type(container), defaultdict):
         _SETTINGS[defaultdict].__set__(container, setting)

@@ -29,9 +29,10 @@ def with_members(cls: type[enum.Enum], args: tuple[Any, ...], state: dict[str, A
     """
     members = cls.__members__
     attributes = {name: _user_attributes(member) for name, member in members.items()}
+    # ``make_enum`` creates the members. ``_UNKNOWN`` is only a cache of received members that the enum lacks.
     state = {name: value for name, value in state.items() if name not in members and name != _UNKNOWN}
     values = {name: member._value_ for name, member in members.items()}
-    data = {name: _data_of(member) for name, member in members.items()}
+    data = {name: _data_of(member) for name, member in members.items()}  # The arguments for a mixed-in type, like int.
     bases, class_name, qualname, _, module, class_id, _ = args
     return (bases, class_name, qualname, values, module, class_id, data), {**state, _ATTRIBUTES: attributes}
 
@@ -58,7 +59,7 @@ def make_enum(
     ``values`` maps member names to values, and ``data`` to the constructor arguments of the mixed-in type. Temporary
     ``__new__`` and ``__init__`` methods build the members from these, so that no user-defined constructor is needed.
     """
-    waiting = deque(values)
+    waiting = deque(values)  # Enum calls ``new`` once for each name, in this order, but does not pass the name.
 
     def new(cls: Any, *_: Any) -> Any:
         name = waiting.popleft()
@@ -92,7 +93,8 @@ def fill_enum(cls: Any, state: dict[str, Any]) -> dict[str, Any]:
 def reduce_member(member: Any, names: tuple[str, ...]) -> tuple[Any, ...]:
     """Reduce an enum member by name and value, so that a reader with another version of the enum can match it.
 
-    ``names`` lists all members of the enum. A combination of flags is split into its single flags.
+    ``names`` lists all members of the enum. A combination of flags is split into its single flags. A member that cannot
+    be described by names, such as a flag with unnamed bits, is pickled by its value alone.
     """
     cls = type(member)
     value = member._value_
@@ -102,7 +104,7 @@ def reduce_member(member: Any, names: tuple[str, ...]) -> tuple[Any, ...]:
     if enum.Flag in cls.__mro__:
         flags = (flag for flag in cls.__members__.values() if flag._value_.bit_count() == 1)
         parts = {flag._name_: flag._value_ for flag in flags if flag._value_ & value}
-        if sum(parts.values()) != value or isinstance(member, int):  # An IntFlag equals its number.
+        if sum(parts.values()) != value or isinstance(member, int):  # An IntFlag must still equal its number.
             parts = {}
     return (member_of, (cls, parts, _data_of(member), names)) if parts else (cls, (value,))
 
@@ -111,10 +113,10 @@ def reduce_member(member: Any, names: tuple[str, ...]) -> tuple[Any, ...]:
 def member_of(cls: Any, parts: dict[str, Any], data: tuple[Any, ...], names: tuple[str, ...]) -> Any:
     """Return the enum member of ``cls`` that corresponds to a pickled member of another version of the enum.
 
-    ``parts`` has the name and value of the pickled member, or of each single flag in it. ``names`` are the names of all
-    members in the version that was pickled. Members are matched by name first, because ``auto()`` renumbers them. If
-    ``cls`` lacks the name, a member of ``cls`` with the same value is taken to be the renamed member, unless that
-    member's own name is in ``names``.
+    ``parts`` has the name and value of the pickled member, or of each single flag in it. ``data`` are the arguments for
+    a mixed-in type, such as int. ``names`` are the names of all members in the version that was pickled. Members are
+    matched by name first, because ``auto()`` renumbers them. If ``cls`` lacks the name, a member of ``cls`` with the
+    same value is taken to be the renamed member, unless that member's own name is in ``names``.
     """
     members = cls.__members__
     known = []
@@ -127,7 +129,7 @@ def member_of(cls: Any, parts: dict[str, Any], data: tuple[Any, ...], names: tup
     if len(known) == len(parts):
         return functools.reduce(operator.or_, known)
 
-    # The unknown member is made once, so that it equals itself when it arrives again.
+    # Create the unknown member once, so that it equals itself when it arrives again. ``_sent_`` allows forwarding it.
     if _UNKNOWN not in vars(cls):
         setattr(cls, _UNKNOWN, {})
     unknown = vars(cls)[_UNKNOWN]

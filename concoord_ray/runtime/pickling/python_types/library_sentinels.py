@@ -110,14 +110,15 @@ def _instances(package: str, _n_modules: int) -> dict[int, _Found]:
 def search(is_wanted: Callable[[type], bool], *, package: str = "", levels: int = 0) -> Iterator[tuple[Any, Path]]:
     """Yield (value, path) for each global and class attribute of a wanted type, in ``package`` or in all libraries.
 
-    Then yield the wanted values nested in their attributes and dicts, down to a depth of ``levels``.
+    Then yield the wanted values nested in their attributes and dicts, down to a depth of ``levels``. Callers keep a
+    value's first path, so the order favours short paths, and the defining module over those that import from it.
     """
     modules: list[tuple[Any, Path]] = [
         (module, (name,))
-        for name, module in list(sys.modules.items())  # A module comes before the modules that import from it.
+        for name, module in list(sys.modules.items())
         if package in ("", name.partition(".")[0]) and type(module) is ModuleType  # A lazy module would import.
     ]
-    level = _inside(modules)
+    level = _inside(modules)  # The globals. Next, add the attributes of each class, under its defining module only.
     level += _inside([(cls, path) for cls, path in level if issubclass(type(cls), type) and cls.__module__ == path[0]])
     found = level.copy()
     for _ in range(levels):

@@ -154,11 +154,11 @@ def _apply_layout(a_set: Any, layout: _Layout) -> None:
 
     The set is left unchanged if the layout has different members, or if a lookup fails in the rewritten table.
     """
-    listed, slots, finger = layout
+    listed, slots, finger = layout  # The members in slot order, each slot's state, and the finger.
     members = _matching_members(a_set, listed)
     if members is None or not _is_table(slots, len(members)):
         return
-    words = array(_WORD, bytes(len(slots) * _SLOT_BYTES))
+    words = array(_WORD, bytes(len(slots) * _SLOT_BYTES))  # A slot is two words: the member's address and its hash.
     for slot, member in zip(_slots_with(_MEMBER, slots), members, strict=True):
         words[2 * slot] = id(member)
         words[2 * slot + 1] = hash(member)
@@ -169,7 +169,7 @@ def _apply_layout(a_set: Any, layout: _Layout) -> None:
     _write_table(a_set, _Table(words, len(slots) - slots.count(_EMPTY), finger))
     is_valid = False
     try:
-        is_valid = _base_of(a_set).issuperset(a_set, members)
+        is_valid = _base_of(a_set).issuperset(a_set, members)  # Look each member up in the new table.
     finally:
         if not is_valid:
             _write_table(a_set, before)
@@ -185,7 +185,8 @@ def _slots_with(state: int, slots: bytes) -> Iterator[int]:
 def _matching_members(a_set: Any, listed: list[Any]) -> list[Any] | None:
     """Return the set's member objects in the order of their equals in ``listed``, or None if the members differ.
 
-    Pickle creates a new object each time it reads a number, so ``listed`` may hold equal but not identical objects.
+    Pickle creates a new object each time it reads a number, so ``listed`` may hold equal but not identical objects. The
+    rewritten table must point to the objects to which the set already owns references.
     """
     base = _base_of(a_set)
     if len(listed) != base.__len__(a_set):
@@ -252,7 +253,7 @@ def _write_table(a_set: Any, table: _Table) -> None:
     """Overwrite a set's C hash table with ``table``, which must contain the identical member objects."""
     fields = _fields_of(a_set)
     n_slots = len(table.words) // 2
-    small_table = _small_table_of(fields)
+    small_table = _small_table_of(fields)  # The 8 slots inside the set object, which are never allocated or freed.
     old_table = fields.table
     new_table = small_table if n_slots == _SMALL_SLOTS else _allocate(n_slots * _SLOT_BYTES)
     if not new_table:
@@ -292,11 +293,11 @@ def _has_known_fields() -> bool:
     if not (is_usual_build and has_known_size and 2 * array(_WORD).itemsize == _SLOT_BYTES):
         return False
     probe = {1, 2, 5}
-    probe.pop()
+    probe.pop()  # Of the 8 slots, 1 is now a tombstone, 2 and 5 are used, and the finger is at 2.
     fields = _fields_of(probe)
     if (fields.fill, fields.used, fields.mask, fields.finger, fields.table) != (3, 2, 7, 2, _small_table_of(fields)):
         return False
-    return _read_table(probe).words[3:6].tolist() == [_HASH_OF_DELETED, id(2), 2]
+    return _read_table(probe).words[3:6].tolist() == [_HASH_OF_DELETED, id(2), 2]  # Slot 1's hash, then slot 2.
 
 
 def _can_copy_layouts() -> bool:

@@ -29,7 +29,7 @@ def reduce_definition(definition: Any) -> Any:
         value = definition.__value__
     except NameError:  # It uses a name that only type checkers import.
         value = Any
-    # An alias may refer to itself, so it gets its value in a second step.
+    # An alias may refer to itself, so it gets its value in a second step: pickle runs ``values[alias] = (value,)``.
     values: dict[Any, Any] = {}
     arguments = definition.__module__, name, definition.__type_params__, values
     return _type_alias, arguments, (value,), None, None, partial(operator.setitem, values)

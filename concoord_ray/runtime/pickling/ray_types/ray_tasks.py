@@ -131,11 +131,12 @@ def reduce_task(task: Any) -> Any:
     """Reduce a Ray actor class to a ``RemoteClass``, or a remote function to a ``RemoteTask``."""
     assert of_ray is not None
     function, options = of_ray.parts_of(task)
-    if isinstance(function, type):
+    if isinstance(function, type):  # Replicas cannot read the bytes, so copy out the options that they must check.
         sharing = {name: options[name] for name in ("lifetime", "get_if_exists") if name in options}
+        # Either option would let the actor outlive the replicated object that creates it, so replicas refuse them.
         return RemoteClass, (function.__name__, of_ray.dumps(task), sharing)
     num_returns = options.get("num_returns")
-    if num_returns is None:
+    if num_returns is None:  # Apply Ray's default. Replicas need it to know how many refs a call returns.
         is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
         num_returns = "streaming" if is_generator else 1
     return RemoteTask, (function.__name__, of_ray.dumps(task), num_returns)

@@ -1,7 +1,8 @@
 """The exception that a replicated method gets when a Ray task that it awaits has failed.
 
-As in an actor, it is an instance of both ``RayTaskError`` and the class that the task raised. Ray's implementation
-creates a new class for each error and reads this process's address. These errors are identical on all replicas.
+As in an actor, it is an instance of both ``RayTaskError`` and the class that the task raised (the *cause*), and its
+``__getattr__`` forwards to the cause. Ray's implementation creates a new class for each error and reads this process's
+address. This module's errors are instead identical on all replicas.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def task_error(function_name: str, traceback: str, cause: Any) -> BaseException:
         error = _new_error(type(cause), *((cause.message, cause.exceptions) if is_group else ()))
     except TypeError:  # The class allows no subclass, or only its own constructor can make an instance.
         error = _new_error(Exception)
-    vars(BaseException)["args"].__set__(error, (cause,))
+    vars(BaseException)["args"].__set__(error, (cause,))  # The descriptor bypasses any override of ``args``.
     # Copy the attributes that have a class-level default, because ``__getattr__`` is never called for them.
     vars(error).update((name, value) for name, value in vars(cause).items() if hasattr(type(error), name))
     vars(error).update(cause=cause, function_name=function_name, traceback_str=traceback)
@@ -60,9 +61,9 @@ def _new_error(raised: type, *args: Any) -> BaseException:
     """Create an instance of the cached class that derives from both ``RayTaskError`` and ``raised``."""
     cls: Any = _combined.get(raised)
     if cls is None:
-        # A StopIteration cannot be set on a future.
+        # A StopIteration cannot be set on a future, so the error must not be an instance of that class.
         bases = [ErrorOfTask, errors_of_ray().RayTaskError, Exception if issubclass(raised, StopIteration) else raised]
-        if raised is NoSuchObject:  # As for the call of a dead actor.
+        if raised is NoSuchObject:  # A deleted object is like a dead actor, so ``except ActorDiedError`` must work.
             bases.append(errors_of_ray().ActorDiedError)
         cls = _combined[raised] = type(
             f"RayTaskError({raised.__name__})", tuple(bases), {"__module__": "ray.exceptions"}

@@ -55,8 +55,8 @@ def snapshot_failure(
 ) -> SnapshotFailed:
     """Return the error for a group that cannot be pickled. It names the object at fault, or else the first object.
 
-    ``timers`` contains the pending timers of each object. Instances of this package's classes, and then the timers, are
-    searched only if the remainder of the objects' state can be pickled.
+    ``timers`` contains the pending timers of each object. The user's own values are the likeliest fault. So instances
+    of this package's classes, and then the timers, are searched only if the remainder of the state can be pickled.
     """
     where = raised_in(error)
     others = by_identity(instance for _, instance in objects)
@@ -123,7 +123,7 @@ def fault_of(
     pickler = SingleObjectPickler(file, instance, others, includes_ours=includes_ours)
     try:
         pickler.dump(instance)
-    except MemoryError:
+    except MemoryError:  # This is no fault of the object: other replicas may have enough memory.
         raise
     except BaseException as error:  # User code may raise anything.
         if is_too_deep(error):
@@ -140,7 +140,8 @@ def fault_of(
         if culprit is instance:
             text += "; look at __getattr__, __hash__, __init__, __reduce__ and __setstate__ of its attributes"
         return Fault(text, location or path)
-    # Compare names: the empty subclass of a library's class is named like its base, and loses nothing by becoming it.
+    # Compare names: a library's class is replicated as an empty subclass with the same name, which loses nothing if it
+    # unpickles as its base.
     if checks_type and loaded_as != type_name(type(instance)):
         return Fault(
             f"{type(instance).__name__} comes back from its pickle as {loaded_as}, so a restart would change its class",
@@ -179,9 +180,10 @@ class ProbeSeries:
 
 
 def _unloadable_part(instance: Any, others: dict[int, Any], *, includes_ours: bool) -> tuple[str, Any]:
-    """Return the path to the part of an object that cannot be unpickled, and that part. It may be the object itself.
+    """Return the path to the part of an object that cannot be unpickled, and that part, for an error message.
 
-    The search stops at a library's object, such as a progress bar, whose internals would mean nothing to the user.
+    Each level descends into the first part that also fails alone. If none does, the result is the object itself. The
+    search stops at a library's object, such as a progress bar, whose internals would mean nothing to the user.
     """
     path = "self"
     culprit = instance
@@ -208,7 +210,7 @@ def _parts_to_try(parent: Any, others: dict[int, Any]) -> Iterator[tuple[str, An
 
 
 def _fails_to_load(value: Any, others: dict[int, Any], *, includes_ours: bool = False) -> bool:
-    """Return whether a value can be pickled alone, but not unpickled."""
+    """Return whether a value can be pickled alone but not unpickled, to find the culprit of a failed load."""
     file = ChunkedBytes()
     pickler = SingleObjectPickler(file, value, others, includes_ours=includes_ours)
     is_pickled = False
@@ -216,7 +218,7 @@ def _fails_to_load(value: Any, others: dict[int, Any], *, includes_ours: bool = 
         pickler.dump(value)
         is_pickled = True
         pickler.load(file)
-    except MemoryError:
+    except MemoryError:  # This is no fault of the value.
         raise
     except BaseException:  # User code may raise anything.
         return is_pickled
@@ -295,10 +297,10 @@ class SingleObjectPickler(StatePickler):
     def __init__(
         self, file: ChunkedBytes | io.BytesIO, instance: Any, others: dict[int, Any], *, includes_ours: bool = False
     ) -> None:
-        """Instances of this package's classes are left out too, unless ``includes_ours`` is set."""
+        """Prepare to probe ``instance``, skipping ``others`` and, without ``includes_ours``, our classes' instances."""
         super().__init__(file)
         self._includes_ours = includes_ours
-        #: The objects that were left out.
+        #: The skipped objects. The pickle refers to them by index, and ``load`` substitutes the originals.
         self.left_out: list[Any] = []
         #: The most recently pickled object. After an error, this is the culprit.
         self.last: Any = None
@@ -310,17 +312,17 @@ class SingleObjectPickler(StatePickler):
         """Replace each object that the probe skips with an index into ``left_out``, and pickle the others normally."""
         kind = type(obj)
         if identity(obj) in self._others:
-            is_elsewhere = obj is not self._instance
-        elif kind in self._ordinary:
+            is_elsewhere = obj is not self._instance  # ``others`` may include the probed object itself.
+        elif kind in self._ordinary:  # A cache of the types that were already found to need no special handling.
             is_elsewhere = False
         elif issubclass(kind, type):
-            is_elsewhere = came_by_value(obj)
+            is_elsewhere = came_by_value(obj)  # Such a class arrived in a pickle, and is saved apart from the data.
         else:
             is_elsewhere = not self._includes_ours and type_name(kind).startswith(_OURS)
         if is_elsewhere:
             self.left_out.append(obj)
             return _left_out, (len(self.left_out) - 1,)
-        self.last = obj
+        self.last = obj  # If pickling fails, this is the culprit.
         return super().reducer_override(obj)
 
     def load(self, file: ChunkedBytes) -> Any:

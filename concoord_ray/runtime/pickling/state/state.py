@@ -79,7 +79,7 @@ class StatePickler(CodePickler):
 
     def _reduce_with_number(self, obj: Any) -> Any:
         """Wrap an object's reduction so that unpickling restores its hash number, if it has one."""
-        reduced = type(self).reducer_override(self, obj)
+        reduced = type(self).reducer_override(self, obj)  # On the instance, ``dump`` has put this method in its place.
         number = number_of(obj)
         if number is None:
             return reduced
@@ -88,7 +88,7 @@ class StatePickler(CodePickler):
         if isinstance(reduced, str):  # The name of a global.
             return reduced
         make, args, *contents = reduced
-        return with_number, (number, make, *args), *contents
+        return with_number, (number, make, *args), *contents  # The number is set before a set or dict can hash it.
 
     def _reduce_as_pickle_does(self, obj: Any) -> Any:
         reducer = self.dispatch_table.get(type(obj))
@@ -98,10 +98,10 @@ class StatePickler(CodePickler):
     def reducer_override(self, obj: Any) -> Any:
         """Reduce an object. For a new type, register any reducer for weak references, threads, arrays or coroutines."""
         kind = type(obj)
-        if kind in self._ordinary:
+        if kind in self._ordinary:  # A cache of the types that need no override.
             return NotImplemented
         if kind is FunctionType and (by_name := coroutines.reducer_of(obj)) is not None:
-            return by_name(obj)
+            return by_name(obj)  # A library's nested function, such as an asyncio callback, is stored by name.
         reduced = super().reducer_override(obj)
         # If ``reduced`` is NotImplemented, pickle next consults ``dispatch_table``, as it does for later instances.
         if kind not in self._looked_up and kind not in self.dispatch_table:
@@ -161,19 +161,19 @@ class DroppingPickler(StatePickler):
 
     @override
     def reducer_override(self, obj: Any) -> Any:
-        """Reduce an object, or replace it with None if its type is inherently unpicklable, like a generator or file."""
+        """Salvage state: reduce an object, but to None if its type is inherently unpicklable, like a file's."""
         kind = type(obj)
         try:
             reduced = super().reducer_override(obj)
             if reduced is not NotImplemented or issubclass(kind, (type, FunctionType)):
                 return reduced
-            return self._reduce_as_pickle_does(obj)
+            return self._reduce_as_pickle_does(obj)  # Do pickle's default step here, so that its error is caught.
         except TypeError as error:
             # If the error names another type, only a part of the value is at fault, and the remainder must be kept.
             text = summary_of(error)
             is_refused = "cannot pickle" in text and f"{kind.__name__}' " in text
             if (is_refused or kind.__module__ in ("builtins", "_io")) and self._may_drop(obj):
-                return self._drop(obj)
+                return self._drop(obj)  # ``_may_drop`` lets a subclass protect the replicated objects themselves.
             raise
 
     def _drop(self, obj: Any) -> Any:
@@ -208,10 +208,10 @@ def runs_to_restore(obj: Any) -> bool:
     - A class is created by its metaclass.
     """
     kind: Any = type(obj)
-    names = set(_RESTORING)
+    names = set(_RESTORING)  # The methods that unpickling may call on any object, such as ``__setstate__``.
     is_class = issubclass(kind, type)
     if is_class or (kind.__reduce__, kind.__reduce_ex__) != (object.__reduce__, object.__reduce_ex__):
-        names.update(_CALLED)
+        names.update(_CALLED)  # Unpickling may call the class or metaclass, and so run ``__init__``.
     if issubclass(kind, (list, dict, deque)):
         names.update(_FILLING)
     if is_class and any(_defines_user_method(base, "__init_subclass__") for base in type.mro(obj)[1:]):

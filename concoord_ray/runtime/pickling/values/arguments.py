@@ -32,20 +32,20 @@ def encode_arguments(
 ) -> bytes:
     """Encode a call's arguments, and append the handles in them to ``referred``.
 
-    A call without arguments takes no bytes. If all arguments are of ``PLAIN_TYPES``, they are encoded as MessagePack.
-    Otherwise they are pickled: as a tuple if they are all positional, and else as the list [args, kwargs].
+    A call without arguments takes no bytes. Pickled arguments are a tuple if they are all positional, and else the list
+    [args, kwargs]. ``objects`` returns the replicated objects that they may contain, which are sent as handles.
     """
     if not args and not kwargs:
         return b""
     if PLAIN_TYPES.issuperset(map(type, (*args, *kwargs, *kwargs.values()) if kwargs else args)):
         try:
             return encode_plain((args, kwargs))
-        except (OverflowError, UnicodeEncodeError):  # Only pickle can express these.
+        except (OverflowError, UnicodeEncodeError):  # Only pickle can express a huge int or a lone surrogate.
             pass
     # Plain calls need not load the picklers.
     from concoord_ray.runtime.pickling.values.values import encode  # noqa: PLC0415
 
-    return with_advice(encode, [args, kwargs] if kwargs else args, referred, objects)
+    return with_advice(encode, [args, kwargs] if kwargs else args, referred, objects)  # It adds a hint to errors.
 
 
 def with_advice(pickle_arguments: Callable[..., _T], *given: Any) -> _T:

@@ -74,7 +74,7 @@ class LocalTypes:
     def _factories(self) -> Factories:
         """Return replacements for the functions that a pickle calls, which yield local classes and real Ray types."""
         return {
-            KNOWN: self._known,
+            KNOWN: self._known,  # Looks a ``Version`` up first, so that a class that the caller has is not unpickled.
             pickled_name(actor_handles.ActorHandle): actor_handles.for_caller,
             pickled_name(ray_tasks.RemoteTask): ray_tasks.task_for_caller,
             pickled_name(ray_tasks.RemoteClass): ray_tasks.class_for_caller,
@@ -83,7 +83,7 @@ class LocalTypes:
             pickled_name(make_empty_enum): self._new_enum,
             pickled_name(make_typevar): self._new_typevar,
             pickled_name(fill_class): self._fill,
-            **self._more_factories(),
+            **self._more_factories(),  # Those that were passed to the constructor, as for opaque values.
         }
 
     def _known(self, version: Version) -> Any:
@@ -127,13 +127,13 @@ class LocalTypes:
 
     def _new_class(self, meta: Any, name: str, bases: Any, namespace: dict[str, Any], sent: Any, extra: Any) -> Any:
         """Replace ``make_empty_class``: return a compatible local class, an earlier copy, or a new empty class."""
-        version = version_from(sent)
+        version = version_from(sent)  # The sender has put the version in place of cloudpickle's class id.
         module = namespace.get("__module__")
-        local = self._if_compatible(
+        local = self._if_compatible(  # None if the fields differ. Instances are then converted after loading.
             version, self._find_local(version, module, namespace.get("__qualname__", name), bases)
         )
         if local is None:
-            local = _built.get(version.id)
+            local = _built.get(version.id)  # A copy that this process has built for an earlier result.
         if local is None:
             return self._record_empty(version, make_empty_class(meta, name, bases, namespace, None, extra))
         self._found[version.id] = local
@@ -200,7 +200,8 @@ def _local_class(version: Version, module: object, qualname: str, bases: Any, pr
     """Return this process's class that corresponds to a received class, or None if there is none.
 
     Look it up by name in its module. Failing that, search the same-named subclasses of its first base: first for a
-    matching version, then for a matching full name. Classes in ``preferred()`` are tried first.
+    matching version, then for a matching full name. Ray copies a script's class once per run, so several may match.
+    Classes in ``preferred()``, which the task that will receive the value uses, are tried first.
     """
     named = _named_class(module, qualname)
     if named is not None and version.full_name:
@@ -211,14 +212,14 @@ def _local_class(version: Version, module: object, qualname: str, bases: Any, pr
     newest_first = reversed(type.__subclasses__(first_base))
     same_named = [cls for cls in newest_first if cls.__name__ == name and cls.__module__ == module]
     if len(same_named) > 1:
-        discarded = discarded_among(same_named)  # These have the version of a class without attributes.
-        # The copies that a local ensemble has unpickled come last.
+        discarded = discarded_among(same_named)  # Empty duplicates that Ray's cloudpickle has created and dropped.
+        # Prefer originals to the copies that an ensemble in this same process has unpickled.
         same_named.sort(key=lambda cls: (cls not in preferred(), received_version(cls) is not None, cls in discarded))
     for cls in same_named:
         # A class defined in a function is not the one that the module defines under the same name.
         is_another = "<locals>" in qualname and cls.__qualname__ == name and found_at(module, name) is cls
         if version_of(cls).id in (version.id, version.id[:ID_BYTES]) and not is_another:
-            return cls
+            return cls  # The first ``ID_BYTES`` are the id without the build suffix that an upgrade may add.
     if named is not None or not version.full_name:
         return named
     return next((cls for cls in same_named if name_of(cls) == version.full_name), None)

@@ -103,12 +103,13 @@ class ClassTable:
         replaces: bool = False,
         build: bytes = b"",
     ) -> None:
-        """``by_id`` maps version ids to all loaded classes of the state machine.
+        """Prepare to unpickle values for one object. ``by_id`` has all classes of the state machine, by version id.
 
-        ``names`` contains the object's classes, in order of preference; the first mapping is for the called object's
-        code. ``installed`` lists the packages from which the object has imported classes. With ``replaces``, as in an
-        upgrade, the preferred class of a name is used regardless of its fields. ``build`` is the id suffix for classes
-        that are reloaded.
+        ``names`` contains mappings from full names to the object's classes, in order of preference; the first is for
+        the called object's code. ``installed`` lists the packages from which the object has imported classes, which it
+        also prefers to arriving copies. With ``replaces``, as in an upgrade, the preferred class of a name is used
+        regardless of its fields. ``build`` is the id suffix for classes that are reloaded. These arguments are never
+        modified, so that reads can use them: the public attributes below report what a command must record.
         """
         self._by_id = by_id
         self._names = names
@@ -142,16 +143,16 @@ class ClassTable:
         return [code for code in self.received.values() if issubclass(type(code), type)]  # Others are TypeVars.
 
     def load(self, data: bytes, resolve: Resolve | None = None) -> Any:
-        """Unpickle a value.
+        """Unpickle a value, using the object's classes. ``resolve`` creates the handles of replicated objects in it.
 
         Raises ValueError if it contains an instance that cannot be converted to the version of its class that the
         object's code uses.
         """
-        file = io.BytesIO(data) if type(data) is bytes else _ViewReader(data)
+        file = io.BytesIO(data) if type(data) is bytes else _ViewReader(data)  # ``BytesIO`` would copy a memoryview.
         loaded = Unpickler(file, self.factories, resolve).load()
-        if not self._edited:
+        if not self._edited:  # No class arrived whose fields differ from those of the object's version.
             return loaded
-        # Only the pure-Python unpickler can convert an instance before a set or a dict hashes it.
+        # Load again: only the pure-Python unpickler can convert an instance before a set or a dict hashes it.
         return ConvertingUnpickler(io.BytesIO(data), Finder(self.factories, resolve), self._converted).load()
 
     def arguments(
@@ -160,6 +161,7 @@ class ClassTable:
         """Decode the result of ``encode_arguments`` as (args, kwargs).
 
         ``values`` contains the pickled value for each ``Placeholder``: an argument that was passed as an ObjectRef.
+        ``resolve`` creates the handles of the replicated objects in the arguments.
         """
         if (plain := plain_arguments(data)) is not None:
             return plain
@@ -174,7 +176,7 @@ class ClassTable:
                 "An argument cannot be unpickled, so the call was not executed. A __getattr__ that reads an attribute "
                 "causes this: give the argument's class a __setstate__, or build the value in a method."
             ) from error
-        args, kwargs = decoded if isinstance(decoded, list) else (decoded, {})
+        args, kwargs = decoded if isinstance(decoded, list) else (decoded, {})  # A tuple is positional arguments only.
         if values:
             return tuple(map(fill, args)), {name: fill(argument) for name, argument in kwargs.items()}
         return args, kwargs
@@ -186,14 +188,14 @@ class ClassTable:
         """
         full_name = f"{module}:{name}"
         if is_of_library(module) or package_of(module) == "cloudpickle":  # It rebuilds functions sent by value.
-            unpickling_user_code()
-        for names in self._names:
+            unpickling_user_code()  # From here on, the call counts as running user code.
+        for names in self._names:  # The object's classes by full name, in order of preference.
             if full_name in names:
                 self.replacements.append(names[full_name])
                 return names[full_name]
         code = import_name(module, name)
         if is_of_library(module) and issubclass(type(code), type):
-            self.imported[package_of(module)] = None
+            self.imported[package_of(module)] = None  # The object will prefer this package to copies sent by value.
         return code
 
     def _named(self, full_name: str) -> list[Any]:
@@ -209,16 +211,17 @@ class ClassTable:
         Prefer the object's same-named class with the same fields, and then any loaded class of this version. If the
         most preferred class has different fields, record that in ``_edited`` so that instances are converted later.
         """
-        unpickling_user_code()
+        unpickling_user_code()  # A user's class has arrived, so from here on the call counts as running user code.
         named = self._named(version.full_name)
+        # In an upgrade (``_replaces``), the preferred class is used whatever its fields are.
         known = next((cls for cls in named if self._replaces or version.fields == known_fields(cls)), None)
         if named and known is not named[0]:
             self._edited[version.full_name] = named
         if known is None:
-            id_ = self._in_object(version).id
+            id_ = self._in_object(version).id  # The id also depends on the object's versions of the classes it uses.
             known = self.received.get(id_, self._by_id.get(id_))
             if known is not None:
-                self.received[id_] = known
+                self.received[id_] = known  # Report that the object now uses this class too.
         return known
 
     def _in_object(self, version: Version) -> Version:
@@ -227,13 +230,13 @@ class ClassTable:
         Say that ``Order`` uses ``Key``, and the object has another version of ``Key``. The arriving ``Order`` then uses
         the object's ``Key``. So it differs from the class that was sent, and gets a different id.
         """
-        if not self._names and not self._build:
+        if not self._names and not self._build:  # The object has no classes to substitute, and there is no new build.
             return version
         uses = tuple((full_name, self._id_in_object(full_name, sent_id)) for full_name, sent_id in version.uses)
         other_ids = [id_ for full_name, id_ in uses if (full_name, id_) not in version.uses]
         if not other_ids:
             return version
-        builds = {id_[ID_BYTES:] for id_ in other_ids}
+        builds = {id_[ID_BYTES:] for id_ in other_ids}  # The build suffixes of the used classes that differ.
         base_id = version.id[:ID_BYTES]  # Strip any build suffix, to get the same id as a caller's copy of the class.
         if len(builds) == 1 and _without_builds(uses) == _without_builds(version.uses):
             id_ = base_id + builds.pop()  # Only the build differs, so callers must still recognize the id.
@@ -251,16 +254,16 @@ class ClassTable:
 
     def _make(self, make: Callable[..., Any], *args: Any) -> Any:
         """Replace cloudpickle's class factory ``make``: return the class to use, creating it only if none exists."""
-        position = CLASS_ID_POSITION[make]
+        position = CLASS_ID_POSITION[make]  # The sender has put the version in place of cloudpickle's class id.
         version = version_from(args[position])
         known = self._known(version)
         if known is None:
-            factory = _REPLICA_FACTORIES.get(make, make)
+            factory = _REPLICA_FACTORIES.get(make, make)  # Ours preserve enum members, and add deterministic hashes.
             version = self._in_object(version)
             # Without an id, cloudpickle does not add the class to its table, which the whole process shares.
             known = self.received[version.id] = factory(*args[:position], None, *args[position + 1 :])
-            mark_incomplete(known)
-            self._empty.add(known)
+            mark_incomplete(known)  # Otherwise pydantic would keep the validator that it built for the empty class.
+            self._empty.add(known)  # ``_fill`` sets the attributes of only these classes.
             set_version(known, version)
         return known
 
@@ -280,7 +283,7 @@ class ClassTable:
         """
         version = received_version(type(value))
         if version is None or version.full_name not in self._edited:
-            return value
+            return value  # ``_edited`` lists only the classes that arrived with other fields than the object's.
         named = self._edited[version.full_name]
         is_used = version.full_name in self._names[0]
         candidates = named[:1] if is_used else named

@@ -117,17 +117,18 @@ def _encoded(error: BaseException) -> _SentException:
     text = _traceback_of(error).encode("utf-8", "backslashreplace").decode()  # A message may hold a lone surrogate.
     error = unwrapped(error)  # As in a Ray actor, the task's original exception propagates.
     custom_pickle = None
-    if _pickles_itself(error):
+    if _pickles_itself(error):  # A custom ``__reduce__`` usually omits the notes, so they are sent beside it.
         custom_pickle = _attempt(lambda: encode((error, _DICT.__get__(error).get("__notes__"))))
     members = None
-    if is_group(error):
+    if is_group(error):  # Each member is encoded separately, so that an unpicklable member affects no other.
         members = _attempt(lambda: tuple(map(_encoded, GROUP.exceptions.__get__(error))))
     parts = (
-        _attempt(lambda: encode(_exact_parts(error)))
+        _attempt(lambda: encode(_exact_parts(error)))  # ``_attempt`` returns None if the step raises.
         or _attempt(lambda: encode(_parts_with_reprs(error)))
         or encode(_parts_of_text_only(error))
     )
     sent = _SentException(parts=parts, traceback=text, own_pickle=custom_pickle or b"", members=members or ())
+    # Only OutcomeUnknown (a call may or may not have run) sends its cause as an object. Other causes are just text.
     cause = error.__cause__ if type(error) is OutcomeUnknown else None
     if cause is not None and type(cause) not in (RemoteTraceback, OutcomeUnknown):
         sent.cause = _attempt(lambda: _encoded(cause))
@@ -147,7 +148,8 @@ def _attempt(step: Callable[[], Any]) -> Any:
 def _decoded(encoded: _SentException, load: Callable[[bytes], Any]) -> BaseException:
     """Rebuild an exception from its custom pickle, else from its parts, else as a RuntimeError with its text.
 
-    The remote traceback is attached as the ``__cause__``, so that Python prints it in the caller.
+    The remote traceback is attached as the ``__cause__``, so that Python prints it in the caller. A queue error becomes
+    Ray's subclass of that error, for programs that were written for ``ray.util.queue``.
     """
     members = [_decoded(member, load) for member in encoded.members]
     error: BaseException | None = None
@@ -158,7 +160,7 @@ def _decoded(encoded: _SentException, load: Callable[[bytes], Any]) -> BaseExcep
         try:
             cls, args, state = load(encoded.parts)
             error = _rebuilt(_ray_queue_error_class(cls), args, state, members=members)
-        except (Exception, SystemExit, GeneratorExit) as another:
+        except (Exception, SystemExit, GeneratorExit) as another:  # A user's class must not exit the process.
             error = RuntimeError(
                 f"The method raised an exception that cannot be unpickled in this process: "
                 f"{why_unreadable(another)}\n{encoded.traceback.rstrip()}"
@@ -260,11 +262,11 @@ def _rebuilt(cls: Any, args: Any, state: dict[str, Any], *, members: list[BaseEx
     if members and issubclass(cls, GROUP):
         args = (*args, members)
     try:
-        error: BaseException = rebuild_error(cls, args)
+        error: BaseException = rebuild_error(cls, args)  # This calls only the builtin base's ``__init__``.
     except TypeError:  # The class is written in C or Rust, so only its own constructor can make an instance.
         error = cls(*args)
-    slots = _slots(cls)
-    _ARGS.__set__(error, args)
+    slots = _slots(cls)  # The descriptors of the attributes outside ``__dict__``, such as an OSError's ``errno``.
+    _ARGS.__set__(error, args)  # ``_ARGS`` and ``_DICT`` are BaseException's descriptors, which bypass overrides.
     for name, value in state.items():
         if name in slots:
             with contextlib.suppress(AttributeError, TypeError):  # A read-only attribute, already set from ``args``.
@@ -292,7 +294,7 @@ def as_cause(error: BaseException, reduced: tuple[Any, ...]) -> BaseException:
         if _pickles_itself(error):
             encode(error)
     except Exception:
-        difficult: BaseException = _DifficultCause(error, reduced)
+        difficult: BaseException = _DifficultCause(error, reduced)  # Ray's subclass of it yields the real error.
         return difficult
     return error
 
@@ -320,9 +322,9 @@ def _combined(error: BaseException, ray_class: type) -> BaseException:
     cls = type(error)
     bases = tuple(cls if base is _DifficultCause else base for base in ray_class.__bases__)
     members = {
-        "__init__": lambda *_, **__: None,
+        "__init__": lambda *_, **__: None,  # The copy gets its state below, without either base's constructor.
         "__str__": ray_class.__str__,
-        "__reduce__": lambda _: error.__reduce__(),
+        "__reduce__": lambda _: error.__reduce__(),  # The new class cannot be imported, so pickle the original.
     }
     try:
         derived = type(f"RayTaskError({cls.__name__})", bases, members)
@@ -335,5 +337,5 @@ def _combined(error: BaseException, ray_class: type) -> BaseException:
             combined = _rebuilt(derived, args, state, members=[])
     except Exception:
         return error
-    _DICT.__get__(combined)["cause"] = error
+    _DICT.__get__(combined)["cause"] = error  # As in any RayTaskError.
     return combined

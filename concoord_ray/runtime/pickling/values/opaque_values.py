@@ -86,19 +86,19 @@ class OpaqueValue(Closed):
     def load(self, load: Callable[[bytes, Resolve], Any], *, for_good: bool = False, copies: bool = True) -> Any:
         """Unpickle the value using ``load``, resolving its parts. With ``for_good``, the value replaces its bytes.
 
-        Unless ``copies`` is set, arrays in the value share memory with the parts.
+        With ``copies``, arrays get their own memory, so that mutating the value cannot change the stored parts.
         """
 
         def resolve(index: int, _: None) -> Any:
             part = self.parts[index]
             if type(part) is _OpaqueClass:
-                return part.pickled
+                return part.pickled  # A method, which the reader calls for the pickle only if it lacks the class.
             return bytearray(part) if copies and type(part) is bytearray else part
 
         assert self.data is not None
         value = load(self.data, resolve)
         if for_good:
-            self.data = None
+            self.data = None  # This marks the value as open. The value is then the only part.
             self.parts = (value,)
         return value
 
@@ -168,15 +168,15 @@ class _OpaquePickler(ValuePickler):
         """Move an object to ``parts`` if it must stay outside the bytes, and return its index as the persistent id."""
         kind = type(obj)
         if kind in PLAIN_TYPES:
-            is_part = kind is bytes and len(obj) >= _PART_BYTES
-        else:
+            is_part = kind is bytes and len(obj) >= _PART_BYTES  # This saves copying large bytes.
+        else:  # Handles, refs, array buffers, pickled classes, and the replicated objects themselves.
             is_part = issubclass(kind, _PART_TYPES) or is_ref_of_ray(kind) or identity(obj) in self._objects
         if not is_part:
             return None
         index = self._indexes.setdefault(identity(obj), len(self.parts))
         if index == len(self.parts):
             self.parts.append(obj)
-        return index, None
+        return index, None  # The unpickler passes a pair to ``resolve``, as it does for a handle.
 
     @override
     def reducer_override(self, obj: Any) -> Any:
@@ -206,8 +206,8 @@ def make_opaque(value: Any, classes: _Reductions | None = None, objects: Callabl
     The result shares the memory of arrays with the value, so encode it immediately.
     """
     if type(value) in PLAIN_TYPES or issubclass(type(value), (Placeholder, Reference)):
-        return value
-    data = builtin_pickle(value)
+        return value  # Replicas must see a handle, and a ``Placeholder`` for an ObjectRef argument.
+    data = builtin_pickle(value)  # None unless the value consists of builtin types only.
     if data is not None:
         return value if len(data) < _OPAQUE_BYTES else OpaqueValue(data)
     file = io.BytesIO()
@@ -229,9 +229,9 @@ def _opaque_pair(pair: Any, opaque: Callable[[Any], Any]) -> Any:
 def _opaque_as(shape: Shape, argument: Any, objects: Callable[[], Objects] = dict) -> Any:
     """Make the values in an argument opaque. If it lacks the declared shape, return it for the method to reject."""
     opaque = partial(make_opaque, classes={}, objects=objects)
-    if shape is Shape.WHOLE:
+    if shape is Shape.WHOLE:  # The argument is one value.
         return opaque(argument)
-    if shape is Shape.AFTER_FIRST:
+    if shape is Shape.AFTER_FIRST:  # A tuple whose first field stays open, since replicas order by that field.
         return _opaque_after_first(argument, opaque)
     # An iterator must not be consumed here, because it may still have to be hashed for an idempotency key.
     if not isinstance(argument, Collection) or isinstance(argument, (Placeholder, Reference, range, str, bytes)):
@@ -240,9 +240,9 @@ def _opaque_as(shape: Shape, argument: Any, objects: Callable[[], Objects] = dic
         return {key: opaque(value) for key, value in dict(argument).items()}
     if shape is Shape.EACH:
         return [opaque(item) for item in argument]
-    if shape is Shape.VALUES:
+    if shape is Shape.VALUES:  # (key, value) pairs. The keys stay open, since replicas hash them.
         return [_opaque_pair(pair, opaque) for pair in argument]
-    return [_opaque_after_first(row, opaque) for row in argument]
+    return [_opaque_after_first(row, opaque) for row in argument]  # A collection of ``AFTER_FIRST`` tuples.
 
 
 def make_arguments_opaque(
@@ -251,11 +251,11 @@ def make_arguments_opaque(
     kwargs: dict[str, Any],
     objects: Callable[[], Objects] = dict,
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return a call's (args, kwargs), with the arguments for the store-only ``parameters`` made opaque."""
+    """Return (args, kwargs) with the store-only ``parameters`` made opaque. Any of ``objects`` becomes a handle."""
     for parameter in parameters:
         position = parameter.position
         if position is not None and position < len(args):
-            if type(args[position]) not in PLAIN_TYPES:
+            if type(args[position]) not in PLAIN_TYPES:  # A fast path: a number or a string always stays open.
                 args = (*args[:position], _opaque_as(parameter.shape, args[position], objects), *args[position + 1 :])
         elif parameter.name in kwargs:
             kwargs = {**kwargs, parameter.name: _opaque_as(parameter.shape, kwargs[parameter.name], objects)}
@@ -268,7 +268,7 @@ def make_values_opaque(
     """Like ``make_arguments_opaque``, but for the resolved ``values`` of arguments that were passed as ObjectRefs.
 
     Each such argument is a ``Placeholder`` that holds an index into ``values``. A value stays open if the call also
-    passes it for a different kind of parameter, such as a key.
+    passes it for a different kind of parameter, such as a key: it is sent only once, and must suit both uses.
     """
     # Keyed by both the position and the name of each parameter.
     shape_by_key: dict[object, Shape] = {}
@@ -423,9 +423,9 @@ def decode_result(data: bytes, resolve: Callable[[str, Any], Any], more_factorie
     result = None
     try:
         result = LocalTypes(lambda: {**opener.factories(), **(more_factories or {})}).load(data, resolve)
-    except (Exception, SystemExit, GeneratorExit) as error:  # As above.
+    except (Exception, SystemExit, GeneratorExit) as error:  # A user's class must not exit the process.
         raise _unreadable_result(why_unreadable(error), None) from error
-    if opener.failures:
+    if opener.failures:  # In ``result``, an UnreadableValue stands in for each value that could not be opened.
         remainder = None if type(result) is UnreadableValue else result
         raise _unreadable_result(opener.failures[0], remainder)
     return result

@@ -39,7 +39,7 @@ def import_name(module: str, name: str = "") -> Any:
             f"concoord.restart(ENSEMBLE, runtime_env=...). If an update has removed it, go back to the earlier version",
             name=module,
         )
-        missing.what = full_name
+        missing.what = full_name  # The message is for a replica. A caller builds its own from these two fields.
         missing.why = reason
         raise missing from error
 

@@ -126,7 +126,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
     def reducer_override(self, obj: Any) -> Any:
         """Return the reduction of an object. Pickle calls this for everything but the simplest builtin types."""
         kind = type(obj)
-        if kind in self._ordinary:
+        if kind in self._ordinary:  # A cache of the types that need no special reducer.
             return NotImplemented
         if issubclass(kind, (type, FunctionType, TypeVar)):
             return self._reduce_code(obj)
@@ -139,23 +139,23 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
     def _special_reducer(self, kind: type) -> Callable[[Any], Any] | None:
         """Return the function that reduces the instances of a type, or None if cloudpickle does that well enough."""
         if issubclass(kind, BaseException) and (builtin_base(kind) is kind or _needs_rebuilding(kind)):
-            return self._reduce_exception
+            return self._reduce_exception  # Not for a class with custom pickling, which is respected.
         if issubclass(kind, enum.Enum) and (kind in self._enums or goes_by_value(kind)):
-            return self._reduce_enum_member
+            return self._reduce_enum_member  # By name, so that another version of the enum can match the member.
         if kind is object:
             return self._reduce_sentinel
         if kind is ContextVar:
-            return self._reduce_variable
+            return self._reduce_variable  # Python refuses to pickle one.
         if kind is CommandCache or kind is LruCache:
-            return self._reduce_cache
+            return self._reduce_cache  # A function with ``functools.lru_cache``, or our replacement for that.
         if is_generator_manager(kind):
-            return _reduce_manager
+            return _reduce_manager  # A ``@contextmanager`` object, whose generator cannot be pickled.
         if is_function_proxy(kind):
-            return _reduce_proxy
-        if is_type_definition(kind):
+            return _reduce_proxy  # A function that wrapt has decorated. cloudpickle would drop the decorator.
+        if is_type_definition(kind):  # A type alias, ``NewType`` or the like, which pickle would refer to by name.
             return lambda definition: reduce_definition(definition) if goes_by_value(definition) else NotImplemented
         if kind.__name__ in random_generators.TYPE_NAMES:
-            return _reduce_generator
+            return _reduce_generator  # A library's global random generator is sent by name, and not copied.
         return _REDUCERS.get(kind) or self._reducer_of_ref(kind) or _reducer_of_rays_type(kind)
 
     @cached_property
@@ -170,16 +170,16 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         return partial(ray_refs.reduce_ref, referred=self.referred) if ray_refs.is_ref_of_ray(kind) else None
 
     def _reduce_exception(self, error: BaseException) -> Any:
-        """Reduce an exception, bypassing a subclass's ``__init__``. In state, also keep its cause and slots."""
+        """Reduce an exception, bypassing a subclass's ``__init__``. A snapshot also keeps its cause and slots."""
         reduced: Any = error.__reduce_ex__(_PROTOCOL)
         if self._is_state and _is_plain_group(error):
-            # Its ``args`` hold the original list of members, which may be half-loaded, or mutated since.
+            # A builtin ExceptionGroup's ``args`` hold the list it was made from, which may be half-loaded or mutated.
             reduced = (reduced[0], (error.args[0], list(error.exceptions)), *reduced[2:])  # type: ignore[attr-defined]
         if _needs_rebuilding(type(error)):
             cls, args, *state = reduced
             reduced = (rebuild_error, (cls, args), *state)
         if not self._is_state:
-            return reduced
+            return reduced  # Only a snapshot needs more: a restored replica must behave exactly like the original.
         return with_attributes(reduced, dropped_from_exception(error, with_context=self._has_contexts))
 
     def _reduce_enum_member(self, member: enum.Enum) -> Any:
@@ -219,16 +219,17 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         annotations of Python 3.14, and closure cells that several functions share.
         """
         if (stand_in := ray_tasks.stand_in_for(function)) is not None:
-            return reduce_tagged(stand_in)
-        if (task := ray_tasks.task_behind(function)) is not None:
-            is_method = function.__code__.co_argcount > 0  # True after ``.options()``. Pickle then rebinds the method.
+            return reduce_tagged(stand_in)  # Our version of ``ray.cancel`` or ``ray.kill``, which works on replicas.
+        if (task := ray_tasks.task_behind(function)) is not None:  # Use the ``remote`` of the task's stand-in.
+            # After ``.options()``, ``remote`` is a method: give the unbound function, which pickle then rebinds.
+            is_method = function.__code__.co_argcount > 0
             return getattr, (ray_tasks.RemoteTask if is_method else task, "remote")
         if is_by_value and is_dispatcher(function):
             return reduce_dispatcher(function)
         if is_by_value and HAS_LAZY_ANNOTATIONS:
-            if function.__name__ == "__annotate__":  # Copied by a wrapper. Its closure holds a class's internals.
+            if function.__name__ == "__annotate__":  # Omit a wrapper's copy: its closure holds a class's internals.
                 return type(None), ()
-            _settle_annotations(function)
+            _settle_annotations(function)  # cloudpickle evaluates annotations, so turn those that fail into text.
         reduced = super().reducer_override(function)
         if function.__closure__ and copies_function(reduced):
             return with_shared_cells(reduced, function)
@@ -240,15 +241,15 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         The class's version replaces cloudpickle's random id, so that the reader can recognize the class. Also add what
         cloudpickle omits: lazy annotations, details of enum members, ``__qualname__`` and ``__slots__``.
         """
-        complete_model(cls)
+        complete_model(cls)  # pydantic cannot resolve forward references later, on a replica without the module.
         reduced = reduce_typevar(cls) if issubclass(type(cls), TypeVar) else super().reducer_override(cls)
         make, args, *second_step = reduced
-        if make not in CLASS_ID_POSITION:
+        if make not in CLASS_ID_POSITION:  # cloudpickle does not rebuild this class, so there is no id to replace.
             return reduced
         if second_step:  # The state that fills the empty class. A TypeVar has no such step.
             members, slots = second_step[0]
-            members = _with_annotations(cls, without_additions(members))
-            if has_schema(cls):
+            members = _with_annotations(cls, without_additions(members))  # Omit what this package has injected.
+            if has_schema(cls):  # pydantic's validator must be unpickled after the schema from which it is built.
                 members = with_schema_last(members)
             if make is make_empty_enum:
                 args, members = with_members(cls, args, members)
@@ -339,14 +340,14 @@ _REDUCERS: dict[type, Callable[[Any], Any]] = {
 
 
 def _reducer_of_rays_type(kind: type) -> Callable[[Any], Any] | None:
-    """Return the reducer for tasks and for the handles of actors, and None for other types.
+    """Return the reducer for Ray's remote functions, actor classes and actor handles, and None for other types.
 
     The types are recognized by their names, because an executor does not import Ray.
     """
     if ray_tasks.is_task_of_ray(kind):
         return ray_tasks.reduce_task
     if kind.__name__ == "ClientActorHandle" and kind.__module__.startswith("ray."):
-        raise TypeError(NOT_BY_RAY_CLIENT)
+        raise TypeError(NOT_BY_RAY_CLIENT)  # Actor handles of Ray Client (``ray://``) are not supported.
     if kind.__name__ in ("ActorHandle", "ActorMethod") and kind.__module__ == "ray.actor":
         return actor_handles.reduce_of_ray
     return None
@@ -393,18 +394,19 @@ class _ClassPickler(CodePickler):
     @override
     def reducer_override(self, obj: Any) -> Any:
         """Reduce an object for sending: a handle becomes its id, and an allowed lock becomes a new, unheld lock."""
-        self.last = obj
-        if identity(obj) in self._objects:
+        self.last = obj  # If pickling fails, this is the culprit.
+        if identity(obj) in self._objects:  # A replicated object itself, such as ``self`` in a result.
             ensemble, info = self._objects[identity(obj)]
+            # A reader outside the ensemble needs the object's methods too. Inside, the id (``target``) suffices.
             sent = info if type(self._objects) is DescribedObjects else info.target
-            return _handle_of, (ensemble, sent, mark_of(info.target))
+            return _handle_of, (ensemble, sent, mark_of(info.target))  # The mark can be found without unpickling.
         if issubclass(type(obj), Reference):
             return self._reduce_handle(obj)
-        if issubclass(type(obj), Closed):
+        if issubclass(type(obj), Closed):  # A stored value that is still pickled. Its bytes are forwarded.
             return obj.reduce_to_send()
         is_lock = issubclass(type(obj), (thread_locks.Lock, thread_locks.RLock))
         if is_lock and (self.allows_any_lock or self._is_class_attribute(obj)):
-            return thread_locks.reduce_as_new(obj)
+            return thread_locks.reduce_as_new(obj)  # That a local thread holds it means nothing on a replica.
         return super().reducer_override(obj)
 
     def _record_handle(self, handle: Reference) -> None:
@@ -480,9 +482,9 @@ class ValuePickler(_ClassPickler):
     @override
     def _reduce_code(self, obj: Any) -> Any:
         """Reduce a by-value class to its version and cached pickle, which the reader skips if it has the class."""
-        if obj is tagged:  # These two cases are only a fast path for internal code, which is never sent by value.
+        if obj is tagged:  # The function that resolves tags goes by name. This case and the next are only fast paths.
             return NotImplemented
-        if (by_tag := reduce_tagged(obj)) is not None and tagged(*by_tag[1]) is obj:
+        if (by_tag := reduce_tagged(obj)) is not None and tagged(*by_tag[1]) is obj:  # This package's own code.
             return by_tag
         if issubclass(type(obj), type):
             cached = _encoded_classes.get(obj)
@@ -490,7 +492,7 @@ class ValuePickler(_ClassPickler):
                 version = version_of(obj)
                 encoded = cached.pickled if cached is not None and cached.version is version else encode_class(obj)
                 stand_in = self._class_stand_in(version, encoded)
-                if stand_in is not None:
+                if stand_in is not None:  # None for a large class, which is pickled inline to share its helpers.
                     return _class_of, (tuple(version), stand_in)
         return super()._reduce_code(obj)
 
@@ -531,8 +533,9 @@ def encode_class(cls: type) -> bytes:
     except MemoryError:
         raise
     except Exception as error:  # Whatever a user's type raises when it is pickled.
+        # Prefer a culprit other than a lock, which is often just a part of a larger unpicklable value.
         culprit, cause = _fault_besides_locks(cls) or (pickler.last, error)
-        raise decorator_error(cls, culprit) or TypeError(
+        raise decorator_error(cls, culprit) or TypeError(  # Blame a library's decorator if that holds the culprit.
             f"The class {cls.__qualname__} cannot go to replicas: {where_used(cls, culprit)}, which cannot be "
             f"pickled ({type(cause).__name__}: {text_of(cause)}). {SENT_WITH_CLASS}"
         ) from cause
@@ -544,8 +547,8 @@ def encode_class(cls: type) -> bytes:
 def _fault_besides_locks(cls: type) -> tuple[Any, Exception] | None:
     """Return (value, error) for an unpicklable value in a class, ignoring locks, or None if there is no such value.
 
-    This picks the culprit for an error message. A lock is allowed in an attribute, so blaming the lock inside a logging
-    console, say, would mislead if the console could not be stored in an attribute either.
+    This picks the culprit for an error message. Blaming a lock, say inside a logging console, would suggest moving the
+    console into an attribute, where locks are allowed. That misleads if the console has other unpicklable parts.
     """
     pickler = _ClassPickler(io.BytesIO())
     pickler.allows_any_lock = True
@@ -676,7 +679,7 @@ def encode(
     pickler.referred = referred
     pickler.objects = objects
     with contextlib.suppress(_NeedsFullPickler, RecursionError):  # The full pickler reports excessive nesting.
-        _QuickPickler(buffer, pickler).dump(value)
+        _QuickPickler(buffer, pickler).dump(value)  # It has no per-value hook, so refuses handles and refs.
         return buffer.getvalue()
     buffer.seek(0)
     buffer.truncate()
