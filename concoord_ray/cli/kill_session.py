@@ -40,8 +40,8 @@ def _kill_session(options: argparse.Namespace) -> int:
     """End the session, and print what was released. On a terminal, first ask the user, unless ``--yes`` is given."""
     connect(options.address)
     if not options.yes and sys.stdin.isatty():
-        uses = sessions.session_lock_table(options.session, ensemble=options.name)  # Show what would be revoked.
-        print(_session_lines(uses, "holds", "Waiting calls"), file=sys.stderr)
+        lock_table = sessions.session_lock_table(options.session, ensemble=options.name)  # Show what would be revoked.
+        print(_session_lines(lock_table, "holds", "Waiting calls"), file=sys.stderr)
         print(f"End session {options.session}? [y/N] ", end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             print("Nothing was changed.", file=sys.stderr)
@@ -50,22 +50,24 @@ def _kill_session(options: argparse.Namespace) -> int:
     return 0
 
 
-def ended_as_text(uses: SessionUses) -> str:
+def ended_as_text(lock_table: SessionUses) -> str:
     """Return the output of ``kill-session``: what the ended session held, and how many of its calls were waiting."""
-    if object_of(uses.session):
-        return _session_lines(uses, "has lost", "Waiting calls, of which those for a grant ended with SessionExpired")
-    return _session_lines(uses, "is ended. It held", "Waiting calls that ended with SessionExpired")
+    if object_of(lock_table.session):
+        return _session_lines(
+            lock_table, "has lost", "Waiting calls, of which those for a grant ended with SessionExpired"
+        )
+    return _session_lines(lock_table, "is ended. It held", "Waiting calls that ended with SessionExpired")
 
 
-def _session_lines(uses: SessionUses, verb: str, waiting: str) -> str:
+def _session_lines(lock_table: SessionUses, verb: str, waiting_label: str) -> str:
     """Describe a session: its process, each object that it holds or held, and the number of its waiting calls."""
-    held = [(use, holder) for use in uses.used for holder in use.holders]  # Each ``use`` is one object.
+    held = [(use, holder) for use in lock_table.used for holder in use.holders]  # Each ``use`` is one object.
     rows = [(title_of(use), f"for {duration(holder.for_s)}", grant_of(holder), line_of(holder)) for use, holder in held]
-    lines = [f"Session {uses.session} ({printable(uses.process)}) {verb}{':' if rows else ' nothing.'}"]
+    lines = [f"Session {lock_table.session} ({printable(lock_table.process)}) {verb}{':' if rows else ' nothing.'}"]
     lines += columns(rows, "  ")
-    more = sum(use.n_holders for use in uses.used) - len(rows)  # ``holders`` may be truncated.
+    more = sum(use.n_holders for use in lock_table.used) - len(rows)  # ``holders`` may be truncated.
     if more:
         lines.append(f"  ... and {more:,} more")
-    if uses.n_waiting:
-        lines.append(f"{waiting}: {uses.n_waiting:,}.")
+    if lock_table.n_waiting:
+        lines.append(f"{waiting_label}: {lock_table.n_waiting:,}.")
     return "\n".join(lines)

@@ -168,8 +168,8 @@ def _choose_auth_mode(command: str | None, arguments: Sequence[str]) -> None:
     because neither ``--address`` nor ``RAY_ADDRESS`` is given. From Ray 2.61 on, "token" is Ray's own default in these
     cases. Earlier releases read ``RAY_AUTH_MODE`` only once, so call this function before Ray is imported.
     """
-    is_named = os.environ.get("RAY_ADDRESS") or any(argument.startswith("--address") for argument in arguments)
-    may_start_cluster = command in ("replica", "acceptor") and not is_named
+    has_address = os.environ.get("RAY_ADDRESS") or any(argument.startswith("--address") for argument in arguments)
+    may_start_cluster = command in ("replica", "acceptor") and not has_address
     uses_token = user_clusters()  # For each of the user's local clusters, whether it uses token authentication.
     needs_token = all(uses_token.values()) if uses_token else may_start_cluster
     if needs_token:

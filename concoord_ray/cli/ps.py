@@ -52,16 +52,20 @@ def _ps(options: argparse.Namespace) -> int:
     return 0
 
 
-def lock_table_as_text(uses: Uses) -> str:
+def lock_table_as_text(lock_table: Uses) -> str:
     """Return a line of totals, then a block for each deadlock and for each object."""
-    lines = [f"Objects in use: {uses.n_used:,} of {uses.n_objects:,}. Waiting calls: {uses.n_waiting:,}."]
-    if uses.may_miss_deadlocks:
+    lines = [
+        f"Objects in use: {lock_table.n_used:,} of {lock_table.n_objects:,}. Waiting calls: {lock_table.n_waiting:,}."
+    ]
+    if lock_table.may_miss_deadlocks:
         lines.append("So many holders are waiting that not all were searched for deadlocks.")
-    lines += deadlock_lines(uses.deadlocks)
-    lines += object_lines(uses.used)
-    if uses.n_used > len(uses.used):
-        lines += ["", f"... and {uses.n_used - len(uses.used):,} more in use"]
-    return "\n".join([*lines, *outgoing_lines(uses.outgoing, uses.n_outgoing), *older_lines(uses.older)])
+    lines += deadlock_lines(lock_table.deadlocks)
+    lines += object_lines(lock_table.used)
+    if lock_table.n_used > len(lock_table.used):
+        lines += ["", f"... and {lock_table.n_used - len(lock_table.used):,} more in use"]
+    return "\n".join(
+        [*lines, *outgoing_lines(lock_table.outgoing, lock_table.n_outgoing), *older_lines(lock_table.older)]
+    )
 
 
 def older_lines(older: Sequence[OlderTasks]) -> list[str]:

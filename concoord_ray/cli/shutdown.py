@@ -14,7 +14,7 @@ from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.on_ray.caller.ensemble_connection import ask
 from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.protocol.commands import Command, ListObjects, ListUses
-from concoord_ray.protocol.reports import decode_uses
+from concoord_ray.protocol.reports import decode_lock_table
 
 #: A short timeout for each query, because an ensemble is often stopped precisely because it is unresponsive.
 _QUERY_TIMEOUT_S = 5.0
@@ -58,19 +58,19 @@ def _describe_loss(name: str) -> str:
 
     try:
         names = [object_name for _, object_name in list_all(read, ListObjects())]
-        uses = read_lock_table(read, ListUses(limit=1), decode_uses)  # Only its totals are needed.
+        lock_table = read_lock_table(read, ListUses(limit=1), decode_lock_table)  # Only its totals are needed.
     except ConcoordError as error:  # An ensemble is often stopped because it is unresponsive, so still ask the user.
         return f"all of its objects, which cannot be listed now ({type(error).__name__})"
-    if not (names or uses.n_used):  # ``n_used`` counts the objects that are held or waited for.
+    if not (names or lock_table.n_used):  # ``n_used`` counts the objects that are held or waited for.
         return ""
-    loss = f"{uses.n_objects:,} {'object' if uses.n_objects == 1 else 'objects'}"
+    loss = f"{lock_table.n_objects:,} {'object' if lock_table.n_objects == 1 else 'objects'}"
     if names:
         shown = [repr(object_name) for object_name in names[:_SHOWN_NAMES]]
         loss += f": {', '.join(shown)}"
-        if uses.n_objects > len(shown):
-            loss += f" and {uses.n_objects - len(shown):,} more"
-    if uses.n_used:
-        loss += f". Held or waited for right now: {uses.n_used:,}"
+        if lock_table.n_objects > len(shown):
+            loss += f" and {lock_table.n_objects - len(shown):,} more"
+    if lock_table.n_used:
+        loss += f". Held or waited for right now: {lock_table.n_used:,}"
     return loss
 
 

@@ -93,8 +93,8 @@ def run(options: argparse.Namespace) -> int:
     existing_plan(options.name)  # Raises if the ensemble does not exist.
     logging.getLogger("concoord_ray").setLevel(logging.ERROR)  # The page itself shows members that do not answer.
     status = partial(ensemble.status, options.name)
-    uses = partial(_lock_table, options.name, options.limit)
-    state = PageData(options.name, status, uses, partial(find_events, options.name))
+    lock_table = partial(_lock_table, options.name, options.limit)
+    state = PageData(options.name, status, lock_table, partial(find_events, options.name))
     objects = ObjectBrowser(options.name, options.limit)
     with Server(options.listen, options.port, state, objects, show_values=options.show_values) as server:
         print(f"Ensemble {options.name!r} is shown at {server.url} until Ctrl-C.", flush=True)
@@ -148,16 +148,18 @@ class PageData:
         self,
         name: str,
         status: Callable[[], EnsembleStatus],
-        uses: Callable[[], Any],
+        lock_table: Callable[[], Any],
         events: Callable[[], Sequence[LoggedEvent]],
     ) -> None:
         self.name = name
         self._status = Poller(lambda: status_as_plain(status()) | {"events": msgspec.to_builtins(events())})
-        self._uses = Poller(uses)
+        self._lock_table = Poller(lock_table)
 
     def as_json(self) -> bytes:
         """Return the data as JSON."""
-        return json.dumps({"name": self.name, "status": self._status.latest(), "uses": self._uses.latest()}).encode()
+        return json.dumps(
+            {"name": self.name, "status": self._status.latest(), "uses": self._lock_table.latest()}
+        ).encode()
 
 
 class Server(ThreadingHTTPServer):

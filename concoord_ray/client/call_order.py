@@ -120,17 +120,17 @@ class CallOrder:
 
     def pop_ready(self) -> PendingCall | None:
         """Dequeue a call that may be sent now, or return None. Pass the call to ``sent``, ``requeue`` or ``remove``."""
-        first = self._head()  # The earliest queued call.
+        head = self._head()  # The earliest queued call.
         if self._blocking_reads:  # They wait outside the queue, since no call has to follow them.
             read = _first(self._blocking_reads)
-            if not self._has_call_before(read, first):  # Every earlier call has been applied.
+            if not self._has_call_before(read, head):  # Every earlier call has been applied.
                 del self._blocking_reads[read]
                 return read
-        if first is None or not self._may_send(first):
+        if head is None or not self._may_send(head):
             return None
-        del self._queue[first.position]
-        self._trailing_reads.pop(first, None)  # It is too late now to route it through the log.
-        return first
+        del self._queue[head.position]
+        self._trailing_reads.pop(head, None)  # It is too late now to route it through the log.
+        return head
 
     def sent(self, call: PendingCall) -> None:
         """Record that a call was submitted to the request sender."""

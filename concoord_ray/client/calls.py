@@ -63,14 +63,14 @@ def unpack(call_outcome: CallOutcome) -> Any:
     raise error_of(call_outcome.outcome, call_outcome.payload, make_handle)
 
 
-def _unpickled(payload: bytes, handles: MakeHandle) -> Any:
+def _unpickled(payload: bytes, new_handle: MakeHandle) -> Any:
     """Return the result that a reply carries as a pickle."""
     from concoord_ray.runtime.pickling.values.opaque_values import decode_result  # noqa: PLC0415
 
-    return decode_result(payload, handles)
+    return decode_result(payload, new_handle)
 
 
-def error_of(outcome: Outcome, payload: bytes, handles: MakeHandle) -> BaseException:
+def error_of(outcome: Outcome, payload: bytes, new_handle: MakeHandle) -> BaseException:
     """Return the exception that a reply carries: the method's exception, or the error for the ensemble's refusal.
 
     ``ray_equivalents`` substitutes a subclass that is also Ray's error for the case, so that Ray code can catch it.
@@ -78,11 +78,11 @@ def error_of(outcome: Outcome, payload: bytes, handles: MakeHandle) -> BaseExcep
     if outcome == Outcome.RAISED:
         from concoord_ray.runtime.pickling.values.exceptions import decode_exception  # noqa: PLC0415
 
-        error = decode_exception(payload, handles)
+        error = decode_exception(payload, new_handle)
         if type(error) is errors.NoSuchObject:  # The method has propagated the deletion of an object that it called.
-            passed_on = ray_equivalents.get(errors.NoSuchObject, errors.NoSuchObject)(str(error))
-            passed_on.__cause__ = error.__cause__
-            return passed_on
+            converted = ray_equivalents.get(errors.NoSuchObject, errors.NoSuchObject)(str(error))
+            converted.__cause__ = error.__cause__
+            return converted
         return error
     refusal = decode_refusal(payload)
     kind = errors.error_called(refusal.error)
@@ -184,14 +184,14 @@ instead_of_decoding: Callable[[Result, object], Any] | None = None
 
 def _decoded(result: Result, token: object) -> Any:
     """Unpickle hook of ``Encoded``: decode a ref's result or exception in the process that reads the ref."""
-    handles = pickle.loads(result.make_handle)  # This imports the module that may set the hook below.
+    new_handle = pickle.loads(result.make_handle)  # This imports the module that may set the hook below.
     if instead_of_decoding is not None:  # A Ray Client server only relays the value, and leaves it encoded.
         return instead_of_decoding(result, token)
     if token is not None:  # The token keeps the result's unnamed objects alive, so the new handles get it.
-        handles = partial(handles, token=token)
+        new_handle = partial(new_handle, token=token)
     if result.outcome == Outcome.VALUE:
-        return _unpickled(result.payload, handles)
+        return _unpickled(result.payload, new_handle)
     from concoord_ray.runtime.pickling.values.exceptions import as_cause  # noqa: PLC0415
 
     # Ray raises this cause from ``ray.get``. If Ray could not handle the error's class, ``as_cause`` wraps the error.
-    return as_cause(error_of(result.outcome, result.payload, handles), (_decoded, (result, token)))
+    return as_cause(error_of(result.outcome, result.payload, new_handle), (_decoded, (result, token)))

@@ -378,20 +378,22 @@ class Client:
         finally:
             window.leave(call)
 
-    async def _await_with_lock(self, wait: PendingCall, ended: asyncio.Future[None]) -> None:
+    async def _await_with_lock(self, wait_call: PendingCall, ended: asyncio.Future[None]) -> None:
         """Await a ``Condition.wait`` call. If cancelled, reacquire the lock before raising, as asyncio does."""
         try:
             await asyncio.shield(ended)
         except asyncio.CancelledError:
-            self.on_loop(self.tracker.interrupt, wait)  # End the wait early. Its reply comes once it has the lock.
+            self.on_loop(self.tracker.interrupt, wait_call)  # End the wait early. Its reply comes once it has the lock.
             while not ended.done():  # Further cancellations must wait for the lock too.
                 with contextlib.suppress(asyncio.CancelledError):
                     await asyncio.shield(ended)
-            wait.needs_no_cancel = wait.is_received = True  # The caller keeps the lock: a ``Cancel`` would revoke it.
-            was_notified = is_result(wait.outcome) and wait.result()
+            wait_call.needs_no_cancel = wait_call.is_received = (
+                True  # The caller keeps the lock: a ``Cancel`` would revoke it.
+            )
+            was_notified = is_result(wait_call.outcome) and wait_call.result()
             if was_notified:  # This caller will not act on the notification, so pass it to the next waiter.
-                notify = replace(cast("Call", wait.command), method="notify", args=b"")
-                self.begin(PendingCall(notify, is_blocked=False, about=wait.about))
+                notify = replace(cast("Call", wait_call.command), method="notify", args=b"")
+                self.begin(PendingCall(notify, is_blocked=False, about=wait_call.about))
             raise
 
     def submit(
@@ -597,8 +599,8 @@ class Client:
         while True:
             self._drain()  # Run the inbox, so that ``abandon`` also fails the calls that are queued there.
             self.tracker.abandon()
-            is_awaited = self.is_gone and self.tracker.gateway.member is not None and time.monotonic() < until_s
-            if not is_awaited or all(window.is_empty for window in self.windows.values()):  # Empty: no ref is pending.
+            may_linger = self.is_gone and self.tracker.gateway.member is not None and time.monotonic() < until_s
+            if not may_linger or all(window.is_empty for window in self.windows.values()):  # Empty: no ref is pending.
                 break
             await asyncio.sleep(_POLL_S)
         await self.tracker.stop()

@@ -236,11 +236,11 @@ class Replica:
         """
         if not self.leader.may_propose or index not in self.view.replicas or not self.has_caught_up(index):
             return False
-        successors = tuple(peer for peer in self.peers if peer.index == index)
-        if not successors:
+        targets = tuple(peer for peer in self.peers if peer.index == index)
+        if not targets:
             return False
         self._exchange.send_unsent(self.peers, self.view.epoch)  # Stepping down would drop the unsent decisions.
-        self.outputs.send.append(Send(successors, TakeOver(self.view.epoch, self.leader.ballot)))  # Raft's TimeoutNow.
+        self.outputs.send.append(Send(targets, TakeOver(self.view.epoch, self.leader.ballot)))  # Raft's TimeoutNow.
         self.abdicate(now_s)
         return True
 

@@ -453,8 +453,8 @@ class ObjectReport:
 
 
 #: Reports are sent as MessagePack: pickling them takes ten times as long.
-decode_uses = msgspec.msgpack.Decoder(Uses).decode
-decode_session_uses = msgspec.msgpack.Decoder(SessionUses).decode
+decode_lock_table = msgspec.msgpack.Decoder(Uses).decode
+decode_session_lock_table = msgspec.msgpack.Decoder(SessionUses).decode
 decode_wait_graph = msgspec.msgpack.Decoder(WaitGraph).decode
 decode_report = msgspec.msgpack.Decoder(ObjectReport).decode
 decode_upgrade_report = msgspec.msgpack.Decoder(UpgradeReport).decode

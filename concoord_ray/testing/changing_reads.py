@@ -147,7 +147,7 @@ class ReadWatch:
 def _object_of(machine: StateMachine, read: Call) -> Record | None:
     """Return the object that a read targets, or None if it is missing, quarantined, a family or a built-in object."""
     record = machine.objects.find_usable(machine.state.keyed_objects.target_of(read))
-    return None if record is None or record.info.is_family or record.code.is_shipped else record
+    return None if record is None or record.info.is_family or record.code.is_builtin else record
 
 
 def _digest(copy: Any) -> tuple[bytes | None, bytes | None]:

@@ -54,7 +54,7 @@ class _Polling:
         self._answers: set[int] = set()
         self._n_repeats = 0
         #: The times of the latest new reply, and of the latest reply of any kind.
-        self._new_ns = 0
+        self._last_new_reply_ns = 0
         self._latest_ns = 0
         #: If no call has arrived by this time, the loop has ended. It allows for twice the loop's last pause.
         self._overdue_ns = 0
@@ -72,7 +72,7 @@ class _Polling:
             # Polling is detected only some time after the last new reply. Once it is, do not restart that time, since a
             # reply may then be new only because the clock has moved.
             if self.is_over():
-                self._new_ns = now_ns
+                self._last_new_reply_ns = now_ns
             self._n_repeats = 0
         # Polling counts as over if no reply follows within twice the latest pause, plus a margin.
         self._overdue_ns = now_ns + 2 * (now_ns - self._latest_ns) + _MAX_POLL_NS
@@ -85,7 +85,7 @@ class _Polling:
 
     def is_over(self) -> bool:
         """Return whether no caller is currently polling."""
-        is_polling = self._n_repeats >= _POLLS and self._latest_ns - self._new_ns >= _POLLING_NS
+        is_polling = self._n_repeats >= _POLLS and self._latest_ns - self._last_new_reply_ns >= _POLLING_NS
         return not is_polling or monotonic_ns() > self._overdue_ns
 
 

@@ -130,7 +130,7 @@ class LocalTasks:
         self.crashes = CrashCounts()  # The dispatcher's backend must have these, though nothing crashes here.
         #: The dispatchers, and their stores of submitted calls' refs, by ensemble and Ray job.
         self._dispatchers: dict[tuple[str, str], Dispatcher] = {}
-        self._shelf_of: dict[tuple[str, str], RefStore] = {}
+        self._ref_stores: dict[tuple[str, str], RefStore] = {}
         #: The tasks, refs and actors that were pickled by identity, by their keys. They live until ``local()`` ends.
         self._tasks: dict[bytes, Any] = {}
         self._refs: dict[str, Any] = {}
@@ -172,8 +172,8 @@ class LocalTasks:
         key = replica.client.boot.ensemble, job
         dispatcher = self._dispatchers.get(key)  # Its thread removes it when the ensemble ends.
         if dispatcher is None:
-            self._shelf_of[key] = RefStore()
-            dispatcher = self._dispatchers[key] = Dispatcher(job, _LocalLink(replica), self._shelf_of[key], self)
+            self._ref_stores[key] = RefStore()
+            dispatcher = self._dispatchers[key] = Dispatcher(job, _LocalLink(replica), self._ref_stores[key], self)
             threading.Thread(target=self._serve, args=(replica, key), name="concoord-dispatcher", daemon=True).start()
         dispatcher.wake()
 
@@ -285,7 +285,7 @@ class LocalTasks:
             source = self.put(lost_error(sent.key)) if found is None else found
             source.future().add_done_callback(lambda done: _settle(ref.future(), done.exception() or done.result()))
 
-        if (submitted := self._shelf_of[ensemble, job].get(sent.key)) is not None:
+        if (submitted := self._ref_stores[ensemble, job].get(sent.key)) is not None:
             follow(submitted)  # Follow it now: this may be the dispatcher's thread, about to block on the ref.
         self._dispatchers[ensemble, job].hand_out(sent.key, follow)  # Calls back with the ref, or None if it is lost.
         return ref

@@ -11,7 +11,7 @@ from concoord_ray.objects import BoundedSemaphore, Lock, RLock, Semaphore
 from concoord_ray.protocol.callers import BlockId
 from concoord_ray.protocol.commands import Delete, Entry, ListUses, OpenSession, encode_message
 from concoord_ray.protocol.printed_text import decode_output
-from concoord_ray.protocol.reports import ObjectUse, decode_uses
+from concoord_ray.protocol.reports import ObjectUse, decode_lock_table
 from concoord_ray.threadingobject import DLock, DSemaphore
 from tests.executor.state_machine.log import Client, calling, refused, result
 from tests.objects.calls import RestoredStory, Story
@@ -23,7 +23,7 @@ EACH_SEMAPHORE = pytest.mark.parametrize("cls", [Semaphore, BoundedSemaphore])
 def used(story: Story) -> tuple[ObjectUse, ...]:
     """Return what ``concoord ps`` lists."""
     page, _ = result(story.log.look(ListUses(10)))
-    return decode_uses(page).used
+    return decode_lock_table(page).used
 
 
 @EACH_STORY

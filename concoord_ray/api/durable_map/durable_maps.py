@@ -240,34 +240,36 @@ def _settings_for(
         inner, options = task_parts(inner)  # Undo ``@ray.remote``, but keep its options.
     is_pool = isinstance(inner, type) and inner.__module__ != "builtins"  # ``str`` is meant as a function.
     _check_callable(inner, is_pool=is_pool)
-    plain = functools.partial(inner, *function.args, **function.keywords) if is_partial else inner
+    unwrapped = functools.partial(inner, *function.args, **function.keywords) if is_partial else inner
     timeout_s = None if timeout is None else float(timeout)
-    runner = map_workers.ChunkRunner(plain, item_classes, timeout_s, options)
+    runner = map_workers.ChunkRunner(unwrapped, item_classes, timeout_s, options)
     # A test's in-process ensemble runs the function unpickled, with its mocks. Random bytes then make the id unique.
     code = runner.pack() if stand_in() is None else uuid.uuid4().bytes
     # Ray gets only the options that apply to a whole chunk. The runner itself implements ``retry_exceptions``.
-    chosen = {key: value for key, value in options.items() if key not in _NOT_FOR_CHUNKS and value is not None}
-    crash_retries = chosen.get("max_task_retries" if is_pool else "max_retries", _CRASH_RETRIES)
+    ray_options = {key: value for key, value in options.items() if key not in _NOT_FOR_CHUNKS and value is not None}
+    crash_retries = ray_options.get("max_task_retries" if is_pool else "max_retries", _CRASH_RETRIES)
     if is_pool:
         # Ray would retry on the same actor, even if its node is gone. The map reassigns the chunk instead.
-        chosen["max_task_retries"] = 0
+        ray_options["max_task_retries"] = 0
         # After a cluster's loss the actors are recreated. Without restarts left, each would fail with a warning.
-        chosen["max_restarts"] = -1
-    held = {"num_cpus": 0 if is_pool else 1} | chosen  # The resources that each actor or task holds while it lives.
+        ray_options["max_restarts"] = -1
+    held = {
+        "num_cpus": 0 if is_pool else 1
+    } | ray_options  # The resources that each actor or task holds while it lives.
     wrap = map_workers.class_for if is_pool else map_workers.task_for
     wrapped = wrap(runner, getattr(inner, "__name__", type(inner).__name__))
-    inputs = code, chosen, list(map_workers.classes_of_script()), RELEASE, ray.__version__
-    name, hashes = signature_of(plain)
-    data = BoundData(plain)
+    inputs = code, ray_options, list(map_workers.classes_of_script()), RELEASE, ray.__version__
+    name, hashes = signature_of(unwrapped)
+    data = BoundData(unwrapped)
     settings = {
         # A class version ignores data, so this id forces a new version if the function differs only in its data.
         # Maps with equal ids share their class, which takes 90 kB of each snapshot.
         "settings_id": hashlib.sha256(cloudpickle.dumps(inputs)).hexdigest(),
-        "task": ray.remote(**chosen)(wrapped) if chosen else ray.remote(wrapped),
+        "task": ray.remote(**ray_options)(wrapped) if ray_options else ray.remote(wrapped),
         "is_pool": is_pool,
         "signature": (name, hashes),
         "data_signature": (name, data.hashes),
-        "resources": repr([chosen.get(key) for key in _RESOURCES]),  # Compared between runs.
+        "resources": repr([ray_options.get(key) for key in _RESOURCES]),  # Compared between runs.
         "holds_resources": any(map(held.get, _HELD_RESOURCES)),
         "crash_retries": crash_retries,
         "timeout_s": timeout_s,
@@ -462,10 +464,10 @@ class _MapCaller:
 
     def _read(self) -> None:
         """Fetch all new records, page by page, and update this client's results, failures and unclaimed items."""
-        is_all = False
-        while not is_all:
+        is_last_page = False
+        while not is_last_page:
             pages, status = self._handle.read(self._status.run, self._starts)
-            is_all = sum(map(len, pages)) < self._page_bytes  # A page that is not full is the last.
+            is_last_page = sum(map(len, pages)) < self._page_bytes  # A page that is not full is the last.
             self._on_status(_RunStatus(**status))  # Resets this client if a new run has begun.
             results, claims, failures = map(self._parse, range(len(pages)), pages)
             for keys, data, end in results:

@@ -154,7 +154,9 @@ class ChunkRunner:
         failures: dict[int, str] = {}
         items = None
         try:
-            code, classes, retried = self.unpack()  # The function, the items' classes, and the exceptions to retry.
+            code, classes, retried_errors = (
+                self.unpack()
+            )  # The function, the items' classes, and the exceptions to retry.
             items = _ItemUnpickler(data, classes).load()
             function = code if instance is None else instance
         except (Exception, SystemExit):  # Loading runs user code. If it fails, every item fails.
@@ -162,7 +164,7 @@ class ChunkRunner:
         else:
             for position in chosen:
                 try:
-                    results[position] = self._apply(function, items[position], retried)
+                    results[position] = self._apply(function, items[position], retried_errors)
                 except KeyboardInterrupt:  # This is how Ray cancels a task.
                     raise
                 except BaseException:

@@ -194,9 +194,9 @@ def gather_status(plan: Plan) -> EnsembleStatus:
         reports |= member_requests.find_leader(plan, replicas, _LATE_LEADER_S)
     status = _status_of(plan, Observed(plan.config, layout, nodes, reports), faults, gateways)
     closed_ports = closed_port_warnings(find_unreached(plan, reports.values()))
-    of_dispatchers = dispatcher_warnings(plan)  # About idle task-submitting actors that finished jobs left behind.
-    warnings = (*closed_ports, *status.warnings, *of_dispatchers)
-    status = dataclasses.replace(status, warnings=warnings, near_limits=status.near_limits + of_dispatchers)
+    dispatcher_texts = dispatcher_warnings(plan)  # About idle task-submitting actors that finished jobs left behind.
+    warnings = (*closed_ports, *status.warnings, *dispatcher_texts)
+    status = dataclasses.replace(status, warnings=warnings, near_limits=status.near_limits + dispatcher_texts)
     if status.leader is not None and status.has_quorum:  # The notices about objects' Ray calls need a leader's reply.
         notices = outgoing_notices(plan, has_unserved_jobs=any(report.unserved_jobs for report in reports.values()))
         status = dataclasses.replace(status, notes=(*status.notes, *notices))
@@ -219,8 +219,8 @@ def _status_of_guest(run: Run, local: EnsembleStatus) -> EnsembleStatus:
     while not messenger.listed.members and time.monotonic() < until_s:  # Await the owner's member directory.
         time.sleep(_POLL_INTERVAL_S)
     status = _status_of(plan, placement.observed_in(messenger.listed), faults={}, gateways=[])
-    waiting = (*local.acceptors, *local.replicas, *local.registries) if run.has_members else ()
-    absent = ", ".join(f"{member.role} {member.index}" for member in waiting if not member.alive)
+    standbys = (*local.acceptors, *local.replicas, *local.registries) if run.has_members else ()
+    absent = ", ".join(f"{member.role} {member.index}" for member in standbys if not member.alive)
     warning = [f"this cluster is not ready to take over without its own {absent}."] if absent else []
     role_text = "takes over after it" if run.has_members else "is only a client"
     notice = f"the members run in another cluster, which owns {archive_requests.chain_of(plan)}. This one {role_text}."
@@ -241,7 +241,7 @@ def _status_of(
     furthest = max(reports, key=lambda report: (report.is_leader, report.applied_slot), default=None)
     load = (furthest and furthest.load) or ExecutorLoad()
     archive = archive_requests.best_report(reports)
-    has_ended = archive is not None and archive.is_ending  # A run that hands over to its archive serves no calls.
+    is_handing_over = archive is not None and archive.is_ending  # A run that hands over to its archive serves no calls.
     near_limits = limit_warnings(reports, plan.config) + (() if furthest is None else furthest.state_warnings)
     drifting = () if furthest is None else tuple(warning.text for warning in furthest.divergences)
     tolerance = observed.tolerance()  # How many nodes or zones may fail. Clamped to 0 below.
@@ -249,7 +249,7 @@ def _status_of(
         name=plan.name,
         id=plan.ensemble,
         epoch=-1 if view is None else view.epoch,
-        leader=next((replica for replica in replicas if replica.is_leader and not has_ended), None),
+        leader=next((replica for replica in replicas if replica.is_leader and not is_handing_over), None),
         replicas=replicas,
         acceptors=_with_role(members, Role.ACCEPTOR),
         registries=_with_role(members, Role.REGISTRY),

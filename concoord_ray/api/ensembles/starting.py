@@ -158,16 +158,16 @@ def _start(
 
     Return None if the caller must retry: the run was stopped meanwhile, or another release is still starting it.
     """
-    by_default = DesiredState.CALL if read_switch("takeover") is False else None  # From ``CONCOORD_TAKEOVER``.
+    default_role = DesiredState.CALL if read_switch("takeover") is False else None  # From ``CONCOORD_TAKEOVER``.
     claim = None  # Becomes the run in the GCS, and whether this process recorded it.
     while claim is None:
-        claim = _claim_name(name, config, given, desired, by_default, until_s, needs_state=needs_state)
+        claim = _claim_name(name, config, given, desired, default_role, until_s, needs_state=needs_state)
     run = claim.run
     if run.release != RELEASE:
         return _attach_to_other_release(run, desired, until_s)
     if run.ownership is not None:  # With an archive, a controller actor starts the members; ``settle`` waits.
         watch_exit()  # Flush the archive before this driver exits.
-        return desired_state.settle(run.plan, desired or by_default, until_s, is_ours=claim.is_ours)
+        return desired_state.settle(run.plan, desired or default_role, until_s, is_ours=claim.is_ours)
     if gcs.is_running(run.plan):
         environment.reconciler_of(run.plan, until_s)  # Recreates the actor that repairs members, if missing.
     else:
@@ -180,7 +180,7 @@ def _claim_name(
     config: Config,
     given: Mapping[str, Any],
     desired: DesiredState | None,
-    by_default: DesiredState | None,
+    default_role: DesiredState | None,
     until_s: float,
     *,
     needs_state: bool,
@@ -191,7 +191,7 @@ def _claim_name(
         check_agreement(record.run, given)
         _check_has_archive(record.run, desired)
         return _Claim(record.run, is_ours=False)
-    run = _first_run(name, config, given, desired or by_default or DesiredState.STAND_BY, until_s)
+    run = _first_run(name, config, given, desired or default_role or DesiredState.STAND_BY, until_s)
     if run is None:
         return None
     # The run is empty unless it was recovered (``is_first`` is false), or found on the disks (it has a view).

@@ -180,7 +180,7 @@ def _source_digest(cls: type) -> bytes:
     class_source = "".join(map(_source_text, definitions))
     if not class_source:
         return b""
-    used_sources = [_source_text(found_at(*place.split(":"))) for place, _ in dependencies if place]
+    used_sources = [_source_text(found_at(*full_name.split(":"))) for full_name, _ in dependencies if full_name]
     return _digest_of([class_source, *used_sources])
 
 

@@ -109,9 +109,12 @@ def warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:
         shown = [
             part for name in differing for part in differing_fields(name, existing, texts)[:_MAX_SHOWN_FIELDS] or [name]
         ]
-        made = ", ".join(f"{name}={existing.get(name, '<missing>')}" for name in shown)
+        created_with = ", ".join(f"{name}={existing.get(name, '<missing>')}" for name in shown)
         ignored = ", ".join(f"{name}={texts.get(name, '<missing>')}" for name in shown)
-        text = f"The {info.class_name} called {info.name!r} exists and was created with {made}; {ignored} is ignored."
+        text = (
+            f"The {info.class_name} called {info.name!r} exists and was created with {created_with}; {ignored} is "
+            f"ignored."
+        )
         if info.is_family and differing != [IDLE_TTL]:  # ``configure`` cannot change ``idle_ttl``.
             text += " The family's configure(...) changes the arguments for its next objects."
         warn_caller(text, ArgumentsIgnored)

@@ -338,7 +338,7 @@ def _warnings(info: ObjectInfo, cancelled: dict[str, int], report: UpgradeReport
             f"To run it now, upgrade once with force=True (--force)."
         )
     if cancelled:  # Counts by location, such as "Class.method at file:line".
-        locations = "; ".join(f"{count} in {place}" for place, count in cancelled.items())
+        locations = "; ".join(f"{count} in {location}" for location, count in cancelled.items())
         method = locations.partition(" at ")[0].rpartition(" ")[2].rpartition(".")[2]  # The first location's method.
         yield (
             f"The upgrade of {named(info)} has cancelled calls and tasks that could not go on: {locations}. Unless "

@@ -15,8 +15,8 @@ from concoord_ray.protocol.reports import (
     StateEntry,
     Uses,
     WaitGraph,
+    decode_lock_table,
     decode_report,
-    decode_uses,
     decode_wait_graph,
 )
 from concoord_ray.runtime.brief_repr import StateRepr
@@ -42,7 +42,7 @@ def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
             print([use.name for use in concoord.ps().used])  # ['books']
         ```
     """
-    lock_table = read_lock_table(reader_of(ensemble), ListUses(checked_positive(limit)), decode_uses)
+    lock_table = read_lock_table(reader_of(ensemble), ListUses(checked_positive(limit)), decode_lock_table)
     if not lock_table.n_waiting:
         return lock_table
     graph = _read_wait_graph(ensemble)

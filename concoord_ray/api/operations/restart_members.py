@@ -298,8 +298,8 @@ def _validate_state(old: Plan, plan: Plan, until_s: float) -> None:
     with_empty_slot = replace(
         saved, values=(encode_slot_of_records(()),)
     )  # Faults are found only when a slot is executed.
-    tried = find_quarantined(SavedState.of(replay_log(plan, 0, with_empty_slot, until_s)))
-    failed = [quarantine for quarantine in tried if quarantine.object_id not in quarantined_before]
+    quarantined_after = find_quarantined(SavedState.of(replay_log(plan, 0, with_empty_slot, until_s)))
+    failed = [quarantine for quarantine in quarantined_after if quarantine.object_id not in quarantined_before]
     if failed:
         raise ConfigurationError(
             f"The new members cannot load {len(failed)} of its objects. With them, {failed[0]} Give them what they "
@@ -453,10 +453,14 @@ def _roll_back(previous: Run, failed: Run) -> None:
         return {(report.node_id, report.pid) for report in _describe(plan, running)}
 
     with claiming.callers_waiting(failed.plan, 0):  # Keep the clients at the new replicas from timing out.
-        stopped = find_processes()  # These processes have stopped serving for good. Wait for as many new ones.
+        old_processes = find_processes()  # These processes have stopped serving for good. Wait for as many new ones.
         _restart_processes(plan, running)
         with contextlib.suppress(CallTimeout):  # The ensemble may be able to run without the late members.
-            _await(lambda: len(find_processes() - stopped) >= len(stopped), time.monotonic() + _CLEANUP_S / 2, "")
+            _await(
+                lambda: len(find_processes() - old_processes) >= len(old_processes),
+                time.monotonic() + _CLEANUP_S / 2,
+                "",
+            )
     gcs.replace_run(failed, replace(previous, started=()))  # The recorded addresses are stale now.
     member_requests.announce_view(plan, running)  # The restarted members are waiting for a view.
 

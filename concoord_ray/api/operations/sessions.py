@@ -11,7 +11,7 @@ from concoord_ray.client.pagination import read_lock_table
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.caller.ensemble_connection import ask, connection_to
 from concoord_ray.protocol.commands import EndSession, ListUses
-from concoord_ray.protocol.reports import SessionUses, decode_session_uses
+from concoord_ray.protocol.reports import SessionUses, decode_session_lock_table
 
 
 def lease(seconds: float, *, ensemble: str | None = None) -> contextlib.AbstractContextManager[None]:
@@ -46,7 +46,7 @@ def lease(seconds: float, *, ensemble: str | None = None) -> contextlib.Abstract
 def session_lock_table(session: int, *, ensemble: str | None = None, limit: int = 100) -> SessionUses:
     """Return what one session holds and waits for, as ``ps`` does. Raises ConfigurationError if it does not exist."""
     return read_lock_table(
-        reader_of(ensemble), ListUses(checked_positive(limit), checked_positive(session)), decode_session_uses
+        reader_of(ensemble), ListUses(checked_positive(limit), checked_positive(session)), decode_session_lock_table
     )
 
 
@@ -78,4 +78,4 @@ def kill_session(session: int, *, ensemble: str | None = None, limit: int = 100)
     """
     command = EndSession(checked_positive(session), checked_positive(limit), current_site())
     _, answer = ask(or_default(ensemble), command, readonly=False)
-    return decode_session_uses(answer)
+    return decode_session_lock_table(answer)

@@ -192,12 +192,12 @@ def _files_of_objects(objects: Iterable[str]) -> Iterator[tuple[str, bytes]]:
 
 def _modules(location: ClassLocation) -> Iterator[Path]:
     """Yield the file of a class's module, and the files under ``location.root`` that it imports, also indirectly."""
-    elsewhere = {"", _OURS, "concoord", *sys.stdlib_module_names}  # Never searched for in the user's files.
+    excluded_packages = {"", _OURS, "concoord", *sys.stdlib_module_names}  # Never searched for in the user's files.
     seen: set[str] = set()
     pending = [location.module]
     while pending:
         module = pending.pop()
-        if module in seen or module.partition(".")[0] in elsewhere:
+        if module in seen or module.partition(".")[0] in excluded_packages:
             continue
         seen.add(module)
         package = module.rpartition(".")[0]
@@ -230,13 +230,13 @@ def needed_by(*requirements: str) -> dict[str, metadata.Distribution]:
     needed: dict[str, metadata.Distribution] = {}
     pending = list(map(Requirement, requirements))
     while pending:
-        asked = pending.pop()
-        name = canonicalize_name(asked.name)
+        wanted = pending.pop()
+        name = canonicalize_name(wanted.name)
         distribution = next(iter(metadata.distributions(name=name)), None)
-        if distribution is None or (name in needed and not asked.extras):  # Extras may add to a known distribution.
+        if distribution is None or (name in needed and not wanted.extras):  # Extras may add to a known distribution.
             continue
         needed[name] = distribution
-        environments = [{"extra": extra} for extra in ("", *asked.extras)]
+        environments = [{"extra": extra} for extra in ("", *wanted.extras)]
         pending += [
             requirement
             for requirement in map(Requirement, distribution.requires or ())

@@ -20,7 +20,7 @@ from concoord_ray.protocol.net.tls import load_tls_contexts
 _MAX_LINE_BYTES = 64 << 10
 _MAX_SENDERS = 1000
 _CLOSE_TIMEOUT_S = 1.0
-_REPORT_JUNK_EVERY_S = 10.0
+_REPORT_INVALID_EVERY_S = 10.0
 _SAME_TLS = "Set RAY_USE_TLS alike on both sides, with certificates of one CA."
 
 
@@ -45,7 +45,7 @@ class LogReceiver:
         #: The listening address.
         self.address = Address(*self._socket.getsockname()[:2])
         self._senders: dict[_LogSource, None] = {}  # The open connections, oldest first, for eviction.
-        self._n_junk = 0  # Invalid inputs since they were last reported.
+        self._n_invalid = 0  # Invalid inputs since they were last reported.
         self._is_report_recent = False  # While True, reports of invalid input are deferred, as a rate limit.
         self._loop = asyncio.new_event_loop()
         self._thread = ServerThread(f"concoord-logs-{self.address.port}", self._serve, self._loop)
@@ -88,22 +88,22 @@ class LogReceiver:
 
     def record_invalid(self, description: str) -> None:
         """Count an invalid input, and report its ``description``, subject to a rate limit."""
-        self._n_junk += 1
+        self._n_invalid += 1
         if not self._is_report_recent:
-            self._report_junk(description)
+            self._report_invalid(description)
 
-    def _report_junk(self, last: str) -> None:
+    def _report_invalid(self, last: str) -> None:
         """Report the invalid lines received so far. Later invalid lines are reported after an interval."""
-        junk = self._n_junk
-        self._n_junk = 0
+        junk = self._n_invalid
+        self._n_invalid = 0
         self._is_report_recent = True
-        self._loop.call_later(_REPORT_JUNK_EVERY_S, self._report_more_junk)
+        self._loop.call_later(_REPORT_INVALID_EVERY_S, self._report_more_invalid)
         self._handle(local_record(f"received {junk} that {'is' if junk == 1 else 'are'} no log line: {last}"))
 
-    def _report_more_junk(self) -> None:
+    def _report_more_invalid(self) -> None:
         self._is_report_recent = False
-        if self._n_junk:
-            self._report_junk("further invalid lines")
+        if self._n_invalid:
+            self._report_invalid("further invalid lines")
 
 
 class _LogSource(asyncio.Protocol):

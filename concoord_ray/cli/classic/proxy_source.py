@@ -78,9 +78,9 @@ def _methods_to_write(cls: type, methods: Mapping[str, int]) -> Iterator[str]:
     """
     is_lock = "acquire" in methods and "release" in methods
     has_custom_enter = "__enter__" in methods and not methods["__enter__"] & MethodFlag.IN_CALLER
-    unwritten = set() if has_custom_enter and not is_lock else {"__enter__", "__exit__"}
+    omitted = set() if has_custom_enter and not is_lock else {"__enter__", "__exit__"}
     for name in dict.fromkeys(name for base in cls.__mro__ for name in vars(base)):
-        if name in methods and name not in unwritten and name.isidentifier() and not keyword.iskeyword(name):
+        if name in methods and name not in omitted and name.isidentifier() and not keyword.iskeyword(name):
             yield name
 
 

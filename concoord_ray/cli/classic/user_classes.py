@@ -66,9 +66,9 @@ class ClassLocation(NamedTuple):
         existing = ""
         with contextlib.suppress(OSError):  # No proxy exists yet. Other errors show when the proxy is written.
             existing = (self.folder / f"{module.rpartition('.')[2]}proxy.py").read_text("utf-8", "replace")
-        written = re.match(r"# Written by: concoord object -o [\w.]+\.(\w+) ", existing)  # The header names the class.
-        is_others = written is not None and written[1] != self.class_name
-        return f"{module}{self.class_name.lower() if is_others else ''}proxy"
+        header = re.match(r"# Written by: concoord object -o [\w.]+\.(\w+) ", existing)  # The header names the class.
+        is_taken = header is not None and header[1] != self.class_name
+        return f"{module}{self.class_name.lower() if is_taken else ''}proxy"
 
     @property
     def proxy(self) -> Path:
@@ -131,11 +131,11 @@ def locate(name: str) -> ClassLocation:
 
 def load(location: ClassLocation) -> type:
     """Import the class that ``locate`` has found, and return it. Raises ConfigurationError if that fails."""
-    module, named = _look_up(location)
-    if isinstance(named, type):
-        return named
-    if named is not None:
-        raise ConfigurationError(f"{location.name} is not a class but an instance of {type(named).__name__}.")
+    module, attribute = _look_up(location)
+    if isinstance(attribute, type):
+        return attribute
+    if attribute is not None:
+        raise ConfigurationError(f"{location.name} is not a class but an instance of {type(attribute).__name__}.")
     classes = [name for name, member in vars(module).items() if isinstance(member, type)]
     others = f" It has {', '.join(classes[:_SHOWN_CLASSES])}." if classes else ""
     raise ConfigurationError(

@@ -712,14 +712,14 @@ class Handle(HandleBase, Reference, Generic[T]):
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Handle):
             return False
-        own_ensemble, own_object = self.concoord_reference()
+        ensemble_id, object_id = self.concoord_reference()
         other_ensemble, other_object = other.concoord_reference()
-        if own_object != other_object:
+        if object_id != other_object:
             return False
-        if own_ensemble == other_ensemble:
+        if ensemble_id == other_ensemble:
             return True
         # A handle from before a recovery reaches the same object as one from after it.
-        return self._ensemble_name == other._ensemble_name and are_related(other_ensemble, own_ensemble)
+        return self._ensemble_name == other._ensemble_name and are_related(other_ensemble, ensemble_id)
 
     def __hash__(self) -> int:
         # Not the ensemble's id: a recovery changes that, and equal handles must have equal hashes.

@@ -225,18 +225,18 @@ class Relay:
                 while data := self._call_once("read", key):
                     far.sendall(data)
             _hang_up(far)
-            has_ended.set()
+            download_done.set()
 
         self._tunnels.add(key)
         with far:
             if self._call_once("open", key, address):
-                has_ended = threading.Event()
+                download_done = threading.Event()
                 in_background(download)
                 # Upload. At EOF, the empty write closes the relay's side.
                 while self._call_once("write", key, _receive(far)):
                     pass
                 _hang_up(far)
-                has_ended.wait()  # The download thread must finish before ``far`` is closed.
+                download_done.wait()  # The download thread must finish before ``far`` is closed.
         self._tunnels.discard(key)  # ``ray.shutdown`` waits until this set is empty.
 
     def _call_once(self, method: str, *arguments: Any) -> Any:

@@ -145,13 +145,13 @@ def _run_launcher(plan: Plan, timeout_s: float) -> None:
     command = [sys.executable, "-c", f"from {__name__} import launch; launch()"]
     text = f"The environment for the members of {plan.name!r} could not be set up"
     try:  # In "/", because Ray puts a driver's working directory on the import path of its workers.
-        ended = subprocess.run(
+        process = subprocess.run(
             command, input=request, env=variables, cwd="/", capture_output=True, timeout=timeout_s, check=False
         )
     except subprocess.TimeoutExpired as error:
         raise ConfigurationError(f"{text} within {timeout_s:.0f} s. Give a larger timeout_s (--timeout).") from error
-    if ended.returncode:
-        raise ConfigurationError(f"{text}: {ended.stderr.decode(errors='replace').strip()[-2000:]}")
+    if process.returncode:
+        raise ConfigurationError(f"{text}: {process.stderr.decode(errors='replace').strip()[-2000:]}")
 
 
 def _runtime_envs_to_try(plan: Plan) -> Iterator[dict[str, Any]]:

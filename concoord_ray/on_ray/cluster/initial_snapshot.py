@@ -63,17 +63,19 @@ def restore_state(plan: Plan, saved: SavedState, until_s: float, progress: OnPro
     Objects whose calls cannot be replayed are quarantined, with a warning. Raises the errors of ``replay_log``.
     """
     # In a state that the user rolls back to, outgoing Ray calls are held, since the objects may have progressed since.
-    is_copy = isinstance(saved, EarlierState)
+    is_rollback = isinstance(saved, EarlierState)
     if saved.values:  # There is a log after the snapshot. Any replica can replay it.
         index = min(index for role, index in gcs.members_of(plan) if role is Role.REPLICA)
         saved = SavedState.of(replay_log(plan, index, saved, until_s, progress))
-    if not is_copy and (restored := _continue_unopened(plan, saved)) is not None:  # The fast path, without decoding.
+    if (
+        not is_rollback and (restored := _continue_unopened(plan, saved)) is not None
+    ):  # The fast path, without decoding.
         return restored
     machine = open_snapshot(saved)
     for quarantine in machine.quarantined:
         logger.warning("in the restored state of %r, %s", plan.name, quarantine)
     # Give the state the new run's identity, and serialize it.
-    bootstrap = machine.moved_to(plan.ensemble, plan.generation, plan.first_run_id, is_copy=is_copy)
+    bootstrap = machine.moved_to(plan.ensemble, plan.generation, plan.first_run_id, is_copy=is_rollback)
     return Restored(bootstrap, machine.next_slot, machine.state.clock.wall_ns, bool(machine.quarantined))
 
 

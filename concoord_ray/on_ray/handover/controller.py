@@ -268,9 +268,9 @@ class ControllerActor:
         actor = ray.get_runtime_context().current_actor
         threading.Thread(target=self._run, args=(actor,), name="concoord-controller", daemon=True).start()
 
-    def _run(self, own: Any) -> None:
+    def _run(self, actor: Any) -> None:
         self._controller.run()
-        ray.kill(own, no_restart=True)
+        ray.kill(actor, no_restart=True)
 
     def wake(self) -> None:
         """Make the controller take its next step now."""

@@ -194,10 +194,10 @@ def _await_guest(run: Run, timeout_s: float) -> bool:
     seen = Observation(Observer(plan.name, plan.config), run, until_s)
     while True:
         # Check this before readiness, or both checks would miss a guest that becomes ready between them.
-        is_coming = time.monotonic() < until_s and is_guest_starting(plan)
+        is_starting = time.monotonic() < until_s and is_guest_starting(plan)
         if find_ready_guest(plan) is not None:
             return True
-        if not (is_coming and seen.holds_here):  # ``holds_here``: a process of this cluster may hold a grant.
+        if not (is_starting and seen.holds_here):  # ``holds_here``: a process of this cluster may hold a grant.
             if has_logged_wait:
                 logger.warning("%r stops although no guest is ready, so its holders lose what they hold", plan.name)
             return False

@@ -33,7 +33,7 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.commands import ListUses
 from concoord_ray.protocol.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
 from concoord_ray.protocol.net.probe import check_tls
-from concoord_ray.protocol.reports import Uses, decode_uses
+from concoord_ray.protocol.reports import Uses, decode_lock_table
 from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE, is_older
 from concoord_ray.roles.messaging.member_directory import ArchiveReport
 from concoord_ray.storage.archive.chain import Chain, time_text
@@ -251,7 +251,7 @@ class Observation(Facts):
         """The ensemble's lock table, which lists its holders, or None if the ensemble does not reply."""
         try:
             client = connection_to(self._plan.name, self._plan.ensemble, self._plan.clients_id).client
-            return read_lock_table(partial(client.call, readonly=True), ListUses(_LISTED), decode_uses)
+            return read_lock_table(partial(client.call, readonly=True), ListUses(_LISTED), decode_lock_table)
         except ConcoordError:
             return None
 

@@ -44,7 +44,7 @@ def counts_references() -> bool:
     until it is deleted.
     """
     try:
-        creates_actor = find("ray.actor", "ActorClass._remote").__name__
+        creation_method = find("ray.actor", "ActorClass._remote").__name__
         if not find(RAYS_WORKER, "global_worker.get_serialization_context")().is_in_band_serialization():
             return False  # This is not Ray's serialization of a value or of arguments.
     except signs_of_change():
@@ -53,7 +53,7 @@ def counts_references() -> bool:
     if [frame.f_code.co_name for frame in frames[:3]] != _PICKLING:
         return False  # User code, called by Ray's pickler, makes a pickle of its own.
     for frame in frames:
-        if frame.f_code.co_name == creates_actor and isinstance(frame.f_locals.get("self"), ray.actor.ActorClass):
+        if frame.f_code.co_name == creation_method and isinstance(frame.f_locals.get("self"), ray.actor.ActorClass):
             return frame.f_locals.get("max_restarts") == 0
     return True
 

@@ -270,9 +270,9 @@ def before_disconnect(leave: Callable[[], None]) -> bool:
     """
     try:
         # ``ray.shutdown`` clears this mapping early, and so finalizes whatever was put into it.
-        thrown_away = find(RAYS_WORKER, "global_worker.serialization_context_map")
-        if leave not in thrown_away.keys():  # noqa: SIM118  # Only a mapping will do.
-            thrown_away[leave] = _CallWhenFreed(leave)  # Its ``__del__`` calls ``leave``.
+        contexts = find(RAYS_WORKER, "global_worker.serialization_context_map")
+        if leave not in contexts.keys():  # noqa: SIM118  # Only a mapping will do.
+            contexts[leave] = _CallWhenFreed(leave)  # Its ``__del__`` calls ``leave``.
     except signs_of_change():
         return False
     return True

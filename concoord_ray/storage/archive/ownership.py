@@ -462,11 +462,11 @@ def _await_successor(record: OwnershipRecord, release: Manifest) -> Follow | Wai
     """Connect the clients to the successor's members early, so that they are served as soon as it has a leader."""
     successor = release.successor
     if successor is not None and successor.run_id and _shares_clients(record, release.owner):
-        return _following(record, successor.run_id, successor.members) or Wait(Reason.SUCCESSOR)
+        return _redirect(record, successor.run_id, successor.members) or Wait(Reason.SUCCESSOR)
     return Wait(Reason.SUCCESSOR)
 
 
-def _following(record: OwnershipRecord, run_id: str, members: tuple[Contact, ...]) -> Follow | None:
+def _redirect(record: OwnershipRecord, run_id: str, members: tuple[Contact, ...]) -> Follow | None:
     """Return the step that points the clients at these members, or None if the clients already know them."""
     owner = RemoteOwner.of(run_id, members)
     known = record.remote_owner
@@ -499,7 +499,7 @@ def _while_releasing(record: OwnershipRecord, seen: Facts) -> Step:
     last = seen.last
     if last is not None:
         if not _is_from_local_run(record, last):  # Another run has claimed the archive.
-            if _shares_clients(record, last.owner) and (step := _following(record, last.owner.run_id, last.members)):
+            if _shares_clients(record, last.owner) and (step := _redirect(record, last.owner.run_id, last.members)):
                 return step  # Point the local clients at the new owner first.
         elif last.kind is ManifestKind.RELEASE:  # This run's release is written.
             # Stay until a named successor has claimed the archive, or its reservation ends. Then remove the members.
@@ -619,7 +619,7 @@ def _beside_owner(record: OwnershipRecord, seen: Facts, last: Manifest) -> Step:
     state = OwnershipState.GUEST if may_succeed else OwnershipState.CLIENT
     if not _shares_clients(record, owner):  # The local clients lack the owner's ensemble id or secret.
         return _join(record, seen, owner, state)
-    if step := _following(record, owner.run_id, last.members):
+    if step := _redirect(record, owner.run_id, last.members):
         return step
     if record.desired is DesiredState.LEAVE:  # Local holders delay the shutdown, or it would have ended (Rule S9).
         return Wait(Reason.HOLDERS)

@@ -119,13 +119,13 @@ class _Search:
         chain = self._chain
         low = max(self._first, span.first_manifest)
         high = self._last if next_span is None else next_span.first_manifest - 1
-        manifest = chain.search(low, high, self._is_early)
+        manifest = chain.search(low, high, self._ends_by_wall_time)
         if manifest is None and low > self._first:
             manifest = chain.read(low - 1)
         following = None
         while manifest is not None and manifest.number < self._last:
             candidate = chain.read(manifest.number + 1)
-            if candidate.number > high or not self._is_early(candidate):
+            if candidate.number > high or not self._ends_by_wall_time(candidate):
                 following = candidate
                 break
             manifest = candidate  # Bisection stops too early near unreadable manifests, so scan forward.
@@ -141,7 +141,7 @@ class _Search:
             return []
         return after.segments(str(self._chain))
 
-    def _is_early(self, manifest: Manifest) -> bool:
+    def _ends_by_wall_time(self, manifest: Manifest) -> bool:
         """Return whether a manifest ends no later than the wall time, by the clock of the span in which it ends."""
         return not manifest.stretches or manifest.stretches[-1].end_ns <= self._wall_ns
 

@@ -372,10 +372,10 @@ class OutOfOrderPickler(CollectionPickler):
         """
         reduced = super().reducer_override(obj)
         kind: Any = type(obj)
-        is_member = identity(obj) in self._records  # The base class has already reduced a replicated object.
-        if (reduced is not NotImplemented and not is_member) or not self._can_defer(kind):
+        is_replicated = identity(obj) in self._records  # The base class has already reduced a replicated object.
+        if (reduced is not NotImplemented and not is_replicated) or not self._can_defer(kind):
             return reduced
-        make, args, state, *contents = reduced if is_member else obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+        make, args, state, *contents = reduced if is_replicated else obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
         if state is None:
             return reduced
         self._deferred.append((obj, state))

@@ -98,7 +98,7 @@ class Pack(NamedTuple):
             return False
         cls = first.code.cls
         # Unless the class is built in, it may have gained a hook such as ``__setstate__`` since the snapshot.
-        if not (first.code.is_shipped or _has_only_attributes(cls)):
+        if not (first.code.is_builtin or _has_only_attributes(cls)):
             return False
         instances = self._unpickle(cls)
         for record in self.records:
@@ -123,11 +123,11 @@ def restore_pack(first: Group, members: Iterable[Member], data: ChunkedBytes) ->
 
     Call ``load`` or ``split`` on the result before anything else reads the groups' data.
     """
-    (like,) = first.objects.values()
+    (model,) = first.objects.values()
     # Pass the shared fields by position, since keywords would take twice as long. Each ``_`` is a per-object field.
     _, _, *in_group = (getattr(first, field.name) for field in fields(Group) if field.init)
-    info, code, _, *in_record = (getattr(like, field.name) for field in fields(Record))
-    records = [like]
+    info, code, _, *in_record = (getattr(model, field.name) for field in fields(Record))
+    records = [model]
     for object_id, name, key_text, created_ns in members:
         group = Group({}, {}, *in_group)
         record = Record(replace(info, object_id=object_id, name=name, key_text=key_text), code, group, *in_record)
@@ -151,9 +151,9 @@ def _write_plain(records: list[Record], references: CodeReferences) -> Pack | No
     """Return a pack of the plain objects among the alike ``records``, or None. Try all at once before filtering."""
     first = records[0]
     mark(first.info.object_id, "__getstate__", FaultKind.PICKLING)
-    if not (first.code.is_shipped or _pickles_as_attributes(first)):
+    if not (first.code.is_builtin or _pickles_as_attributes(first)):
         return None
-    pickler = _PlainPickler(first.code.id, None if first.code.is_shipped else first.code.cls)
+    pickler = _PlainPickler(first.code.id, None if first.code.is_builtin else first.code.cls)
     write = partial(pickler.write_pack, references.of(first.group.codes))
     if not any(write([record]) for record in records[:_MIN_GROUPS]):  # If a sample fails, skip the remainder.
         return None

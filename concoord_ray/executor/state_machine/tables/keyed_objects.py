@@ -144,8 +144,8 @@ class KeyedObjects:
         current = self.template(record.info.family)
         if current is None:  # The family is deleted, quarantined or not loaded.
             return None
-        unused = current.earlier.get(record.info.key_text, current).new  # Use the template that built the object.
-        return unused if type(unused) is type(record.instance) else None  # An instance of another class is not as new.
+        fresh = current.earlier.get(record.info.key_text, current).new  # Use the template that built the object.
+        return fresh if type(fresh) is type(record.instance) else None  # An instance of another class is not as new.
 
 
 def not_one_object(family: ObjectInfo) -> TypeError:

@@ -204,11 +204,11 @@ class Checks:
         for timer in timers:
             if type(timer) is Timer:  # The user has set it with ``concoord.call_later``.
                 callback, args = timer._callback, timer._args
-                is_due = True
+                is_users = True
             else:  # Most others are asyncio's own ``loop.call_later`` callbacks, so check only the objects' methods.
                 callback, args = getattr(timer, "function", None), getattr(timer, "args", ())
-                is_due = identity(getattr(callback, "__self__", None)) in upgraded
-            if is_due and (blocker := _timer_blocker(callback, args)):
+                is_users = identity(getattr(callback, "__self__", None)) in upgraded
+            if is_users and (blocker := _timer_blocker(callback, args)):
                 self._add(
                     f"A pending timer could not be called after this upgrade: {blocker}. Keep the method until its "
                     f"timers have run, or let migrate cancel the timer and start another."

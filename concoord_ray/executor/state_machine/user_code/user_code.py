@@ -99,7 +99,7 @@ class Code:
         "exports",
         "id",
         "interface",
-        "is_shipped",
+        "is_builtin",
         "names",
         "shared",
         "stored",
@@ -112,7 +112,7 @@ class Code:
         """Create a ``Code`` in its stored form. It is unloaded until ``set`` gives it the unpickled classes."""
         self.id = stored.id
         self.stored = stored
-        self.is_shipped = package_of(stored.full_name) == PACKAGE  # Whether it is a built-in class, such as ``Lock``.
+        self.is_builtin = package_of(stored.full_name) == PACKAGE  # Whether it is a built-in class, such as ``Lock``.
         self.cls: Any = None
         #: The classes that were sent by value, by the id of their version.
         self.classes: dict[Any, Any] = {}

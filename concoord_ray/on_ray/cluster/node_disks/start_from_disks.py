@@ -67,7 +67,7 @@ def find_data(storage: str, name: str, until_s: float, archived: Manifest | None
     - if the data found by ``until_s`` do not suffice; at once if damage is the reason and no other node can have more;
     - if no data are found by ``until_s``, but some may exist: a node is silent, or has left with them.
     """
-    release = _ReleaseWait(name, until_s)  # A bounded wait for exiting processes to unlock their directories.
+    unlock = _ReleaseWait(name, until_s)  # A bounded wait for exiting processes to unlock their directories.
     data_name = "" if archived is None else archived.owner.data_name
     logged_faults: set[str] = set()
     newest_generation = _generation_of(None)  # The highest seen in any scan, since its node may leave again.
@@ -76,8 +76,8 @@ def find_data(storage: str, name: str, until_s: float, archived: Manifest | None
         scan = disk_scan.scan_nodes(storage, name, data_name=data_name)
         run, missing = choose_run(storage, name, scan.finds)
         newest_generation = max(newest_generation, _generation_of(run))
-        waits_for_release = release.should_wait(scan)
-        if run is not None and not missing and not waits_for_release:
+        waits_for_unlock = unlock.should_wait(scan)
+        if run is not None and not missing and not waits_for_unlock:
             # The data suffice unless snapshots are damaged. Verifying those is slow, so repeat it only after a change.
             if scan != last_quick_scan or thorough_scan.silent:
                 last_quick_scan = scan
@@ -90,10 +90,10 @@ def find_data(storage: str, name: str, until_s: float, archived: Manifest | None
 
         missing = missing or _why_newer_data_may_exist(run, scan, newest_generation)
         if missing:
-            is_taken = bool(scan.in_use) and not release.should_wait(scan)  # Still locked: another cluster runs it.
+            is_taken = bool(scan.in_use) and not unlock.should_wait(scan)  # Still locked: another cluster runs it.
             if time.monotonic() >= until_s or is_taken or scan.is_only_damaged:
                 raise ConfigurationError(refusal_text(storage, name, missing, scan))
-        elif not waits_for_release:
+        elif not waits_for_unlock:
             return None if run is None or _is_stale(run, scan.finds, archived) else run
         time.sleep(_POLL_S)
     return None
@@ -107,8 +107,8 @@ def has_enough_data(storage: str, name: str) -> bool:
 
 def await_release(storage: str, name: str, until_s: float) -> None:
     """Wait for exiting processes to unlock the data of ``name``. Raises ConfigurationError if they stay in use."""
-    release = _ReleaseWait(name, until_s)
-    while release.should_wait(scan := disk_scan.scan_nodes(storage, name)):
+    unlock = _ReleaseWait(name, until_s)
+    while unlock.should_wait(scan := disk_scan.scan_nodes(storage, name)):
         time.sleep(_POLL_S)
     if scan.in_use:
         raise ConfigurationError(_in_use_text(name, scan))

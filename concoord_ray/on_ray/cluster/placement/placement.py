@@ -448,10 +448,10 @@ def _resize(seen: Observed) -> NewLayout | PendingResize | None:
         return request
 
     if wanted is not None and layout.resized_slot is not None:
-        standings = [
+        statuses = [
             (report.view, report.durable_slot) for index, report in seen.replicas.items() if index in view.replicas
         ]
-        if is_reached(wanted, layout.resized_slot, standings):
+        if is_reached(wanted, layout.resized_slot, statuses):
             done = replace(layout.sized(wanted, seen.config), resized_slot=None)
             return NewLayout(done, f"resized to acceptors {wanted.acceptors}, replicas {wanted.replicas}")
     return None

@@ -407,7 +407,7 @@ def replace_run(old: Run, new: Run) -> bool:
     Return False if the ownership record has changed since ``old`` was read, or if that run is being stopped.
     """
 
-    def succeeded(run: Run) -> Run:
+    def replacement(run: Run) -> Run:
         if run.ownership != old.ownership or run.phase is Phase.ENDING:
             return run
         if new.plan.run_id != run.plan.run_id:
@@ -415,7 +415,7 @@ def replace_run(old: Run, new: Run) -> bool:
         # It is the same run. Copy only the fields about ownership, so that concurrent changes to other fields survive.
         return replace(run, encoded_ownership=new.encoded_ownership, waits_for=new.waits_for, obstacle=new.obstacle)
 
-    _update(old.plan, succeeded)  # A compare-and-set loop, which calls the function again after a conflict.
+    _update(old.plan, replacement)  # A compare-and-set loop, which calls the function again after a conflict.
     run = find_run(new.plan)  # Judge success by what is stored now.
     return run is not None and run.ownership == new.ownership and run.phase is not Phase.ENDING
 

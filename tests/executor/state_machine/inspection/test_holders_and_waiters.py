@@ -24,9 +24,9 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.reports import (
     SessionUses,
     Uses,
+    decode_lock_table,
     decode_report,
-    decode_session_uses,
-    decode_uses,
+    decode_session_lock_table,
     decode_wait_graph,
 )
 from tests.executor.state_machine.log import Client, Handle, Log, calling, refused, result
@@ -66,9 +66,9 @@ def ask(log: Log, command: Command) -> Any:
 
 def uses(log: Log, limit: int = 10) -> Uses:
     """Return the report, which must be the same if each page has one object, but for the order of equals."""
-    whole = read_lock_table(partial(ask, log), ListUses(limit), decode_uses)
+    whole = read_lock_table(partial(ask, log), ListUses(limit), decode_lock_table)
     with patch("concoord_ray.executor.state_machine.inspection.holders_and_waiters._MAX_OBJECTS", 1):
-        paged = read_lock_table(partial(ask, log), ListUses(limit), decode_uses)
+        paged = read_lock_table(partial(ask, log), ListUses(limit), decode_lock_table)
     assert (paged.n_used, [each.n_waiting for each in paged.used]) == (
         whole.n_used,
         [each.n_waiting for each in whole.used],
@@ -193,7 +193,7 @@ def test_the_description_shows_the_error_of_a_repr_that_raises(log: Log) -> None
 
 def end(client: Client, session: int) -> SessionUses:
     replies = client.send(EndSession(session, 10))
-    return decode_session_uses(result(client.only(replies)))
+    return decode_session_lock_table(result(client.only(replies)))
 
 
 def test_ending_a_session_reports_and_releases_what_it_holds(log: Log) -> None:
@@ -206,7 +206,7 @@ def test_ending_a_session_reports_and_releases_what_it_holds(log: Log) -> None:
     next_one.park(lock, "acquire")
     next_one.park(lock, "acquire")
 
-    seen = read_lock_table(partial(ask, log), ListUses(10, stuck.session), decode_session_uses)
+    seen = read_lock_table(partial(ask, log), ListUses(10, stuck.session), decode_session_lock_table)
     assert (held := end(operator, stuck.session)) == seen
     assert (held.process, held.n_waiting, held.n_used) == ("a test", 1, 2)
     assert [(each.name, each.n_holders, each.n_waiting) for each in held.used] == [("ledger", 1, 0), ("other", 0, 1)]
