@@ -111,7 +111,8 @@ class Saved(NamedTuple):
 
 
 def _create(client: Client, cls: Any, *arguments: Any, **options: Any) -> int:
-    creation = concoord.ReplicatedClass[..., Any](cls, **options)._build_command(arguments, {})
+    creator = concoord.ReplicatedClass[..., Any](cls, **options)
+    creation: Command = getattr(creator, "_creation" if RELEASE == "1.0.0rc3" else "_build_command")(arguments, {})
     return int(result(client.ask(creation)).object_id)
 
 

@@ -35,7 +35,7 @@ class FakeConnection:
     def __init__(self, member: Member) -> None:
         self.peer = PeerIdentity(ENSEMBLE, member)
         self.dialed = False
-        self.has_room = True
+        self.has_capacity = True
         self.sent: list[Any] = []
 
     def send(self, payload: bytes, *, urgent: bool = False) -> bool:
@@ -43,7 +43,7 @@ class FakeConnection:
         return True
 
     def send_now(self, payload: bytes) -> bool:
-        return self.has_room and self.send(payload)
+        return self.has_capacity and self.send(payload)
 
     def when_drained(self, callback: Callable[[], None]) -> None:
         """Never call back."""
@@ -101,7 +101,7 @@ async def test_a_full_old_connection_does_not_block_the_new_one() -> None:
     peers, replies, core = role.messenger.peers, role._replies, role._core
     old, new = FakeConnection(CLIENT), FakeConnection(CLIENT)
     peers.opened(old)
-    old.has_room = False
+    old.has_capacity = False
     replies.send([(CLIENT, answer(1))])
     assert CLIENT in core.outbox.congested
     peers.opened(new)

@@ -137,7 +137,7 @@ class Listener(listener.Listener):
             self.refused[reason] += 1
             note(reason, *details)
 
-        vars(self._log)["note"] = count
+        vars(self._log)["record"] = count
 
     async def start(self, host: str, port: int) -> Address:
         return self.accept_on(bind(host, port))
