@@ -230,7 +230,8 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
         print(account.deposit(10))  # 110
         ```
     """
-    caller = module_name_in(sys._getframe(1).f_globals)
+    namespace = sys._getframe(1).f_globals
+    caller = module_name_in(namespace)
 
     def decorate(decorated: Any) -> Any:
         """Check the class, and add ``remote`` and the other attributes to it, or to a subclass of a library class."""
@@ -241,7 +242,8 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
         if is_library_class(decorated, caller):
             decorated = empty_subclass(decorated)
         ReplicatedClass(decorated, **options)  # Checks the options.
-        _warn_of_replaced_name(decorated, options)
+        if namespace.get("__name__") not in (caller, decorated.__module__):  # Under ``python -m``, an imported class.
+            _warn_of_replaced_name(decorated, options)
         if executing() is None:  # Otherwise an executor is importing the module as a library of some object.
             pin(authors_module(decorated))
         chosen = _Attribute.inherited_options(decorated) | options
@@ -258,7 +260,10 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
 
 
 def _warn_of_replaced_name(cls: type, options: Mapping[str, Any]) -> None:
-    """Warn if decorating a class again redirects the first decoration's result, which is the same class object."""
+    """Warn if decorating a class again redirects the first decoration's result, which is the same class object.
+
+    Under ``python -m``, 1.0.0rc3 returned a new subclass each time, so a program may rely on having two classes.
+    """
     previous = find_options(cls)
     for option in ("name", "ensemble"):
         if previous and (replaced := previous.options.get(option)) and replaced != options.get(option):

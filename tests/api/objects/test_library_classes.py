@@ -334,10 +334,10 @@ def test_python_m_checks_a_class_of_its_own_package(shop: Path) -> None:
         _run_main(shop, "concoord.replicated(models.Till)")
 
 
-def test_decorating_a_class_again_with_another_name_warns(shop: Path) -> None:
-    till = _run_main(shop, "for _ in range(2): concoord.replicated(name='eu')(models.Till)")["models"].Till
+def test_python_m_warns_if_it_decorates_a_class_again_with_another_name(shop: Path) -> None:
+    _run_main(shop, "for _ in range(2): concoord.replicated(name='eu')(models.Till)")
     with pytest.warns(UserWarning, match=r"already decorated with name='eu'.*Till\.options\(name="):
-        concoord.replicated(name="us")(till)
+        _run_main(shop, "concoord.replicated(name='us')(models.Till)")
 
 
 def test_rays_copy_of_a_function_under_python_m_knows_its_package(shop: Path) -> None:
