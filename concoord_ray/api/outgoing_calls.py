@@ -72,7 +72,8 @@ def claim_calls(connection: EnsembleConnection, object_id: int, reason: Grounds)
 def _prepare_claim(connection: EnsembleConnection, object_id: int, reason: Grounds) -> ClaimCalls | None:
     """Dry-run a claim, start the dispatcher that it needs, and return the real command. Return None if it is refused.
 
-    The dispatcher must exist first: clients fetch refs from it, and it keeps the files alive if this process dies.
+    The dispatcher must exist before the claim takes effect: clients fetch refs from it, and it keeps the files alive if
+    this process dies. The ensemble accepts or refuses the claim according to its ``reason``, such as an upgrade.
     """
     environment = local_environment()
     if environment is None:  # This process cannot start dispatchers, for example because it is a forked child.
@@ -176,11 +177,12 @@ def read_summary(connection: EnsembleConnection, timeout_s: float | None = None,
 
 
 def outgoing_notices(plan: Plan, *, has_unserved_jobs: bool) -> list[str]:
-    """Return the status notices about outgoing calls and stored refs. Skip the leader query if there can be none.
+    """Return the notices that ``status`` shows about stuck outgoing calls, and about objects that store refs.
 
-    ``has_unserved_jobs`` says whether a replica has reported a job that needs a dispatcher and has none.
+    The leader is queried only if there may be a notice: a job has a dispatcher, or lacks one that it needs
+    (``has_unserved_jobs``), or there is an archive, which may have brought objects from another cluster.
     """
-    cluster = cluster_of(current_job()) if plan.config.archive else ""  # Only an archive is shared among clusters.
+    cluster = cluster_of(current_job()) if plan.config.archive else ""
     if not cluster and not has_unserved_jobs and not dispatchers.jobs_with_dispatchers(plan):
         return []
     try:

@@ -60,7 +60,7 @@ def _call(options: argparse.Namespace) -> int:
         result = method(*args, **kwargs)
     except Exception as error:
         cause = error.__cause__  # An error that the method raised has its ``RemoteTraceback`` as the cause.
-        # If the method did not catch the error of a call of its own, ``OutcomeUnknown`` wraps that error.
+        # ``OutcomeUnknown`` wraps the error if a nested call was refused, and the method did not catch that.
         if isinstance(error, OutcomeUnknown) and cause is not None:
             cause = cause.__cause__ or cause
         if not isinstance(cause, RemoteTraceback):  # The error did not come from the method.

@@ -101,7 +101,7 @@ def _init(options: argparse.Namespace) -> int:
     has_all_nodes = not options.wait_for_nodes or _wait_for_nodes(options.name, options.wait_for_nodes, config, until_s)
     left_s = max(1.0, until_s - time.monotonic())
     desired = DesiredState.OWN if options.take_over else None  # Take the archive over from another cluster.
-    # If data on the nodes' disks ended the wait early, refuse to start empty: those nodes may have left since.
+    # If the wait ended early because nodes had saved data, require that data: if they have left, do not start empty.
     started = ensemble.start_or_attach(options.name, given, {}, left_s, desired, needs_state=not has_all_nodes)
     print(f"Ensemble {started.name!r} runs: {_settings_as_text(started.config)}.")
     until_s = min(until_s, time.monotonic() + _SETTLING_S)  # Let members catch up, or the warnings would be noise.
@@ -122,8 +122,9 @@ def _settings_as_text(config: Config) -> str:
 def _wait_for_nodes(name: str, wanted: int, config: Config, until_s: float) -> bool:
     """Wait until ``wanted`` nodes match the label selector. Raises ConfigurationError at the deadline ``until_s``.
 
-    Return True once all have joined, or False early if the joined nodes' disks suffice to resume the saved ensemble.
-    Progress is printed, and published in the GCS so that other processes' errors about the ensemble can show it.
+    A start before the nodes with the saved data have joined would create an empty ensemble. Return True once all nodes
+    have joined, or False early if the joined nodes' disks suffice to resume the saved ensemble. Progress is printed,
+    and published in the GCS so that other processes' errors about the ensemble can show it.
     """
     n_printed = -1
     scan_at_s = time.monotonic()

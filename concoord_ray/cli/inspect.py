@@ -1,4 +1,8 @@
-"""``concoord inspect``: show one replicated object, or a family (a set of objects that are addressed by key)."""
+"""``concoord inspect``: show one replicated object, or a family (a set of objects that are addressed by key).
+
+The ensemble returns an ``ObjectReport``: the object's class, size and state, the *holders* of its locks or permits, and
+its *waiters*, the calls that are blocked in it.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +69,7 @@ def report_on(target: str | int, name: str, limit: int) -> ObjectReport:
 
 
 def report_as_plain(report: ObjectReport) -> dict[str, Any]:
-    """Return the report as one flat dictionary, for ``--json``."""
+    """Return an object's report as one flat dictionary, for ``--json``."""
     info = report.info
     use = msgspec.to_builtins(report.use)  # The object's identity, holders and waiters.
     return {
@@ -75,7 +79,7 @@ def report_as_plain(report: ObjectReport) -> dict[str, Any]:
         "version": info.about.class_id.hex(),
         "version_number": info.version,
         "methods": {name: _kind(flags) for name, flags in info.methods.items()},
-        # The constructor's arguments. ``given`` also lists their individual fields, which are omitted here.
+        # The constructor's arguments. ``given`` also has entries for their parts, such as "config.size": omit those.
         "arguments": {name: text for name, text in info.given.items() if not is_field(name)},
         "size_bytes": report.size_bytes,
         "fault": report.fault or None,  # Why the object cannot be saved in a snapshot.

@@ -33,7 +33,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     parser.add_argument("session", type=int, metavar="ID", help="its number, as 'concoord ps' shows it")
     parser.add_argument("-y", "--yes", action="store_true", help="do not ask")
     parser.add_argument("--json", action="store_true", help="for programs: what was released, as JSON")
-    parser.set_defaults(watch=False)  # ``show`` reads this option, which this command does not offer.
+    parser.set_defaults(watch=False)  # The shared output code reads ``--watch``, which this command does not offer.
 
 
 def _kill_session(options: argparse.Namespace) -> int:
@@ -60,7 +60,10 @@ def ended_as_text(lock_table: SessionUses) -> str:
 
 
 def _session_lines(lock_table: SessionUses, verb: str, waiting_label: str) -> str:
-    """Describe a session: its process, each object that it holds or held, and the number of its waiting calls."""
+    """Describe a session's process, held objects and waiting calls, for the confirmation prompt or the final output.
+
+    The caller supplies the tense: ``verb`` is "holds", for example, and ``waiting_label`` precedes the number of calls.
+    """
     held = [(use, holder) for use in lock_table.used for holder in use.holders]  # Each ``use`` is one object.
     rows = [(title_of(use), f"for {duration(holder.for_s)}", grant_of(holder), line_of(holder)) for use, holder in held]
     lines = [f"Session {lock_table.session} ({printable(lock_table.process)}) {verb}{':' if rows else ' nothing.'}"]

@@ -100,7 +100,8 @@ class _Subparsers:
 def make_parser(command: str | None = None) -> argparse.ArgumentParser:
     """Return the argument parser for all subcommands, or only for the module that has ``command``.
 
-    The parsed options have a function ``run``, which executes the chosen subcommand.
+    Importing only that module lets some commands work without Ray. The parsed options have a function ``run``, which
+    executes the chosen subcommand.
 
     If Ray or dnspython is missing, the help of each subcommand that needs it says what to install. If ``command`` is
     such a subcommand, this raises ConfigurationError instead.
@@ -149,7 +150,8 @@ def _hide_token(arguments: Sequence[str], *flags: str) -> None:
     """
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     parser.add_argument(*flags)
-    parser.add_argument("-d", dest="debug", action="append_const", const="-d", default=[])  # Splits "-dt TOKEN".
+    # Declare the flag -d too, so that the combined form "-dt TOKEN" is recognized. It is passed on below.
+    parser.add_argument("-d", dest="debug", action="append_const", const="-d", default=[])
     try:
         parsed, others = parser.parse_known_args(arguments)
     except argparse.ArgumentError:  # The command's own parser reports the error.
@@ -162,11 +164,12 @@ def _hide_token(arguments: Sequence[str], *flags: str) -> None:
 
 
 def _choose_auth_mode(command: str | None, arguments: Sequence[str]) -> None:
-    """Default ``RAY_AUTH_MODE`` to "token" if this user has clusters on this machine, and all of them use that mode.
+    """Default ``RAY_AUTH_MODE`` to "token" where it is needed, so that users can connect without setting it.
 
-    Also set that default if the user has no cluster here, and ``concoord replica`` or ``acceptor`` may start a cluster
-    because neither ``--address`` nor ``RAY_ADDRESS`` is given. From Ray 2.61 on, "token" is Ray's own default in these
-    cases. Earlier releases read ``RAY_AUTH_MODE`` only once, so call this function before Ray is imported.
+    It is needed if the user has clusters on this machine, and all use token authentication. It is also needed if the
+    user has none, and ``concoord replica`` or ``acceptor`` may start such a cluster because no address is given. From
+    Ray 2.61 on, "token" is Ray's own default in these cases. Earlier releases read ``RAY_AUTH_MODE`` only once, so call
+    this function before Ray is imported.
     """
     has_address = os.environ.get("RAY_ADDRESS") or any(argument.startswith("--address") for argument in arguments)
     may_start_cluster = command in ("replica", "acceptor") and not has_address
@@ -229,7 +232,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 _hide_token(arguments, "-t", "--token")  # Re-exec without the token, which other users could see.
             elif command == "nameserver":
                 _hide_token(arguments, "--token")
-            _choose_auth_mode(command, arguments)  # Before ``make_parser`` imports Ray, which reads it once.
+            _choose_auth_mode(command, arguments)  # Before ``make_parser`` imports Ray, which reads RAY_AUTH_MODE once.
         options = make_parser(command).parse_args(arguments)
         if is_process:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})

@@ -53,7 +53,7 @@ def _ps(options: argparse.Namespace) -> int:
 
 
 def lock_table_as_text(lock_table: Uses) -> str:
-    """Return a line of totals, then a block for each deadlock and for each object."""
+    """Format the totals, deadlocks, objects in use, objects' outgoing calls, and calls still in pre-upgrade code."""
     lines = [
         f"Objects in use: {lock_table.n_used:,} of {lock_table.n_objects:,}. Waiting calls: {lock_table.n_waiting:,}."
     ]
@@ -75,7 +75,7 @@ def older_lines(older: Sequence[OlderTasks]) -> list[str]:
 
 
 def outgoing_lines(calls: Sequence[OutgoingCall], count: int) -> list[str]:
-    """Format the unfinished calls that objects have made to Ray tasks, actors or objects: some out of ``count``."""
+    """Format objects' unfinished calls to Ray tasks, actors or objects. ``calls`` may omit some of the ``count``."""
     if not count:
         return []
     rows = [

@@ -170,7 +170,7 @@ def _restore(options: argparse.Namespace) -> int:
     connect(options.address)
     existing_plan(options.name)  # Raises if the ensemble does not exist.
     given = {name: getattr(options, name) for name in ("at", "to", "source")}
-    name = object_name(options)  # With any quotes that the shell has removed from a key.
+    name = object_name(options)  # For a keyed object, ``family['key']``, this restores quotes that the shell removed.
     with progress_bars() as progress:
         restoring.restore(name, ensemble=options.name, timeout_s=options.timeout, progress=progress, **given)
     print(f"Object {name!r} is back, as {options.to or name!r}.")

@@ -1,4 +1,8 @@
-"""``concoord status``: show the members of an ensemble, and its faults."""
+"""``concoord status``: show the members of an ensemble, and its faults.
+
+*Replicas* execute calls, and *acceptors* vote on the log. An acceptor that has lost its data may not vote until a view
+change (a reconfiguration) admits it again. A *quarantined* object has been taken out of service.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +83,7 @@ def status_as_plain(status: EnsembleStatus) -> dict[str, Any]:
 
     fields: dict[str, Any] = msgspec.to_builtins(status)
     fields.update(has_quorum=status.has_quorum, is_ready=status.is_ready)  # Properties, which are not converted.
-    fields.update(problem=problem_of(status) or None, faults=faults_of(status))  # Why it cannot serve; member faults.
+    fields.update(problem=problem_of(status) or None, faults=faults_of(status))  # As in the text output.
     fields["leader"] = None if status.leader is None else plain(status.leader)
     for role in ("replicas", "acceptors", "registries", "gateways"):
         fields[role] = [plain(member) for member in getattr(status, role)]
@@ -87,7 +91,7 @@ def status_as_plain(status: EnsembleStatus) -> dict[str, Any]:
 
 
 def status_as_text(status: EnsembleStatus) -> str:
-    """Return a headline, a line for each member, and a line for each fault."""
+    """Format a headline and a table of members, then fault tolerance, versions, archive lag, load, notes and faults."""
     problem = problem_of(status)
     if problem or status.leader is None:  # Without a leader there is always a problem.
         summary = problem
@@ -147,7 +151,7 @@ def faults_of(status: EnsembleStatus) -> list[str]:
 def problem_of(status: EnsembleStatus) -> str:
     """Return why the ensemble cannot serve calls, and what to do about it. Empty if the ensemble is healthy."""
     recover = "concoord recover" + ("" if status.name == or_default() else f" --ensemble {status.name}")
-    if status.is_guest and not status.is_healthy:  # A guest: the members run in another cluster, not in this one.
+    if status.is_guest and not status.is_healthy:  # This cluster is a standby for the cluster that runs the ensemble.
         return "THE OTHER CLUSTER DOES NOT SERVE, no call is executed. This one takes over if it has ended or is gone."
     if not status.has_quorum:
         advice = (

@@ -48,9 +48,9 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 
 
 def _upgrade(options: argparse.Namespace) -> int:
-    """Upgrade the object, or do a dry run. Return 0, or 3 if it keeps a later version: it has had this one before."""
+    """Upgrade the object, or do a dry run. Return 0, or 3 if the object has already moved past the given version."""
     cls = load_class(options.objectname)
-    if getattr(objects, cls.__name__, None) is cls:  # A built-in class: objects run its decorated subclass instead.
+    if getattr(objects, cls.__name__, None) is cls:  # A plain built-in class: use its ``@replicated`` version.
         cls = getattr(shipped, cls.__name__)
     migrate = load_function(options.migrate) if options.migrate else None
     classes = [load_class(name) for name in options.classes]
@@ -58,7 +58,8 @@ def _upgrade(options: argparse.Namespace) -> int:
     handle = lookup.handle_of(meanings_of(options)[0], options.name)  # OBJECT as a name or an id.
     before = handle.concoord_info()
     try:
-        # ``as_shell``: this command's Ray job takes over the object's outgoing calls only if it has uploaded files.
+        # An upgrade normally moves the Ray tasks that the object submits to the upgrading job's environment. This
+        # command's job is a throwaway, so ``as_shell`` allows that only if the job has uploaded code.
         with warnings.catch_warnings(record=True) as caught, as_shell():
             outcome = upgrade(
                 handle, cls, migrate, classes=classes, force=options.force, check=options.check, dry_run=options.dry_run

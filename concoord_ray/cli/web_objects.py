@@ -37,7 +37,7 @@ class ObjectBrowser:
     def page(self, wanted: str, after: int) -> dict[str, Any]:
         """Return the page of objects after id ``after`` whose name or class contains ``wanted``, ignoring case."""
         with self._lock:
-            # ``folds_keys``: a family (objects addressed by key) is one row; a key appears only if ``wanted`` picks it.
+            # ``folds_keys`` shows a family (one object per key) as one row, plus any keys that match ``wanted``.
             command = ListObjects(unnamed=True, after=after, details=True, containing=wanted, folds_keys=True)
             rows = list_all(self._read, command)
             objects = (msgspec.convert(row, ListedObject) for _, row in rows)
@@ -60,7 +60,7 @@ class ObjectBrowser:
             report = decode_report(self._read(DescribeObject("", 1, listed.object_id, only_size=True)))
         except NoSuchObject:
             return None
-        # The size is also None if the object cannot be pickled (``fault``), or is quarantined (out of service).
+        # No size means too large to measure, unless pickling failed (``fault``) or the object is out of service.
         is_too_large = report.size_bytes is None and not report.fault and report.text != "<quarantined>"
         return {
             "object_id": listed.object_id,

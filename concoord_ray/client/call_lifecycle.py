@@ -4,10 +4,12 @@ A *grant* is a lock, permit or item that a call acquires, and a *release* is a c
 *parked* while it waits in the ensemble (``PARKS`` if it may), and *pipelined* if its caller continues without the
 reply. Its ``entry`` is its command with a sequence number (seq). Its ``outcome`` is None while its caller still waits.
 A nonzero ``call.session`` binds it to that session. Acknowledging a reply lets the replicas evict it from the session's
-reply cache. Unnamed objects are reference-counted, by ``Keep`` commands. Invariants:
+reply cache. Unnamed objects are reference-counted, by ``Keep`` commands. A ``__ray_terminate__`` call deletes its
+object. Invariants:
 
 - Calls take effect in the order in which they start. ``calls_awaiting_refs`` holds back the calls whose ``ObjectRef``
-  arguments are not ready, and ``call_order`` then decides when each call may be sent.
+  arguments are not ready, and ``call_order`` then decides when each call may be sent. A write names the pipelined write
+  before it as its *predecessor*, and the replicas execute the predecessor first.
 - A call that may have a grant is acknowledged only after its caller has received the result, or after the log has
   cancelled the call: an acknowledged grant cannot be revoked.
 - A release is retried until it is answered, even if its caller has been given an error. So are the tracker's internal
@@ -171,7 +173,7 @@ class CallTracker(LeaderConnection):
         self._limits = limits
         self._on_stop = on_stop
         self._on_tick = on_tick
-        #: The gateway's report of who leads, stored until this process connects to that replica. Empty if none.
+        #: The gateway's report of who leads, so that calls can be sent as soon as that replica connects. May be empty.
         self._gateway_hint = Serving()
         #: The ``QUEUED`` calls, waiting respectively for ObjectRefs, for earlier calls or a session, and for a retry.
         self._held_calls = HeldCalls()
@@ -224,7 +226,8 @@ class CallTracker(LeaderConnection):
         """Cancel a call whose result is no longer wanted. A parked call stops waiting, and its grant is revoked.
 
         The caller gets ``error``, or else CallCancelled. A release is never cancelled: it is executed even if its
-        caller was interrupted before starting it. ``is_abandoned`` means that the client, not the user, has cancelled.
+        caller was interrupted before starting it. ``is_abandoned`` means that the client has lost contact with the
+        leader, not that the user has cancelled, so the replicas let an async method run to its end.
         """
         entry = call.entry
         if call.flags & RELEASES:
@@ -269,7 +272,7 @@ class CallTracker(LeaderConnection):
             if terminate.about is not None and terminate.about.name is not None:
                 logger.warning(_NOT_TERMINATED, terminate.about.name)
         if self._has_queued or (self.session_id and self.requests.leader is not None):
-            # Send any keepalive that is due: only after one does the leader forward prints that no reply carries.
+            # Send any due keepalive: the leader may buffer this session's printed output until the next renewal.
             if self.sessions.current is not None:
                 self.sessions.current.tick(time.monotonic(), self._limits)
             # An exiting process waits only briefly, so cancel the reads that could delay the queued writes.
@@ -317,8 +320,8 @@ class CallTracker(LeaderConnection):
     def assign_seq(self, call: PendingCall) -> Entry | None:
         """Assign the session's next seq to a call, and return its entry.
 
-        Return None if the call's session is not open, or if the call must stay unsent because it may be the one that
-        fails to tell its caller of lost grants. If the command cannot be encoded, fail the call and return None.
+        Return None if the call's session is not open, or if the call must stay unsent because it may get the error that
+        reports lost grants. If the command cannot be encoded, fail the call and return None.
         """
         session = self.sessions.current
         if session is None or session.id is None or (call.session and call.session != session.id):
@@ -397,13 +400,13 @@ class CallTracker(LeaderConnection):
             self.open_session()
 
     def _send(self, call: PendingCall) -> bool:
-        """Submit a call to the request sender, or fail it if it cannot be encoded or must report lost grants.
+        """Submit a call to the request sender. Fail it instead if it is unencodable, or to report an expiry or a loss.
 
         Return False if the call was requeued instead, because there is no usable session yet.
         """
         command = call.command
-        # Handles outlive sessions. So once there has been a session (``last_id != OWN``), a ``Keep`` is sent outside
-        # any session, and only names the latest, under which the ensemble records this process's references.
+        # A ``Keep`` must work even if the session has expired, since handles outlive sessions. So it is sent outside
+        # any session, and only names the latest as the owner of the references (``OWN``: there was none yet).
         if type(command) is Keep and self.sessions.last_id != OWN:
             command = msgspec.structs.replace(command, session=self.sessions.last_id)
             call.entry = Entry(0, _new_nonce(), (), encode_message(command))  # Session 0; a random seq identifies it.
@@ -446,19 +449,19 @@ class CallTracker(LeaderConnection):
             super().flush()
 
     def _send_ready(self) -> bool:
-        """Send the held and queued calls that are no longer blocked. Return whether that left work for ``flush``."""
+        """Send held and queued calls that are no longer blocked. Return whether messages or outcomes are pending."""
         for call in self._held_calls.pop_ready():
             self.tasks.watch_again(call.caller)  # The Ray task may have ended while there was no session to notify.
             self._start(call)
         while (ready := self._order.pop_ready()) is not None:
-            if type(ready) is Mark:  # A pacing marker is never sent. It only waits for the calls before it.
+            if type(ready) is Mark:  # Never sent: it tells a throttled caller that the calls before it were applied.
                 self._finish(ready)
                 ready.end(NO_RESULT)
             elif not self._send(ready):
                 if self.sessions.refusal is None:  # After a refusal of a session, ``tick`` asks again, at intervals.
                     self.open_session()
                 break
-        self._send_barrier(is_late=False)  # A read may wait for a parked write: a no-op's reply then unblocks it.
+        self._send_barrier(is_late=False)  # A parked write has no reply yet. A no-op's reply proves it was applied.
         return bool(self.requests.outbox or self.requests.outcomes)
 
     def _send_barrier(self, *, is_late: bool) -> None:
@@ -543,9 +546,9 @@ class CallTracker(LeaderConnection):
     def _on_refused(self, call: PendingCall, reply: Reply) -> None:
         """Handle the ensemble's refusal of a call: retry the call if that is safe and may succeed, or else end it.
 
-        A call is retried after a temporary overload. It is also retried, in a new session, if its session expired
-        without holding a grant, since its caller has then lost nothing. A call that has timed out is not retried,
-        because a new seq would evade the ``Cancel`` that was sent for it.
+        A blocking call is retried after a temporary overload. A call is also retried, in a new session, if its session
+        expired without holding a grant, since its caller has then lost nothing. A call that has timed out is not
+        retried, because a new seq would evade the ``Cancel`` that was sent for it.
         """
         if reply.output:
             self.show_output(reply.output)  # What the method has printed on the leader.
@@ -702,7 +705,8 @@ class CallTracker(LeaderConnection):
     def update_lease(self, call: PendingCall | None) -> None:
         """Set the session's lease to the longest that a ``with concoord.lease(...)`` block asks for, or to the default.
 
-        To wait until the log has confirmed the new lease, pass a ``call``, which ends at that point.
+        The lease is how long the session, and so its grants, survive without a keepalive. This runs when such a block
+        starts or ends. To wait until the log has confirmed the new lease, pass a ``call``, which ends at that point.
         """
         command = SetLease(int(self.sessions.wanted_lease_s() * 1e9))
         self.sessions.shorten_lease()  # To be safe, assume a shorter lease at once, but a longer only when confirmed.
@@ -750,7 +754,7 @@ class CallTracker(LeaderConnection):
                 self.cancel(call, error)
 
     def _retry_queued(self, now_s: float) -> None:
-        """Retry overloaded calls, request any session or barrier that unsent calls need, and fail overdue calls."""
+        """Retry calls that were refused for overload, try to unblock the unsent calls, and fail overdue calls."""
         overloaded = self._overloaded
         self._overloaded = {}
         for call in overloaded:
@@ -758,7 +762,7 @@ class CallTracker(LeaderConnection):
         if not self._order.has_unsent:
             return
         self.open_session()
-        self._send_barrier(is_late=True)  # A no-op whose reply proves that any parked writes were applied.
+        self._send_barrier(is_late=True)  # Calls may wait for a parked write. A no-op's reply proves it was applied.
         # A queued call may be behind a release, which is retried forever, so it has to time out here once the leader
         # has been missing or busy for too long. Calls that wait for a session fail when the request for it does.
         error = None if self.sessions.is_opening else self.requests.error_for_unsent(now_s)
@@ -832,9 +836,9 @@ class CallTracker(LeaderConnection):
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
         """Handle the gateway's greeting, shutdown notice or ``OpenSession`` reply. Delegate replicas' messages.
 
-        ``served_by`` adopts a gateway as this process's, and sends it the results for any unresolved ``ObjectRef``s.
-        The greeting, ``Serving``, names the leader. If this process is not connected to that replica yet, the hint is
-        stored, so that calls can be sent as soon as it connects, without awaiting the replica's own announcement.
+        ``served_by`` starts to use the gateway. It may have restarted, so it is sent the results for all unresolved
+        ``ObjectRef``s. The greeting, ``Serving``, names the leader. If this process is not connected to that replica
+        yet, the hint is stored, so that calls can be sent as soon as it connects, before it announces that it leads.
         """
         if source.role is not Role.GATEWAY:
             super().receive(source, messages)

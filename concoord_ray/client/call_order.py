@@ -39,10 +39,11 @@ class CallOrder:
     """The calls that wait to be sent, and the pipelined calls that were sent and may not have been applied."""
 
     def __init__(self) -> None:
-        #: Whether no call is unsent or pipelined in flight, so that a new call overtakes none. Any thread may read it.
+        #: True if no call is queued and no pipelined call is in flight, so a new call need not wait. Thread-safe.
         self.is_clear = True
-        #: The position of the last call made, and of the last write or pipelined read sent, which a ``Cancel`` shares.
-        self._last_made = 0
+        self._last_made = 0  # The position of the newest call.
+        #: The position of the last write or pipelined read that was sent. Internal commands that skip the queue, such
+        #: as the cancellation of a call, reuse this position, so that they rank before all queued calls.
         self._last_sent = 0
         #: The calls that wait to be sent in order, by position.
         self._queue: dict[int, PendingCall] = {}
@@ -153,7 +154,7 @@ class CallOrder:
     def executed(self, write: PendingCall) -> None:
         """Record that a write was applied, which implies that all the writes sent before it were applied too."""
         writes = self._writes  # The pipelined writes in flight, in the order of sending.
-        if write in writes:  # Compare by identity: an internal command such as ``Cancel`` may share a position.
+        if write in writes:  # Search by identity: an internal command reuses the position of the call sent before it.
             removed = None
             while removed is not write:
                 removed, _ = writes.popitem(last=False)

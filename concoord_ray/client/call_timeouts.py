@@ -73,7 +73,7 @@ class CallTimeouts:
         self._timed_out: dict[PendingCall, float] = {}
         #: No overdue call is abandoned before this time, so that the first leader after a hand-over can answer it.
         self._grace_until_s = 0.0
-        self._check_interval_s = _ABANDON_AT * config.cancel_timeout_s / _WAIT_CHECKS  # See ``_check_wait``.
+        self._check_interval_s = _ABANDON_AT * config.cancel_timeout_s / _WAIT_CHECKS  # For polling an overdue wait.
         #: The latest ``EndWait`` commands, the oldest first. They are throttled while all of these are unanswered.
         self._end_waits: deque[PendingCall] = deque(maxlen=_MAX_END_WAITS)
 
@@ -95,7 +95,7 @@ class CallTimeouts:
         if call.outcome is not None:
             return
         entry = call.entry
-        if call.state is NEW:  # Its thread may be sending it itself. The loop sets the timer when it begins the call.
+        if call.state is NEW:  # The caller's thread may still be sending it. The loop times it out on taking it over.
             call.deadline_s = time.monotonic()
         elif call.flags & RELEASES and time.monotonic() < self._grace_until_s:  # A hand-over: postpone the deadline.
             call.deadline_s = self._grace_until_s

@@ -183,8 +183,11 @@ instead_of_decoding: Callable[[Result, object], Any] | None = None
 
 
 def _decoded(result: Result, token: object) -> Any:
-    """Unpickle hook of ``Encoded``: decode a ref's result or exception in the process that reads the ref."""
-    new_handle = pickle.loads(result.make_handle)  # This imports the module that may set the hook below.
+    """Decode an ``ObjectRef``'s result or exception. Pickle calls this in the process that reads the ref.
+
+    The process that resolves the ref passes the result on still encoded, since it may lack the user's classes.
+    """
+    new_handle = pickle.loads(result.make_handle)  # First: this imports the module that sets ``instead_of_decoding``.
     if instead_of_decoding is not None:  # A Ray Client server only relays the value, and leaves it encoded.
         return instead_of_decoding(result, token)
     if token is not None:  # The token keeps the result's unnamed objects alive, so the new handles get it.

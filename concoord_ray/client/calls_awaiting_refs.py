@@ -4,8 +4,8 @@ As with a Ray actor, such a call blocks its process's later calls to the same ob
 calls to other objects, since the ref may depend on one of those: ``h.add.remote(q.get.remote()); q.put.remote(1)``. A
 call enters the process's FIFO order (``call_order``) only once it is no longer held.
 
-A ``__ray_terminate__`` is held in the same way, with its caller's unfinished calls to the object as its dependencies.
-The ensemble cannot enforce that itself, since it has not seen the calls that are held here.
+A ``__ray_terminate__``, which deletes its object, is held in the same way until its caller's earlier calls to that
+object have ended. The ensemble cannot enforce that itself, since it has not seen the calls that are held here.
 
 This module does no I/O. It runs on the client's event loop, except for the methods that any thread may call.
 """
@@ -31,10 +31,11 @@ _NOT_DELETED = (
 def allows_out_of_order(info: ObjectInfo) -> bool:
     """Return whether calls to an object may overtake a call whose arguments are not ready.
 
-    The option ``allow_out_of_order_execution`` decides. By default they may if any method can wait, as with Ray's async
-    actors. The wait of ``watch()`` does not count: a ``Map`` is used like a plain actor even while it is watched.
+    The class's option ``allow_out_of_order_execution`` decides. By default they may if any method can wait, as with
+    Ray's async actors. A ``watch()`` method, which streams changes, does not count: a class that waits only for that,
+    such as the built-in ``Map``, is used like a plain actor.
     """
-    is_watched = any(type(declared) is WatchLoop for declared in info.about.in_caller.values())  # Has it a ``watch()``?
+    is_watched = any(type(declared) is WatchLoop for declared in info.about.in_caller.values())
     flags = 0
     for name, method_flags in info.methods.items():
         if not (is_watched and name == "changes"):  # ``changes`` is the long poll behind ``watch()``.
@@ -125,7 +126,7 @@ class HeldCalls:
 
     def remove(self, call: PendingCall) -> None:
         """Stop holding a call, if it is held, and mark its queue as changed so that the next call is checked."""
-        self._expected.pop(call, None)  # Its thread may have announced it, before the loop came to hold it.
+        self._expected.pop(call, None)  # The calls that will be held, but have not reached the event loop yet.
         key = self._key_of.pop(call, None)  # There is one queue for each object and calling Ray task.
         if key is None:
             return

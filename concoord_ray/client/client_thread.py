@@ -301,9 +301,9 @@ class Client:
 
         If it has, ``.remote()`` can return a ref that has its value already, which is cheaper than using the gateway.
         This never blocks a running event loop. Nor does it wait while an earlier non-blocking call is outstanding, so
-        only the first call of a burst waits. Before the first call, the inbox has only set-up steps, which may be
-        overtaken.
+        only the first call of a burst waits.
         """
+        # Before the client's first call, the inbox holds only start-up work, such as members' addresses, and no call.
         would_overtake = (self._inbox and self._has_called) or not self.tracker.may_bypass_loop(call)
         if would_overtake or asyncio._get_running_loop():
             self.begin(call)
@@ -313,7 +313,7 @@ class Client:
         self._fast_path.attempt(call, wait_s if is_resident() else min(wait_s, HOLD_CPU_S))
         if call.outcome is not None:
             return True
-        self.begin(call)
+        self.begin(call)  # If the fast path has sent the call, the loop reuses its seq, and the replicas deduplicate.
         return call.wait(max(0.0, until_s - time.monotonic()))
 
     def call(
@@ -437,7 +437,7 @@ class Client:
             raise self.tracker.closed_error(may_have_run=False)
 
     def wait_until_open(self, timeout_s: float) -> None:
-        """Wait until the ensemble has opened a session for this process.
+        """Wait until the ensemble has opened a session for this process, which also proves that the ensemble serves.
 
         Raises QuorumLost or Overloaded if no session is open after ``timeout_s``, not counting the time in which the
         ensemble moves to another cluster (a hand-over). Raises ConfigurationError at once, since retrying would not
@@ -467,7 +467,10 @@ class Client:
 
     @contextlib.contextmanager
     def lease(self, seconds: float) -> Iterator[None]:
-        """Extend the session's lease in the block, so that this process may send no keepalive for ``seconds``."""
+        """Extend the session's lease in the block, so that its locks survive ``seconds`` without a keepalive.
+
+        This is for code that holds the GIL for long, which stops the loop from sending keepalives.
+        """
         self.tracker.sessions.leases.append(seconds)  # Blocks may overlap; the longest of these leases applies.
         try:
             call = PendingCall(SetLease(0))  # A placeholder: ``update_lease`` fills in the duration.
@@ -540,13 +543,13 @@ class Client:
         self.tracker.flush()
 
     def _tick(self) -> None:
-        """Run the periodic work: the steps of the ``Finalizer``s whose objects have been garbage-collected.
+        """Periodically run the clean-up steps that were registered for objects that have now been garbage-collected.
 
         The steps in ``_inbox`` run first, so that no finalizer overtakes an earlier call. A call can still be there if
         its thread was interrupted before it woke the loop.
         """
         self._fast_path.tick()  # Wake a thread whose reply on the fast path is overdue.
-        due = [self._due.popleft() for _ in range(len(self._due))]  # First, so that all earlier calls are queued.
+        due = [self._due.popleft() for _ in range(len(self._due))]  # Calls that precede these are in the inbox by now.
         self._run_inbox()
         for finalizer in due:
             self.finalizers.discard(finalizer)  # The set only kept the weak reference alive.
@@ -622,9 +625,9 @@ class Client:
     async def _supervise(self) -> None:
         """Poll for what Ray does not report: its own shutdown, the end of the ensemble, and a missing gateway.
 
-        Having no leader may mean that the ensemble is gone, so Ray is then asked, and no gateway is started. Otherwise
-        a gateway is started for a process that stays *busy* (may hold a lock), so that its death is detected at once.
-        When ``_is_wanted`` turns False, because this process has disconnected from Ray, the client closes.
+        While there is no leader, ask Ray whether the ensemble still exists. Otherwise start a gateway if this process
+        has none and stays *busy* (may hold a lock), so that its death would release its locks at once. When
+        ``_is_wanted`` turns False, because this process has disconnected from Ray, close the client.
         """
         tracker = self.tracker
         while self._is_wanted():

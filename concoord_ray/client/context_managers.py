@@ -300,8 +300,8 @@ class ContextManager:
     def _finish_entry(self, taking: Taking, block: _BlockState) -> Any:
         """Finish entering a block: prepare its release, mark the grant as received, and return the acquire's result.
 
-        Raises CallTimeout if nothing was granted. The release is prepared now, as for an interrupted block
-        (``_INTERRUPTED``), so that the finalizer can send it if the exit function never runs.
+        Raises CallTimeout if nothing was granted. The release is prepared now, so that the finalizer can send it if the
+        exit function never runs. For that case it names ``_INTERRUPTED`` as the exception that ended the block.
         """
         outcome = block.acquire.outcome
         assert outcome is not None
@@ -325,7 +325,7 @@ class ContextManager:
         block.grant = grant
         block.release_each = taking.release_each
         block.acquire.is_received = True  # The client may now acknowledge the reply.
-        if not block.is_bare:  # A bare ``grant.acquire()`` has no block.
+        if not block.is_bare:  # Bare: acquired by ``lock.holding().acquire()``, without a ``with`` block.
             block.context.enter()  # Calls inside the block now refer to this grant.
             if not block.is_watched:  # An explicit ``__enter__``: store the state for the explicit ``__exit__``.
                 self._blocks.setdefault(current_owner(), []).append(block)
@@ -355,14 +355,14 @@ class ContextManager:
         if client.pid != os.getpid():
             raise SessionExpired("This process was forked inside the block: only its parent can release the object.")
         assert type(release.command) is Call
-        _, _, ray_task = release.command.owner.partition(IN_TASK)  # ``idle_ticks`` lists the tasks that have not ended.
+        _, _, ray_task = release.command.owner.partition(IN_TASK)  # An ended Ray task is absent from ``idle_ticks``.
         if ray_task and ray_task not in client.tracker.tasks.idle_ticks and not block.context.id.is_detached:
             block.acquire.needs_no_cancel = True  # The grant was released when the Ray task ended.
             release.fail(GrantLost("The Ray task that entered the block has ended, and its grant was released then."))
         elif taking.calls.reports_errors:
             release.command = taking.release(block.context.id, block.grant, error)
         block.context.leave()
-        if client.is_gone:  # The ensemble has ended, so there are no remaining objects to release.
+        if client.is_gone:  # The ensemble has ended, so releasing a ``MultiLock``'s locks one by one is pointless.
             block.release_each = None
         block.is_in_doubt = taking.may_have_expired()  # If so, an unconfirmed release raises GrantLost.
         release.deadline_s = time.monotonic() + client.boot.config.quorum_timeout_s
@@ -381,7 +381,10 @@ class ContextManager:
             block_calls.note_failed_release(error, self, refusal)
 
     def _check_release(self, block: _BlockState, release: PendingCall) -> None:
-        """Raise the release's error, as GrantLost if the grant had or may have ended early. Only log a late release."""
+        """Raise the release's error, as GrantLost if the grant had or may have ended before the block did.
+
+        A release that merely times out is only logged, provided that the grant cannot have expired.
+        """
         try:
             release.result()
         except OutcomeUnknown as late:  # No reply in time. The client keeps retrying the release in the background.
@@ -529,7 +532,7 @@ class GrantValue(Acquisition):
 
     @override
     def _finish_entry(self, taking: Taking, block: _BlockState) -> Any:
-        """Finish entering the block, and on the first entry record the grant's id and token for later calls."""
+        """Finish entering the block. On first entry, record the grant for ``release``, ``extend`` and ``lost``."""
         result = super()._finish_entry(taking, block)
         self._is_reused = self._id is not None  # After a second entry, this value no longer identifies one grant.
         if block.release is not None and not self._is_reused:
@@ -604,8 +607,9 @@ class GrantValue(Acquisition):
     def _name_grant_in(self, grant: BlockId, client: Client, command: Call, *, is_release: bool) -> Call:
         """Return ``command`` tagged with the grant's id, so that the ensemble applies it to exactly this grant.
 
-        In the acquiring process, the command is sent as the holder's own call, whichever thread makes it, and the id
-        needs no session (0). Elsewhere, or for a detached grant, the ensemble finds the holder by the id's session.
+        While the acquirer's block is open, its process sends the command as the holder's own call, whichever thread
+        makes it, and the id needs no session (0). A release also ends that block early. In any other case, and for a
+        detached grant, the ensemble finds the holder by the id's session.
         """
         block = self._block  # None in a process that has unpickled the grant. Its ``taking`` is None after the block.
         if block is None or block.taking is None or block.taking.client is not client:

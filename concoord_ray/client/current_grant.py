@@ -64,6 +64,7 @@ class BlockContext:
         is_exact: bool = False,
         is_detached: bool = False,
     ) -> None:
+        """Give a new ``with`` block a unique id, by which calls in the block later select its grant."""
         job = job_of(holder, is_acquire=True)  # ``holder`` names the thread or task that enters the ``with`` block.
         # The id that the block's own acquire and release carry. A detached grant outlives its holder.
         self.id = BlockId(holder, next(_numbers), is_exact=is_exact, job=job, is_named=True, is_detached=is_detached)
@@ -100,8 +101,8 @@ def origin_of(client: Client, info: ObjectInfo, caller: str, flags: int) -> Bloc
     """Return the ``BlockId`` to send with a call that does not identify a grant explicitly.
 
     It describes the innermost enclosing block over the object ``info``, with the holder's other open blocks in
-    ``outer``. Outside of blocks it has no holder, and gives the caller's last job that acquired; without one, return
-    None.
+    ``outer``. Outside any block, it has no holder, and carries the numbers of the caller's current job and of its last
+    job that acquired a grant. Return None if there is neither a block nor such a job.
     """
     key = _key(client, info)
     job = job_of(caller, is_acquire=flags & ACQUIRES != 0)

@@ -63,7 +63,7 @@ class FastConnection(BlockingConnection):
         super().__init__(address, handshake, config.max_frame_bytes, HANDSHAKE_TIMEOUT_S)
         # From now on the kernel times out the reads. Python's socket timeout would cost an extra system call per read.
         self._sock.settimeout(None)
-        # A worker for Ray tasks is not resident. It occupies a CPU while it blocks here, so it times out sooner.
+        # A Ray task (not a "resident" driver or actor) cannot release its CPU while it blocks here: time out sooner.
         read_s = REPLY_TIMEOUT_S if is_resident() else HOLD_CPU_S
         self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 0, int(read_s * 1e6)))
         self._readable = select.poll()  # For waits that are shorter than that timeout.
@@ -81,7 +81,7 @@ class FastConnection(BlockingConnection):
         executed then, since the replica may have accepted it while it was the leader.
         """
         began_s = time.monotonic()
-        self._late_at_s = began_s + _LATE_S  # Then the loop shuts the socket down, as signals restart its timeout.
+        self._late_at_s = began_s + _LATE_S  # The loop then aborts the read, whose timeout every signal restarts.
         request = encode(Read(entry) if readonly else Request(entry))
         self._sock.sendall(pack_length(len(request)) + request)
         while True:
@@ -141,7 +141,7 @@ class FastPath:
         self.connection: Callable[[], FastConnection | None] = lambda: None
         #: No connection is opened before this time: a pause after a failure.
         self._open_at_s = 0.0
-        #: How many calls have found no free connection since the last attempt to open one. A few are needed to open it.
+        #: Calls that found no free connection since the last attempt to open one. It is opened after a few such calls.
         self._calls_without = 0
         self._is_closed = False
 
@@ -239,7 +239,7 @@ class FastPath:
             return
         self._free.append(connection)
         self.connection = weakref.ref(connection)  # Weak, so that it is closed if an interrupted call drops it.
-        self._open_at_s = 0.0  # Allow the next attempt, which was blocked during this attempt.
+        self._open_at_s = 0.0  # It was infinite while this thread connected, to prevent concurrent attempts.
         if self._is_closed:  # The client was closed while this thread connected.
             self.close()
 

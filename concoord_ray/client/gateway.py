@@ -111,7 +111,7 @@ class GatewayRole(LeaderConnection):
             self._collecting -= 1
         if mailbox.result is None:  # The ensemble has shut down, or the client disappeared without posting.
             raise OutcomeUnknown(_ORPHANED)
-        return for_reader(mailbox.result, mailbox.token)  # Only the ref's reader unpickles. ``token``: see ``post``.
+        return for_reader(mailbox.result, mailbox.token)  # Stays pickled. ``token`` keeps objects in the result alive.
 
     async def post(self, key: str, result: Result, token: object) -> None:
         """Deliver a result that contains handles to the ``collect`` task with this key.
@@ -185,7 +185,7 @@ class GatewayRole(LeaderConnection):
                     self._mailbox(key).client = source  # A mailbox without a connected client is eventually discarded.
                 for key in message.resolved:
                     self._discard(key)
-            elif type(message) is WatchProcess:
+            elif type(message) is WatchProcess:  # The client asks to have its session expired if its process dies.
                 self._watches.watch(message)
             elif type(message) is Request:  # A new client asks for its session.
                 self._opening[message.entry.seq] = source  # For forwarding the leader's reply.
@@ -200,8 +200,8 @@ class GatewayRole(LeaderConnection):
             self._discard_orphans(now_s)
         if self._clients:
             self._retire_at_s = now_s + _RETIRE_AFTER_S
-        elif self._collecting or self._dying or self._shares_node_with_members():
-            self._retire_at_s = max(self._retire_at_s, now_s + _RETIRE_AFTER_S)  # A new gateway has a later deadline.
+        elif self._collecting or self._dying or self._shares_node_with_members():  # ``_dying``: sessions to expire.
+            self._retire_at_s = max(self._retire_at_s, now_s + _RETIRE_AFTER_S)  # Keep a longer start-up grace period.
         elif now_s >= self._retire_at_s:
             self._greeting = None  # Accept no more clients.
             self.has_retired.set()
@@ -230,7 +230,7 @@ class GatewayRole(LeaderConnection):
                 mailbox.is_discarded.set()
 
     def _discard_orphans(self, now_s: float) -> None:
-        """Discard the ``_RefMailbox`` of each call whose client has long been disconnected.
+        """Discard the mailboxes of long-disconnected clients, which would leak, and leave their refs waiting forever.
 
         A mailbox whose client is unknown may belong to a connected client that has not announced it yet. So it is
         discarded only once every connected client has been heard from since the mailbox was ``_ORPHANED_AFTER_S`` old.

@@ -63,7 +63,7 @@ class GatewayConnection:
             self.dial()
 
     def dial(self) -> None:
-        """Connect to the gateway that the directory lists, unless this process is idle.
+        """Connect to this node's gateway, or disconnect if this process is idle, so that an unused gateway can exit.
 
         After a secret rotation the old gateway is no longer listed, but still has this process's refs. Stay connected.
         """

@@ -40,7 +40,7 @@ class AdmissionQueue:
 
     @contextlib.contextmanager
     def join(self, caller: str) -> Iterator[asyncio.Future[None]]:
-        """Join this event loop's FIFO queue for the ``with`` block. Yield a future that resolves at the head."""
+        """Join this event loop's FIFO queue for the ``with`` block. Yield a future that resolves once it is first."""
         loop = asyncio.get_running_loop()
         queue = self._queues.setdefault(loop, deque())
         is_first: asyncio.Future[None] = loop.create_future()

@@ -153,7 +153,7 @@ class Leadership:
     def _due_probes(self, now_s: float) -> list[int]:
         """Return the replicas to probe: a quiet leader, its followers too if it seems dead, or all if none leads."""
         interval_s = min(self._silent_after_s / _PROBES, self._config.election_timeout_s)
-        if self._progress_at_s is not None:  # In a hand-over, the replies to probes stand in for lease renewals.
+        if self._progress_at_s is not None:  # In a hand-over only replies to probes show that the session still lives.
             interval_s = min(interval_s, self._config.session_ttl_s / _PROBES)
         quiet_since_s = self._probed_at_s if self.leader is None else max(self._probed_at_s, self._heard_at_s)
         if now_s - quiet_since_s < interval_s:

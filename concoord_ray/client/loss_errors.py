@@ -108,7 +108,10 @@ class LossNotice:
         return self.is_for(call) or (self.stage is _LossStage.POSSIBLE and not call.session)
 
     def query_previous_session(self, session: int) -> PendingCall:
-        """Return a read, to be sent in ``session``, that determines whether the previous session held a grant."""
+        """Return a read, to be sent in ``session``, of whether this process's session before a restart held a grant.
+
+        A process that held none has lost nothing, and so is spared the SessionExpired.
+        """
 
         def answered(query: PendingCall) -> None:
             assert query.outcome is not None

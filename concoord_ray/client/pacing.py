@@ -96,21 +96,21 @@ class Pacer:
         self._base_latency_s = math.inf
 
     def pace(self, call: PendingCall) -> None:
-        """Charge a new call to the current segment. If that is full, first wait until its predecessor is applied."""
+        """Charge a call to the current segment. If that is full, first wait until the previous segment is applied."""
         if time.monotonic() - self._segment.called_at_s > _LOOP_ENDS_S:
             self._lengths = {}  # A pause ends a loop of calls. The next loop may behave differently, so measure again.
             self._last = _CallSegment()
             self._segment = _CallSegment(_HEAD_START)  # With extra budget, so that the first few calls never wait.
-        elif self._segment.used > _FULL:  # ``used`` is a fraction of the segment.
+        elif self._segment.used > _FULL:  # ``used`` is the fraction of the segment that its calls have filled.
             self._begin_segment(call)
         segment = self._segment
         segment.called_at_s = time.monotonic()
         segment.n_calls += 1
         command = call.command
-        if type(command) is Call:  # A method call uses a share for itself, and a share for the size of its arguments.
+        if type(command) is Call:  # ``length`` calls of this method fill a segment, and so do ``_MAX_BYTES`` of data.
             length = segment.lengths[command.method] = self._lengths.get(command.method, _MIN_CALLS)
             segment.used += 1 / length + sum(map(len, command.values), len(command.args)) / _MAX_BYTES
-        else:  # Any other command, such as a creation, gets the smallest share.
+        else:  # Any other command, such as an object's creation, counts like a call of the fastest method.
             segment.used += 1 / _MAX_CALLS
 
     def _begin_segment(self, call: PendingCall) -> None:
@@ -139,8 +139,8 @@ class Pacer:
         # latency above the baseline counts, as in TCP Vegas.
         if n_calls <= _MIN_CALLS or took_s < self._base_latency_s:
             self._base_latency_s = took_s
-        n_wanted = _GROWTH * n_calls  # Grow gradually, but only as far as keeps the excess latency within the target.
-        if took_s > self._base_latency_s:  # That target is ``_AHEAD_S``.
+        n_wanted = _GROWTH * n_calls  # Grow gradually, by a constant factor.
+        if took_s > self._base_latency_s:  # But keep the latency above the baseline within the target, ``_AHEAD_S``.
             n_wanted = min(n_wanted, _MIN_CALLS + (n_calls - _MIN_CALLS) * _AHEAD_S / (took_s - self._base_latency_s))
         # Fast calls can skip the gradual growth: this factor meets the target even if they caused all the latency.
         factor = max(n_wanted / n_calls, _AHEAD_S / max(took_s, _AHEAD_S / _MAX_CALLS))

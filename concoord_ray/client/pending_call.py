@@ -156,12 +156,13 @@ class PendingCall:
 
         ``timeout_s`` is the caller's deadline, and ``wait_s`` the method's own timeout, as in ``acquire(timeout=1)``.
         ``is_blocked`` is False if the caller continues without the reply. ``about`` describes the called object. A call
-        that may wait or is audited (``HAS_SITE``) gets its site here: from ``line``, or else from the stack.
+        that may wait, or that the leader logs for auditing, is flagged ``HAS_SITE``. Its site is determined here, in
+        the caller's thread: from ``line``, or else from the stack.
         """
         #: Whether later calls must be ordered after this one. A release continues after its caller has stopped waiting.
         self.is_pipelined = not is_blocked or flags & RELEASES != 0
         if about is not None and type(command) is not Call:
-            self._caller = current_owner()  # The calling thread or task. A ``Call`` has that in its ``owner``.
+            self._caller = current_owner()  # The calling thread or task, for a command that has no ``owner`` field.
         if flags & HAS_SITE and type(command) is Call:
             ray_tasks = caller_names.ray_tasks
             task, actor = ("", "") if ray_tasks is None else ray_tasks.names_of(command.owner)
@@ -248,13 +249,14 @@ class PendingCall:
         """Return the result of a call that has ended, or raise its error.
 
         This sets ``is_received``: the caller now holds any grant in the reply, so the client may acknowledge the reply.
+        A caller that is interrupted before that has its call cancelled, which revokes the grant.
         """
         if self.outcome is None:
             raise RuntimeError("the call has not ended")
         try:
             result = unpack(self.outcome)
         except Exception:
-            self.needs_no_cancel = self.is_received = True  # The caller gets an error, so no ``Cancel`` is to be sent.
+            self.needs_no_cancel = self.is_received = True  # This is the call's outcome, not an interruption.
             raise
         self.is_received = True
         return result

@@ -49,7 +49,8 @@ class Printer:
     def flush(self) -> None:
         """Write the queued output, or wait until another thread has written it. Report output that a full queue lost.
 
-        The client's event loop only queues output, since a blocked stream would stop it from renewing the lease.
+        The client's event loop only queues output, and leaves this to other threads. A blocked stream would otherwise
+        stop the loop's keepalives, and the process would lose its session and its locks.
         """
         with self._writing:
             while self._queue:

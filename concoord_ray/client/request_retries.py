@@ -211,10 +211,10 @@ class RequestSender:
     ) -> None:
         """Send a request, and retry it until it is answered. Fail it at once if it is too large.
 
-        ``was_sent`` means that the calling thread may have sent it already, over the fast path. ``command`` is the
-        entry's decoded command, for the version check. A request that ``persists``, such as a lock's release, is still
-        retried after it was reported as ``Failed`` for a missing or busy leader. A read names the chain's tail as its
-        predecessor only if it ``follows``: it is then sent without waiting for the earlier writes to be answered.
+        ``was_sent`` means that the calling thread may have sent it already, on its own socket (the fast path).
+        ``command`` is the entry's decoded command, for the version check. A request that ``persists``, such as a lock's
+        release, is still retried after it was reported as ``Failed`` for a missing or busy leader. ``follows`` marks a
+        read that must run after writes that are still unanswered. Other reads name no predecessor in the chain.
         """
         size_bytes = len(message.entry.command)
         if size_bytes > self.max_payload_bytes:
@@ -299,7 +299,7 @@ class RequestSender:
     def answered(self, reply: Reply, now_s: float) -> None:
         """Complete the request that a reply is for, or retry it if it got a transient refusal.
 
-        The gateway may relay the reply too. It frees capacity at the leader, so one waiting request is sent as well.
+        A reply frees capacity at the leader, so one request from the retry queue is sent as well.
         """
         key = reply.session, reply.seq
         pending = self._pending.get(key)

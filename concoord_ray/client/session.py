@@ -65,7 +65,7 @@ class ClientSession:
         self._reads = itertools.count(-1, -1)  # Reads bypass the log, so they have separate, negative seqs.
         #: The seqs whose acknowledgement is still to be sent, as ranges (first, last).
         self._unacknowledged: deque[tuple[int, int]] = deque()
-        #: When acknowledgements are sent alone, if no request has carried them. With disks that is costlier, so later.
+        #: When to send acknowledgements that no request has carried. With storage that costs a sync, so wait longer.
         self._acknowledge_at_s: float | None = None
         self._acknowledge_after_s = _STORED_ACKNOWLEDGE_INTERVAL_S if config.storage else ACKNOWLEDGE_INTERVAL_S
         self._keep_alive_at_s = now_s
@@ -108,7 +108,7 @@ class ClientSession:
         if readonly:
             return Entry(self.id, next(self._reads), (), encoded)
         if type(command) in _CHANGES:
-            self._requests.is_flushed = False  # This change is not in the archive yet, which matters at exit.
+            self._requests.is_flushed = False  # The exit hook warns if a change may be missing from object storage.
         return Entry(self.id, next(self._seqs), self._drain_acks(), encoded, (), is_pipelined)
 
     def _drain_acks(self) -> Acks:
@@ -173,7 +173,7 @@ class ClientSession:
             keep_alive = KeepAlive(self.id, int(now_s * 1e9), RELEASE, limits())
             self._requests.outbox.append((self._requests.leader, keep_alive))
         if self._acknowledge_at_s is not None and (now_s >= self._acknowledge_at_s or self._requests.wants_acks):
-            # ``wants_acks``: the leader has deferred a call, perhaps because too many replies are cached.
+            # ``wants_acks``: the leader has put off a call, perhaps because its reply cache is full. Acks free space.
             self._requests.submit_acks(self.entry(Acknowledge()), now_s)
 
 

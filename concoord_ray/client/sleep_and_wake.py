@@ -51,7 +51,8 @@ class Sleeper:
         ray_tasks = caller_names.ray_tasks
         if ray_tasks is None or ray_tasks.is_actor:  # A driver or an actor releases no CPU.
             return self._asleep.acquire(timeout=timeout_s)  # This lock is held until ``wake`` releases it.
-        # A Ray task waits in two phases: on the lock, holding its CPU; then on a signal, while Ray reclaims the CPU.
+        # A Ray task first waits briefly on the lock and holds its CPU, since Ray may start a whole worker process to
+        # use a released CPU. It then waits on a signal, during which Ray reclaims the CPU.
         first_s = self._hold_cpu_s if timeout_s < 0 else min(self._hold_cpu_s, timeout_s)
         if self._asleep.acquire(timeout=first_s):
             return True

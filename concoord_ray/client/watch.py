@@ -1,4 +1,8 @@
-"""The iterator that ``watch()`` returns: it long-polls the object's ``changes`` method, which waits for a change."""
+"""The iterator that ``watch()`` returns: it long-polls the object's ``changes`` method, which waits for a change.
+
+The object retains old changes for an *active* watch, which is one that has polled recently. A *recovery* rebuilds a
+failed ensemble under a new id, and may lose its latest changes.
+"""
 
 from __future__ import annotations
 

@@ -61,11 +61,14 @@ def advise_new_setting(ensemble: str, **settings: object) -> str:
 
 
 def advice_on_patches(*owners: Any) -> str:
-    """Return error advice that names the libraries that have monkey-patched these modules and classes, or ""."""
+    """Return advice that names the libraries that have monkey-patched these modules and classes, or "".
+
+    It is for the error that Ray's or asyncio's internals are not as this package expects, which a patch may explain.
+    """
     replaced = {}
     for owner in owners:
         for name, member in vars(owner).items():
-            # A wrapt proxy has its patch in ``_self_wrapper``. Trust its globals, as ``wraps`` copies ``__module__``.
+            # A wrapt proxy holds the patch in ``_self_wrapper``. ``wraps`` fakes ``__module__``, so prefer the globals.
             code = getattr(member, "_self_wrapper", member)
             if isinstance(code, (FunctionType, type)):
                 library = str(getattr(code, "__globals__", {}).get("__name__", code.__module__)).partition(".")[0]

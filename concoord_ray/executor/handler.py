@@ -90,17 +90,18 @@ class RequestHandler:
     def _execute(self, job: Execute) -> Executed:
         """Apply a job's slots, and then serve its reads.
 
-        The job may end early, so that replies are not delayed, and the replica then resends the remainder. Slots with
-        repeated timers or object-to-object calls are timed, so that this background work can be limited.
+        The job may end early, so that replies are not delayed, and the replica then resends the remainder. Slots of
+        background work (timers that re-arm themselves, and object-to-object calls) are timed, so that the leader can
+        limit that work, which delays clients' calls.
         """
         machine = self.machine
         applied = None
         state = machine.state
         replies: list[Reply | None] = []
         end_slot = state.next_slot + len(job.values)
-        names = self._describe_sampled(job.sampled) if job.sampled else None  # Names for the log of slow methods.
+        names = self._describe_sampled(job.sampled) if job.sampled else None  # For the replica's log of slow methods.
         if job.freezes_gc:
-            # A finalizer has crashed or hung in a collection. The objects of this job must never be collected.
+            # A finalizer has crashed or hung in a collection, so never collect what exists at the end of this job.
             self._is_gc_frozen = True
             gc.freeze()
             gc.disable()
@@ -169,16 +170,16 @@ class RequestHandler:
         return Executed(self.machine.take_applied(), [])
 
     def _save(self, request: Save, respond: Callable[[ExecutorResponse], None]) -> None:
-        """Take a snapshot without the groups known to fail pickling. Respond with its pieces, and then ``Saved``."""
+        """Take a snapshot, omitting groups whose pickling has crashed or hung. Send its pieces, and then ``Saved``."""
         machine = self.machine
         state = machine.state
-        # ``faults`` are from failed attempts at this snapshot. Groups that failed in ``earlier`` snapshots are retried,
-        # unless they are still frozen.
+        # ``request.faults`` blame the groups that ended previous attempts at this snapshot, and would end this attempt
+        # too. Groups that failed in ``earlier`` snapshots are retried, unless they are still frozen.
         still_frozen = [fault for fault in request.earlier if state.is_frozen(fault.objects[0])]
         omitted = [*request.faults, *still_frozen]
         with warnings.catch_warnings():
             warning_texts = self._collect_warnings()
-            data, faults = machine.save(state.stop_sign, omitted)  # ``faults``: further groups, to be quarantined.
+            data, faults = machine.save(state.stop_sign, omitted)  # ``faults``: the groups that newly failed to pickle.
         for begin in range(0, len(data), PIECE_BYTES):
             respond(Piece(data.cut(begin, PIECE_BYTES)))
         respond(Saved(slot=machine.next_slot, omitted=omitted, faults=faults, warnings=list(warning_texts.values())))

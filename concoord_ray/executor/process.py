@@ -105,7 +105,8 @@ class _ReplicaConnection:
     def fork(self, usage: Usage, *, is_trimmed: bool) -> _ReplicaConnection:
         """Fork, and report the child's pid. Return this connection in the parent, and a new connection in the child.
 
-        The response also has the state's ``usage``, and whether free memory was returned to the OS (``is_trimmed``).
+        The response also piggybacks the state's resource ``usage``, so that calls need not compute it, and whether free
+        memory was returned to the OS (``is_trimmed``). If it was not, another fork is needed.
         """
         self._children = [pid for pid in self._children if not _has_ended(pid)]  # This reaps exited children.
         try:
@@ -168,6 +169,7 @@ def main(socket_descriptor: int, marker_descriptor: int) -> None:
     with SANDBOX, contextlib.suppress(EOFError, OSError):  # The sandbox makes clocks and random numbers deterministic.
         handler = RequestHandler(*pickle.load(sys.stdin.buffer))
         connection = _ReplicaConnection(socket_descriptor, marker_descriptor)
+        # Any forked child closes its parent's socket, and stops writing to its parent's marker.
         os.register_at_fork(after_in_child=lambda: connection.leave())  # noqa: PLW0108  # Forks rebind ``connection``.
         warn_of_side_effects(handler.machine)
         gc.freeze()  # Later collections need not scan the objects from start-up.

@@ -14,7 +14,7 @@ TIMEOUT_MAX_S = 9223372036.0
 def lock_timeout_s(timeout: float | None, *, blocking: bool) -> float | None:
     """Return the timeout of a lock's ``acquire(blocking, timeout)``; None means forever, 0 not to wait."""
     if not blocking:
-        _refuse_none(blocking)  # A ``_concoord_command`` of None, as old ConCoord code may pass, must not mean False.
+        _refuse_none(blocking)  # Code for the original ConCoord may pass None here, and still expects to wait.
         if timeout not in (None, -1):
             raise ValueError("can't specify a timeout for a non-blocking call")
         return 0.0

@@ -95,15 +95,15 @@ class Enterable(Generic[T]):
 def operation(function: _F) -> _F:
     """Wrap a public method of a primitive to check and normalize the calls that users' methods make.
 
-    The wrapper raises TypeError if a method changes a primitive after its call was parked, or writes ``await`` before
-    the operation, whose result is not awaitable. It also strips the ``_concoord_command`` argument (a ``CallContext``),
-    which objects written for ConCoord pass, as in ``lock.acquire(_concoord_command)``.
+    The wrapper raises TypeError if a method changes a primitive after its call was parked, when it must only return, or
+    writes ``await`` before the operation, whose result is not awaitable. It also strips the ``_concoord_command``
+    argument (a ``CallContext``), which objects written for ConCoord pass, as in ``lock.acquire(_concoord_command)``.
     """
     changes = not is_readonly(function)
 
     @functools.wraps(function)
     def checked(*args: Any, **kwargs: Any) -> Any:
-        if changes and (call := executing()) is not None and call.stage:  # Only user code has a ``stage``.
+        if changes and (call := executing()) is not None and call.stage:  # ``stage`` is set once user code has run.
             check_may_change(call, args[0], sys._getframe(1))
         if kwargs:
             kwargs.pop(COMMAND, None)

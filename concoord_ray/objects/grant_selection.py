@@ -62,7 +62,7 @@ def select_grants(
 
     ``expiries`` has the expired grants, and ``live`` lists the others. Raises RuntimeError if the call is ambiguous.
     Raises GrantLost for an exact call, or a release by ``name``, whose grant is gone. But if a ``Grant`` releases a
-    detached grant that is gone, the result is empty, because each attempt of a retried task releases it.
+    detached grant that is gone, the result is empty: Ray may have retried a task that had already released the grant.
     """
     caller = current().owner
     candidates = _Candidates(expiries, live, caller)
@@ -165,14 +165,14 @@ def _select_only_one(candidates: _Candidates, caller: Owner, in_blocks: list[Unr
     is_holder = block.holder == caller.name
     if in_blocks and (is_holder or not job_grants):
         grants = in_blocks
-        # Code inside several blocks may be a generator in any of them, so even the newest grant is ambiguous.
+        # With several open blocks, the call may come from a generator in any of them, not only in the newest.
         rivals = grants if len(grants) > 1 else []
     else:
         grants = job_grants
         rivals = grants[1:]  # Older grants cause no ambiguity if they have expired.
 
     if not grants and not block.holder and len(candidates.of_scope()) == 1:
-        # The sole grant may be from the last job of a pool's thread. Outside of blocks, ``block.number`` is that job.
+        # A pool's thread may have acquired the scope's only grant in its last job, whose number is ``block.number``.
         grants = [grant for grant in candidates.of_holder(caller) if block_of(grant.owner).job == block.number]
 
     if grants and all(grant.has_expired for grant in rivals):

@@ -1,7 +1,8 @@
 """Track who holds a semaphore's permits, and match each release to a grant (the permits of one ``acquire``).
 
-A grant is freed when its holder's *scope* (process or Ray task) ends, unless it is *detached*. A *named* grant belongs
-to a ``with`` block or a ``Grant`` object, and will get a release of its own.
+A grant is freed when its holder's *scope* (process or Ray task) ends, unless it is *detached*. No session lists a
+detached grant, so a *pin* (an alarm that never fires) keeps its semaphore from counting as idle. A *named* grant
+belongs to a ``with`` block or a ``Grant`` object, and will get a release of its own.
 
 **Releases.** Suppose that process A acquires a permit and process B releases it. When A ends, the permit must not be
 freed a second time. So each release is matched to an outstanding grant, and only unmatched grants are freed with their
@@ -142,7 +143,7 @@ class Holdings:
         """Record and index a new grant, start its ``ttl``, and register it to be freed when its scope ends."""
         effects = current().effects
         if owner == DETACHED and self._pin is None:
-            self._pin = effects.pin(self._primitive)  # No session lists a detached grant, so a pin marks it as in use.
+            self._pin = effects.pin(self._primitive)
         self._grants += 1
         hold = OutstandingGrant(self._grants, owner, effects.time_ns, amount)
         for key in _keys(owner):  # The grant is indexed by its caller, by its scope, and under () with all grants.
@@ -304,7 +305,7 @@ class Holdings:
                 del self._by_key[key]
         if (hold.owner.scope,) not in self._by_key:
             current().effects.remove_holder(hold.owner.scope, self._primitive)
-        if self._pin is not None and _OF_DETACHED not in self._by_key:  # The pin marks that some grant is detached.
+        if self._pin is not None and _OF_DETACHED not in self._by_key:  # The last detached grant has ended.
             current().effects.cancel_alarm(self._pin)
             self._pin = None
 

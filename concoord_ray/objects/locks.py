@@ -355,8 +355,8 @@ class Lock(BuiltinPrimitive, Enterable[int]):
     ) -> int:
         """Acquire this lock and the locks in ``others`` atomically. Internal: use ``MultiLock``.
 
-        Return one fencing token for all the locks, or True if ``fenced`` is False. If the locks were not granted,
-        return 0 or False.
+        A ``MultiLock`` exists only in the client, so it sends this call to its first lock. Return one fencing token for
+        all the locks, or True if ``fenced`` is False. If the locks were not granted, return 0 or False.
         """
         current().name_caller(name)  # The holder's label, which ``inspect()`` shows.
         locks = DMultiLock([self, *others])
@@ -436,7 +436,8 @@ class Lock(BuiltinPrimitive, Enterable[int]):
         token = effects.next_token()
         for lock in request.locks or (self,):
             lock._begin_grant(call.owner, request, token)
-        # Only a ``Condition.wait`` has a known token. If it is cancelled, its notification must pass to another waiter.
+        # ``known_token`` marks a ``Condition.wait`` that reacquires the lock, and its ``result`` says whether it was
+        # notified. If that call is cancelled, the notification must pass to another waiter.
         notified = request.known_token is not None and request.result
         effects.record_grant(call.session, call.seq, primitive, _LockGrant(token, request.depth, notified))
         return token if request.fenced else request.result
@@ -544,7 +545,7 @@ class Lock(BuiltinPrimitive, Enterable[int]):
         if not self._linger_s:
             self._free(is_lost=True)
             return
-        waits = current().effects.is_parked  # False for a mere copy of a waiter, as in a lock copied by ``pickle``.
+        waits = current().effects.is_parked  # False if user code has pickled the lock, and so copied its waiters.
         for waiter in self._queue:
             if self._may_take_over(waiter.owner, waiter.note) and waits(waiter):  # The restarted program is waiting.
                 self._end_grant(is_lost=True)
@@ -595,8 +596,9 @@ class Lock(BuiltinPrimitive, Enterable[int]):
             return [expired]
         if token in (self._token, self._known_token):  # The holder knows an older token after a ``Condition.wait``.
             return self._live_grants()
-        if block_of(current().owner).is_named:  # The call comes from a ``with`` block's exit, or from a ``Grant``.
-            # The holder may have released the lock and acquired it again, inside its block.
+        if block_of(current().owner).is_named:  # A ``with`` block's exit or a ``Grant`` has passed its original token.
+            # That token is stale if the holder has released and reacquired the lock inside its block. The call is then
+            # for the new grant, so select by the calling context.
             return select_grants(self._expiries, self._live_grants, None)
         return []
 
@@ -853,7 +855,7 @@ class DMultiLock(Primitive, Enterable[int]):
     def _acquire(self, timeout_s: float | None, request: _LockRequest) -> int:
         """Grant all locks atomically if all are free. Otherwise park the call in every lock's queue, if it may wait."""
         call = current()
-        check_may_acquire(call, self, timeout_s)  # If a user's method makes this call, it must be a tail call.
+        check_may_acquire(call, self, timeout_s)  # A user's method must return this result at once, as it may park.
         if any(isinstance(lock, RLock) and lock._is_owned_by(call.owner) for lock in self._locks):
             raise RuntimeError(
                 "the caller holds one of these RLocks already, and would wait for itself: release it first"

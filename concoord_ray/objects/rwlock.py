@@ -330,7 +330,7 @@ class RWLock(BuiltinPrimitive):
     def _acquire(self, mode: _RWMode, timeout_s: float | None, ttl_s: float | None) -> bool:
         """Grant the lock if no call waits and the holders are compatible. Otherwise park the call, if it may wait."""
         call = current()
-        check_may_acquire(call, self, timeout_s)  # If a user's method makes this call, it must be a tail call.
+        check_may_acquire(call, self, timeout_s)  # A user's method must return this result at once, as it may park.
         self._check_not_reentrant(call.owner, mode)
         if len(self._queue) == 0 and self._admits(mode):
             return self._grant(call, mode, ttl_s)
@@ -349,8 +349,8 @@ class RWLock(BuiltinPrimitive):
         holder = self._holder_of(owner)
         hold = self._holds.get(holder)
         block = block_of(owner)  # It ``is_exact`` if this release may affect only the grant of its ``with`` block.
-        # For an exact release, ``select_grants`` itself raises GrantLost if the block's grant is gone.
-        # The caller may hold a newer grant than the one being released, as when an expired block exits.
+        # A late release, as when an expired block exits, must not free a newer grant of the same caller. If an exact
+        # release's grant is gone without having expired, ``select_grants`` itself raises GrantLost.
         if hold is not None and (block.is_exact or self._expiries is not None):
             grants = select_grants(self._expiries, self._live_grants, None, is_release=True)  # Newest first.
             if self._expiries is not None and self._expiries.consume_expired(grants[:1], 1):

@@ -746,7 +746,7 @@ class Map(Watchable[K, V], StoresTimes):
         """
         min_s = _SWEEP_INTERVAL_S + _SWEEP_S_PER_ENTRY * len(self._expiry)
         seconds = min(max(seconds, min_s), MAX_DELAY_S)
-        if self._sweep_at < _now():  # Overdue, as in a burst of timers: sweep at once rather than postpone it further.
+        if self._sweep_at < _now():  # The sweep is overdue, as behind many other timers, so do not postpone it.
             seconds = 0.0
         elif self._sweep_at <= _now() + seconds:
             return

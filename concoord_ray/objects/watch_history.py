@@ -242,8 +242,9 @@ class History(Primitive):
             new = selections[selector] = History()
             new.object_id = self.object_id
             new._complete_after = self.version
-            prefix_length, _ = selector
-            if prefix_length is not None and prefix_length not in self._lengths:  # A write looks up these lengths.
+            prefix_length, _ = selector  # None for a single key.
+            # A write finds its selections by looking up its key's prefix of each length in ``_lengths``.
+            if prefix_length is not None and prefix_length not in self._lengths:
                 self._lengths += (prefix_length,)
         return selections[selector]
 

@@ -880,7 +880,7 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
     ) -> Any:
         """Add items if they fit and no earlier put waits. Otherwise park the call, or raise Full if it cannot wait."""
         put = _PutArguments(values, duration_s(delay, "delay"), as_integer(priority, "priority"), is_many)
-        if not self._may_put(current().owner):  # After a shutdown, only a process that holds a delivery may put.
+        if not self._may_put(current().owner):  # After a shutdown, only a delivery's holder may put follow-up items.
             raise no_more_puts()
         if self._putters.head() is None and self._has_capacity(len(values)):
             result = self._put(current(), put)

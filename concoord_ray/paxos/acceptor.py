@@ -106,8 +106,9 @@ class Acceptor:
     def join(self, view: View) -> bool:
         """Join ``view`` if possible, and return whether this acceptor is now part of it.
 
-        The acceptor refuses a view that does not name its incarnation, or that differs from the view it already knows
-        for the same epoch.
+        The acceptor refuses a view that does not name its incarnation, a random id that changes when it loses its data:
+        it must not vote in place of a predecessor whose promises it has forgotten. It also refuses a view that differs
+        from the view it already knows for the same epoch.
         """
         state = self._epochs.get(view.epoch)
         if state is not None:

@@ -63,7 +63,8 @@ class ElectionTimeout:
         The evidence is a heartbeat or, on the leader itself, a majority's reply. Until the leader is stable, a raised
         timeout decays slowly, since after a long time without an election another leader may do better.
         """
-        follows_election = self._ballot is not None and self._ballot != ballot  # None: this election was expected.
+        # ``_ballot`` is None at first, and after a closed connection or a view change: no timeout caused that election.
+        follows_election = self._ballot is not None and self._ballot != ballot
         if follows_election and not self._is_stable:  # Here ``_is_stable`` still describes the previous leader.
             self.timeout_s = min(2 * self.timeout_s, _MAX_BACKOFF * self._base_s)
             self._changed_at_s = now_s

@@ -206,7 +206,7 @@ class Leader:
         if len(commander.accepted_by) < self.quorum:
             return None
         del self._commanders[message.slot]
-        if now_s - commander.sent_at_s < _CLOSE_S:  # One quick vote suffices, since a busy leader reads many late.
+        if now_s - commander.sent_at_s < _CLOSE_S:  # One quick majority suffices: a busy leader reads most votes late.
             self._close_until_s = now_s + _CLOSE_FOR_S
         self.are_acceptors_close = now_s < self._close_until_s  # If so, the replica may delay a batch to fill it.
         if not commander.reserve:  # All acceptors were asked, so the voters are the fastest majority.
@@ -241,7 +241,7 @@ class Leader:
 
     def tick(self, now_s: float) -> None:
         """Resend p1a and p2a messages that have gone unanswered for the retransmission interval."""
-        self.ask_reserve(now_s - LATE_S)  # Much sooner than that, send each late slot's p2a to the reserve.
+        self.ask_reserve(now_s - LATE_S)  # After the much shorter ``LATE_S``, send a slot's p2a to the reserve.
         overdue_before_s = now_s - self._retransmit_interval_s
         if self._scout is not None and self._scout.sent_at_s <= overdue_before_s:
             self._scout.sent_at_s = now_s

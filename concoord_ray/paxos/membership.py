@@ -3,8 +3,8 @@
 The leader makes this choice alone. Safety does not depend on the choice, because a new view takes effect only once a
 majority of the current acceptors has accepted the *stop-sign*: the log value that ends a view and names the next.
 
-- An acceptor that is silent is replaced by another incarnation at its index, if the new incarnation answers (Rule P8).
-  An acceptor that still answers is never replaced, whatever Ray believes.
+- A silent acceptor is replaced by another *incarnation* (a restart without its data) at its index, if that answers
+  (Rule P8). An acceptor that still answers is replaced only by a successor (see below), whatever Ray believes.
 - An absent replica stays in the view, since replicas do not vote. It is removed only when the log that is retained for
   it grows long, and is added again when it has caught up.
 - A *stalled* replica, which answers but has long made no progress, is removed in the same way if the view has another

@@ -36,7 +36,7 @@ class ProgressTracker:
     """The local replica's progress, and the last reports of the other replicas."""
 
     def __init__(self, index: int, config: Config) -> None:
-        # The local progress. The replica's role and the package ``replication`` update these attributes.
+        # The local progress. The code that drives the executor (``roles``) updates these attributes.
         #: This replica has applied every slot below this one. It decreases when a fault record or a snapshot rolls the
         #: executor back.
         self.applied_slot = 0
@@ -149,7 +149,8 @@ class ProgressTracker:
     def has_caught_up(self, index: int, view: View, truncated_below: int, *, or_is_slow: bool = False) -> bool:
         """Return whether replica ``index`` is in the epoch of ``view``, and at most a few heartbeats behind.
 
-        With ``or_is_slow``, it is enough that the replica has come as close as it can under the current load.
+        The leader requires this before it hands over to a replica, or lets it replace another in the view. With
+        ``or_is_slow``, it is enough that the replica has come as close as it can under the current load.
         """
         report = self.report_of(index)
         if report is None or report.epoch != view.epoch:

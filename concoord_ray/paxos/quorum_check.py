@@ -107,7 +107,7 @@ class QuorumCheck:
             return
         waited_s = now_s - self.round.sent_at_s
         if waited_s >= self._config.retransmit_interval_s:
-            self._repeat(self.round, local_ballot, now_s)  # An acceptor that reported another ballot is asked again.
+            self._repeat(self.round, local_ballot, now_s)  # Also ask acceptors that had not promised this ballot yet.
         elif waited_s >= LATE_S:  # This is much shorter than the retransmission interval.
             self.ask_reserve()
 

@@ -509,7 +509,7 @@ class Replica:
             self.abdicate(now_s)
             return
         self._exchange.send_unsent(self.peers, self.view.epoch)
-        self._epoch_sync.release_proposals_if_due(self.leader, now_s)  # In a new epoch they wait for the followers.
+        self._epoch_sync.release_proposals_if_due(self.leader, now_s)  # Proposals wait for followers in a new epoch.
         if now_s >= self._next_heartbeat_s:
             self._next_heartbeat_s = now_s + self._config.heartbeat_interval_s
             self.leader.thrifty_quorum = ThriftyQuorum(self.view.acceptors)  # Ask all again, to find the quickest.

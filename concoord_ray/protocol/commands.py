@@ -921,7 +921,7 @@ class CancelResult(IntEnum):
     WITHDRAWN = 0
     #: The call had run, and its grant was released.
     GIVEN_BACK = 1
-    #: The call had run, and its effects remain.
+    #: The ``Cancel`` undid nothing: the call had run and its effects remain, was already cancelled, or still waits.
     APPLIED = 2
 
 

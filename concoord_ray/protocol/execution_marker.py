@@ -100,7 +100,7 @@ class Marker:
             step,
             self.slot,  # The executor keeps ``slot``, ``entry`` and ``session`` set to the command that it runs.
             self.entry,
-            self.blamed_id or object_id,  # Within ``blaming``, faults in any object count against a command's target.
+            self.blamed_id or object_id,  # A command such as an upgrade may take the blame, so that only it is refused.
             method.encode(),
             kind,  # The kind of code, such as a constructor or pickling. It decides how a fault is handled.
             self.session,

@@ -27,9 +27,9 @@ class Intervals:
         if self._lasts and first == self._lasts[-1] + 1:  # The usual case: replies are acknowledged in order.
             self._lasts[-1] = last
             return
-        # The ranges from ``low`` up to ``high`` overlap or touch the new one, and merge with it.
-        low = bisect_right(self._lasts, first - 2)  # Skip ranges that end before ``first - 1``, which would touch.
-        high = bisect_right(self._firsts, last + 1)  # Range i is from ``_firsts[i]`` to ``_lasts[i]``.
+        # Range i is from ``_firsts[i]`` to ``_lasts[i]``. The ranges in ``low:high`` merge with the new range.
+        low = bisect_right(self._lasts, first - 2)  # The first range that ends at ``first - 1`` or later.
+        high = bisect_right(self._firsts, last + 1)  # The first range that begins after ``last + 1``.
         if low < high:
             first = min(first, self._firsts[low])
             last = max(last, self._lasts[high - 1])

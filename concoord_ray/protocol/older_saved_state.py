@@ -51,16 +51,21 @@ class OlderLog:
         self._closing_slots: list[int] = []
 
     def add(self, slot: int, value: bytes) -> None:
-        """Classify a slot's commands, for ``needed_below``. Slots may be added in any order, and more than once."""
+        """Record evidence of whether a slot's batch (``value``) may have answered a call, and so cannot be discarded.
+
+        ``needed_below`` evaluates the evidence. Slots may be added in any order, and more than once.
+        """
         batch = decode_batch(value)
         kinds = [type(command_of(entry)) for entry in batch.entries if not object_of(entry.session)]
+        # A command that neither the leader, an object nor an exiting process has sent is always needed, as is a fault.
         if set(kinds).difference(_LEADER_COMMANDS, _EXIT_COMMANDS) or batch.fault_records:
             self._commands_below = max(self._commands_below, slot + 1)
         if _EXIT_COMMANDS.intersection(kinds):
-            self._exit_slot = max(self._exit_slot, slot)
+            self._exit_slot = max(self._exit_slot, slot)  # The exiting process may have had replies from earlier slots.
         if CloseSession in kinds:
-            self._closing_slots.append(slot)
-        # The cluster may keep running for any time after a driver's exit, so the age of such a slot shows no crash.
+            self._closing_slots.append(slot)  # Closing a session may grant its locks to waiting calls.
+        # Timestamps that span more than a shutdown can take indicate a crash. Slots with only exit commands do not
+        # count, because the cluster may keep running for any time after a driver's exit.
         is_exit = 0 < len(batch.entries) == sum(kind in _EXIT_COMMANDS for kind in kinds)
         if batch.wall_ns and not is_exit:  # A batch that only fills a gap, or carries digests, has no time.
             self._stamps.append((slot, batch.stamp_ns))

@@ -75,7 +75,7 @@ class SavedState(msgspec.Struct, frozen=True):
                 raise StorageCorrupt(f"{origin}: the slots {next_slot} to {segment.first_slot - 1} are missing.")
             if segment.next_slot > next_slot:
                 values += segment.values[next_slot - segment.first_slot :]
-                # The Python version of any compiled code in the log. The last segment's counts.
+                # Compiled code in the log is assumed to be for the Python version that wrote the newest segment.
                 python = segment.python
         return replace(self, values=tuple(values), python=python)
 
@@ -90,7 +90,7 @@ class SavedState(msgspec.Struct, frozen=True):
         log_format = min((decode_outline(value).rules_version for value in self.values), default=RULES_VERSION)
         if log_format == RULES_VERSION:  # Each batch names the log format of its writer, and this is our own.
             return self
-        log = OlderLog()  # Finds ``needed_below``. Later slots, such as those of a shutdown, have answered no call.
+        log = OlderLog()  # The slots below its ``needed_below`` may have answered calls, so a snapshot must cover them.
         for slot, value in enumerate(self.values, self.first_slot):
             log.add(slot, value)
         if not self.snapshot or log.needed_below > self.first_slot:

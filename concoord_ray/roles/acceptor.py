@@ -8,6 +8,8 @@ an empty directory beside it, so an acceptor may have several directories. ``Boo
 
 An acceptor connects only to the registries (discovery); replicas connect to it. Its **incarnation** is a random id kept
 with its data, so an acceptor that has lost its data is a new member, and votes only once a view names it (Rule P3).
+With ``storage=`` it also stores the ensemble's **metadata** (identity, settings, first view), for a **cold restart**: a
+start from the disks alone, after the whole cluster was lost.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ class AcceptorRole(MessageHandler):
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
         """Open the acceptor's data first, since the member's identity includes the incarnation stored there."""
         self._data = _open_storage(boot) if boot.config.storage else _open_journal(boot, process)
-        #: With ``storage=``, the acceptor answers nothing until it has stored the current settings, for a cold restart.
+        #: With ``storage=``, the acceptor answers nothing until it has stored metadata with the current settings.
         self._is_metadata_missing = isinstance(self._data, DurableStorage) and not _is_current(
             self._data.metadata, boot
         )
@@ -90,7 +92,7 @@ class AcceptorRole(MessageHandler):
         except BaseException:  # Otherwise the next attempt would find the directory locked, and start without data.
             await self._close_data()
             raise
-        # ``_join`` fetches the first view and stores the ensemble's settings. ``watch`` ends the process if it fails.
+        # ``_join`` fetches the first view and stores the metadata. ``watch`` ends the process if that task fails.
         if self._core.view is None or self._is_metadata_missing:
             self._joining = self.messenger.fail_stop.watch(loop.create_task(self._join()))
 
@@ -159,7 +161,7 @@ class AcceptorRole(MessageHandler):
             # A cold restart needs this metadata. Commits are ordered, so no later answer is sent before it is durable.
             self._commits.submit([metadata_of(self.messenger.boot, view)], lambda: None)
             self._is_metadata_missing = False
-        if self._core.view is not None or self._core.join(view):  # It has a view already if only settings changed.
+        if self._core.view is not None or self._core.join(view):  # A view restored from disk needs no join.
             self._process_outputs()
         else:
             logger.info("%s starts without data: it votes once a view change has added it", self.messenger.me)

@@ -81,7 +81,7 @@ class ReplicaRole(MessageHandler):
             self.messenger.peers, boot.config.max_queued_commands, self._pause_reads, self._resume_reads
         )
         self._coalescer = coalescer_of(asyncio.get_running_loop())  # Batches the loop's socket writes.
-        self._anti_entropy = AntiEntropy(boot.config)
+        self._anti_entropy = AntiEntropy(boot.config)  # Compares digests, to detect divergence from the leader.
         self._snapshot_store = SnapshotStore(boot, process, self.messenger.fail_stop)
         self._snapshot_requests = SnapshotRequests(self._snapshot_store, self._process_outputs)
         self._quiescence = Quiescence(self.messenger)
@@ -92,7 +92,7 @@ class ReplicaRole(MessageHandler):
         self._archiver: Archiver | None = None
         self._starting: asyncio.Task[None] | None = None  # The task that runs ``_join``.
         self._is_flush_scheduled = False
-        #: The Ray jobs with no dispatcher (the actor that makes objects' Ray calls). The reconciler will start one.
+        #: The Ray jobs that lack a dispatcher (the actor that makes objects' Ray calls). Reported, so that one starts.
         self._unserved_jobs: tuple[str, ...] = ()
         #: The decisions that a new leader does not execute yet, see ``_hold``.
         self._held: list[Decided] = []
@@ -195,10 +195,10 @@ class ReplicaRole(MessageHandler):
     async def save(self, slot: int) -> None:
         """At an orderly stop, write every slot below ``slot`` to disk: to the log files, and if possible a snapshot.
 
-        The replica first waits, up to a timeout, until these slots are checked against the leader's digests and any
-        divergence is repaired, so that it does not save a divergent state. The snapshot covers all slots that are
-        applied by then. It is abandoned if the state is wrong or unpicklable, the executor is blocked, or the disk
-        fails.
+        A later release can start only from a snapshot. The replica first waits, up to a timeout, until these slots are
+        checked against the leader's digests and any divergence is repaired, so that it does not save a divergent state.
+        The snapshot covers all slots that are applied by then. It is abandoned if the state is wrong or unpicklable, a
+        crashed or hung call blocks the executor, or the disk fails.
         """
         core = self._core
         store = self._snapshot_store
@@ -335,7 +335,7 @@ class ReplicaRole(MessageHandler):
             self._archiver.tick(now_s)
         store = self._snapshot_store
         store.tick(now_s)
-        if not self._is_stopping:  # Memory changes can trigger a snapshot, which would delay the final one.
+        if not self._is_stopping:  # A big change in memory use triggers a snapshot, which would delay the shutdown's.
             store.schedule.record_memory(supervisor.status.used_bytes, core.applied_slot, is_quiescent=was_quiescent)
         self._take_snapshot_if_needed()
         if supervisor.is_idle and not self._is_displaced:
@@ -418,8 +418,8 @@ class ReplicaRole(MessageHandler):
         """Become passive while the directory names another process at this index; become active again when it does not.
 
         Ray may restart a replica elsewhere while the old process still runs. ``listed`` is the process that the
-        directory names. A passive replica steps down and does not tick. Without ticks it could not step down again, but
-        it cannot become leader either, because only ticks start and advance an election.
+        directory names. A passive replica steps down, and then does not tick. Stepping down once is enough: only ticks
+        start and advance an election, so the replica cannot become leader again.
         """
         was_displaced = self._is_displaced
         self._is_displaced = listed != self.messenger.me
@@ -479,7 +479,7 @@ class ReplicaRole(MessageHandler):
         records. Otherwise it might answer a call that such a record skips (Rule R21).
         """
         self._held += decisions
-        if replica.is_leader and replica.learner.next_slot < replica.leader.adopted_below:
+        if replica.is_leader and replica.learner.next_slot < replica.leader.adopted_below:  # Slots adopted in phase 1.
             return ()
         held = self._held
         self._held = []
@@ -493,7 +493,10 @@ class ReplicaRole(MessageHandler):
         self._snapshot_store.schedule.want(header(snapshot).next_slot)
 
     def _announce_changes(self, core: ReplicaCore) -> None:
-        """Notify the registries of a new view, and of the beginning or end of a leadership."""
+        """React to a change of view or leadership: connect to a new view's members, and publish the change.
+
+        The caller has already detected a change. The registries get a report at once, and the monitor logs the event.
+        """
         replica = core.replica
         if replica.view is not self._view:
             self._view = replica.view
@@ -521,7 +524,7 @@ class ReplicaRole(MessageHandler):
                 self._alarm.set_if_near(core)
             for event in applied.events:
                 match event:
-                    case Flushed(slot) if self._archiver is not None:  # A caller waits until the archive has them.
+                    case Flushed(slot) if self._archiver is not None:  # A caller wants the earlier slots archived.
                         self._archiver.writer.flushed_slot = slot
                     case DispatchersMissing(jobs):  # Ray jobs that need an actor to make their objects' Ray calls.
                         self._unserved_jobs = jobs

@@ -1,7 +1,8 @@
-"""Compute the repr of a user's value with a bounded amount of work.
+"""Compute the repr of a user's value with a bounded amount of work, for error messages and for inspecting objects.
 
 Python's ``repr`` prints a shared object once per path to it, so it can take exponential time, as for a hundred layered
-dataclasses. A value's *parts* are the objects that are reachable from it, counted once per path.
+dataclasses. A value's *parts* are the objects that are reachable from it, counted once per path. A value is *small* if
+it has at most a few hundred parts.
 """
 
 from __future__ import annotations
@@ -103,7 +104,10 @@ def _container_base(kind: type) -> Any:
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
-    """Return an object's attributes from its ``__dict__`` and slots. The result may be that dict: do not modify it."""
+    """Return an object's attributes from its ``__dict__`` and slots, to display them without running the user's code.
+
+    The result may be the ``__dict__`` itself: do not modify it.
+    """
     attributes: dict[str, Any] = {}
     for base in reversed(type(value).__mro__):
         for name, member in vars(base).items():
@@ -168,8 +172,8 @@ class StateRepr(BriefRepr):
         base = _container_base(kind)  # ``list``, ``dict`` and so on, or None.
         if base is not None and (kind is base or not is_small(x)):  # A small subclass may use its own repr.
             return self._container(x, base, level)
-        if not has_repr(x) or (dataclasses.is_dataclass(kind) and not is_small(x)):  # Only an address, or too much.
-            return self.with_attributes(x, level)
+        if not has_repr(x) or (dataclasses.is_dataclass(kind) and not is_small(x)):
+            return self.with_attributes(x, level)  # Its repr would show only an address, or every field in full.
         return repr(x)[:_LINE_CHARACTERS] if is_small(x) else f"<{kind.__name__}>"
 
     def with_attributes(self, x: Any, level: int) -> str:
@@ -189,7 +193,7 @@ class StateRepr(BriefRepr):
         return f"{brackets[0]}{', '.join(texts)}{brackets[1]}"
 
     def _container(self, x: Any, base: type, level: int) -> str:
-        """Format the first items of an instance of ``base``, such as ``list``. Name its class unless a literal does."""
+        """Format the first items of a container of type ``base``, in Python's style: ``[1, 2]``, but ``deque([1])``."""
 
         def show_pair(pair: tuple[Any, Any], level: int) -> str:
             return f"{self.repr1(pair[0], level)}: {self.repr1(pair[1], level)}"

@@ -43,8 +43,9 @@ class OnClass:
     def of_class(self, instance: Any, owner: type) -> Any:
         """Return the attribute that this descriptor shadows, as if ``@replicated`` had not added the descriptor.
 
-        That is the author's attribute in the same class (``covered``, a list of at most one), or else an inherited one.
-        It is bound to ``instance`` and ``owner`` as by ``__get__``. Raises AttributeError if there is none.
+        ``@replicated`` adds descriptors such as ``remote`` to a class, which must not hide the author's attribute of
+        the same name. That attribute is in the same class (``covered``, a list of at most one), or else inherited. It
+        is bound to ``instance`` and ``owner`` as by ``__get__``. Raises AttributeError if there is none.
         """
         mro = owner.__mro__
         if not any(vars(base).get(self.name) is self for base in mro):
@@ -103,7 +104,10 @@ def user_defined_hash(cls: type) -> Any:
 
 
 def functions_in(obj: Any) -> Iterator[FunctionType]:
-    """Yield the Python functions inside a method, property, wrapper or partial; wrapped ones come first."""
+    """Yield the Python functions inside a method, property, wrapper or partial; wrapped ones come first.
+
+    This lets checks of a user's bytecode, such as the scan for nondeterminism, see through decorators.
+    """
     for _ in range(_MAX_WRAPPERS):  # Bounded, since a ``__getattr__`` may invent an endless chain of ``__wrapped__``.
         if isinstance(obj, (staticmethod, classmethod, MethodType)):
             obj = obj.__func__

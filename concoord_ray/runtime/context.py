@@ -70,13 +70,13 @@ class CallContext:
         self.method = ""  # The method's name, which the state machine sets later.
         #: The size of the call's arguments in the log.
         self.argument_bytes = 0
-        #: Whether the method is marked as blocking and has no await. Such a call counts as undoable: cancelling it also
-        #: removes the items that it has already put into a queue. If False, those items stay in the queue.
+        #: Whether the method may park, and is not async. Queues read this: cancelling such a call also removes the
+        #: items that it has already put into a queue. If False, those items stay in the queue.
         self.may_wait = False
         #: Whether the call has been parked in a wait queue.
         self.is_parked = False
-        #: The current stage, such as "unpickling" or "running", and the sandbox's random state for it. Each stage
-        #: restarts the random sequence, so that a method's draws do not depend on those of unpickling.
+        #: The current stage, such as "unpickling" or "running", and the state of its deterministic random numbers. Each
+        #: stage restarts the random sequence, so that a method's draws do not depend on those of unpickling.
         self.stage = ""
         self.draws: Any = None
 
@@ -333,7 +333,10 @@ class Primitive:
     _GETS_ITEMS_BACK = False
 
     def __new__(cls: type[_P], *_: object, **__: object) -> _P:
-        """Record which object the primitive belongs to. Raises TypeError if the class does not compare by identity."""
+        """Record which object the primitive belongs to, so that its hooks and waits are attributed to that object.
+
+        Raises TypeError if the class does not compare by identity.
+        """
         # Sessions track the primitives that they hold in dicts, so two primitives must never be equal.
         if cls.__eq__ is not object.__eq__ or user_defined_hash(cls) is not object.__hash__:
             raise TypeError(

@@ -246,7 +246,7 @@ def _refuse_old_name(old: str, new: str) -> None:
 
 
 def stores(**shapes: Shape) -> Callable[[_C], _C]:
-    """Declare the parameters whose values a built-in class only stores, in every method that has those parameters.
+    """Declare the parameters whose values a class of this package, such as ``Map``, only stores, in all its methods.
 
     The class receives them still pickled, so replicas need not load them. It must return them through ``for_reader`` or
     in a record of ``protocol.payloads``, and inspect them only through ``opened`` (see ``values.opaque_values``). A
@@ -284,9 +284,10 @@ def by_receipt(method: _F) -> _F:
 
 
 def audited(method: _F) -> _F:
-    """Mark a method, such as ``clear``, whose calls the leader audit-logs, unless they raise or return False.
+    """Mark an administrative method, such as ``force_release``, whose calls the leader writes to the audit log.
 
-    This applies only if ``self`` is the replicated object itself, and not an attribute inside a user's object.
+    A call is not logged if it raises, or returns False to say that it did nothing. Nor is it logged if ``self`` is just
+    an attribute inside a user's object, rather than the replicated object itself.
     """
 
     @wraps(method)
@@ -320,9 +321,9 @@ def with_block(
 ) -> Callable[[_F], _F]:
     """Mark a method, such as ``holding``, that returns a context manager which calls ``enter`` and then ``leave``.
 
-    ``enter`` and ``leave`` name methods, which the handle calls from the caller's process. ``enter`` gets the marked
-    method's arguments. ``leave`` gets those named in ``shared``, the result of ``enter`` as the parameter ``grant``,
-    and with ``reports_errors`` the text of any exception in the block.
+    The ``with`` block runs in the caller's process, so the handle brackets it with calls of the methods named ``enter``
+    and ``leave``. ``enter`` gets the marked method's arguments. ``leave`` gets those named in ``shared``, the result of
+    ``enter`` as the parameter named by ``grant``, and with ``reports_errors`` the text of any exception in the block.
     """
 
     def mark(method: _F) -> _F:
@@ -456,7 +457,8 @@ def method_flags(cls: type) -> dict[str, int]:
     members = {name: user_defined_attribute(cls, name) for name in dir(cls)}
     functions = (function for member in members.values() for function in _functions_of(member))
     class_flags = MethodFlag.ON_LOOP if any(map(inspect.iscoroutinefunction, functions)) else MethodFlag.PLAIN
-    # Built-in locks and conditions get lock arguments as objects, not as handles. A user's subclass does not.
+    # ``MultiLock`` and ``Condition`` operate on other locks directly, so this package's locks and conditions get lock
+    # arguments as objects, not as handles. A user's subclass gets handles.
     if members.get("_SHARES_LOCKS") and cls.__module__.startswith(f"{PACKAGE}."):
         class_flags |= MethodFlag.SHARES_LOCKS
     methods: dict[str, int] = {}
@@ -522,8 +524,8 @@ def with_command(
 ) -> tuple[Any, ...]:
     """Add ``command`` to a call's arguments as the ``_concoord_command`` of the bound ``method``.
 
-    Return the positional arguments. ``command`` is inserted among them if ``args`` extend to that parameter's position.
-    Otherwise it is added to ``kwargs``, in place.
+    Callers omit that parameter, so ``args`` that extend to its position would clash with a keyword. ``command`` is then
+    inserted among them. Otherwise it is added to ``kwargs``, in place. Return the positional arguments.
     """
     if args:
         parameters = read_signature(method).parameters

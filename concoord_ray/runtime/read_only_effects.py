@@ -152,10 +152,12 @@ class ReadEffects(ReadOnlyEffects):
     def hash_number(self, call: CallContext, obj: object) -> int | None:
         """Handle a read's first hash of ``obj``, whose deterministic hash (its *number*) only the log can supply.
 
-        Normally the read is aborted. A read that seems to write a file or change a value hashes by address instead,
-        which None requests: through the log every replica would write the file, and an abort would leave the change
-        half-done. Afterwards the keys in the state are rehashed. For an object that the read has hashed and stored as a
-        key, this then returns the address as its permanent number, so that lookups still find the key.
+        Normally the read is aborted, and retried through the log. That is unsafe if the method seems to write a file,
+        which every replica would then do, or to change a value, which the abort would leave half-changed. For such a
+        read, return None, which makes ``obj`` hash by its address.
+
+        After the read, the keys in the state are rehashed, which calls this method again. If the read has stored
+        ``obj`` as a key, return its address as its permanent number, so that lookups still find the key.
         """
         if self.by_address is None:
             if not self._effects.may_write(call):

@@ -123,8 +123,9 @@ def callers_signature(cls: type, name: str) -> inspect.Signature | None:
 def wait_parameters(cls: type, methods: Mapping[str, int]) -> dict[str, WaitParameters]:
     """Return, by method name, the parameters that limit how long a call of a blocking method waits.
 
-    A method is included if it has a parameter ``timeout``, ``blocking`` or ``block``, or its name ends in ``_nowait``.
-    Async methods are left out, since such a parameter may mean anything in them.
+    The client uses them to notice a call that is still unanswered after its timeout. A method is included if it has a
+    parameter ``timeout``, ``blocking`` or ``block``, or its name ends in ``_nowait``. Async methods are left out, since
+    such a parameter may mean anything in them.
     """
     left_out = MethodFlag.IN_CALLER | MethodFlag.SUSPENDS  # Methods that run in the caller's process, and async ones.
     by_method = {}

@@ -13,8 +13,7 @@ Before an operation has any effect, this module checks that by analysing the byt
 replicas run the same Python version, so they agree. A decorator's wrapper may do anything before it returns the result,
 and is exempt. As a backstop, a parked call cannot perform further operations on a primitive.
 
-Replicas recompile async functions into resumable form (``coroutines.compiler``), with generated names that begin with
-$.
+Replicas recompile async functions into resumable form (``coroutines.compiler``). Generated names begin with ``$``.
 """
 
 from __future__ import annotations
@@ -164,9 +163,14 @@ def _blank_casts(instructions: list[dis.Instruction], casts: tuple[str, ...]) ->
 
 
 def _use_after(instructions: list[dis.Instruction], index: int) -> _Use:
-    """Classify how the result of the instruction at ``index`` is used: returned, awaited, dropped, or otherwise."""
+    """Classify how the result of the call at ``index`` is used: returned, awaited, dropped, or otherwise.
+
+    A result that is discarded, or consumed by a truth test (``_TESTS``), is ``DROPPED``: it cannot reach the caller.
+    With ``OTHER`` it still may, so only ``OTHER`` is tolerated in a decorator's wrapper.
+    """
     following = list(_path_after(instructions, index))
-    # ``coroutines.compiler`` rewrites an await to ``$frame.begin(call)``, and some calls to ``$support.name([call])``.
+    # ``coroutines.compiler`` rewrites an await to ``$frame.begin(call)``. It wraps a call that may return a generator,
+    # which has to become picklable, as in ``$support.resumable([call])``.
     receiver, method = _names_before_call(instructions, index)
     if receiver == "$support" and following[0].opname == "BUILD_LIST":  # Skip the generated call around the result.
         following = list(dropwhile(lambda step: not step.opname.startswith("CALL"), following))[1:]

@@ -85,7 +85,7 @@ class Timer(Primitive):
 
 
 def refuse_if_remote(callback: object, function: str, when: float) -> None:
-    """Raise TypeError if a timer's callback is a handle's method or a Ray task without ``.remote``.
+    """Raise TypeError if a timer's callback is ``handle.method`` or a Ray task, where the user has omitted ``.remote``.
 
     Such a callback would fail only when the timer fires. ``function`` is the name of the scheduling function that the
     user called, and ``when`` its time argument. Both are only for the error message.

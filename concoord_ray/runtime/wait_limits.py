@@ -1,4 +1,4 @@
-"""Derive from a call's arguments how long it may block in its object, using ``signatures.wait_parameters``."""
+"""Validate timeouts, and derive from a call's arguments how long it may block (see ``signatures.wait_parameters``)."""
 
 from __future__ import annotations
 

@@ -79,7 +79,10 @@ class WaitQueue:
         return self.park_unchecked(primitive, timeout_s=timeout_s, payload=payload)
 
     def park_unchecked(self, primitive: Primitive, *, timeout_s: float | None = None, payload: Any = None) -> Any:
-        """Like ``park``, for a call that waits for its async task or to be started, so needs no tail-call check."""
+        """Park the current call, without checking that the user's method returns ``PARKED`` as a tail call.
+
+        This package uses it to park a call until its async method finishes, or until the object may start the call.
+        """
         context = current()
         check_has_caller(context)  # A timer's callback or a background task has no caller that could wait.
         now_ns = context.effects.time_ns

@@ -129,7 +129,7 @@ class ReadWatch:
     def _has_only_looked_up(self, before: _ObjectPickle) -> bool:
         """Return whether the only changes are default-valued keys that lookups have added to defaultdicts.
 
-        To check, temporarily remove the new keys and compare the object with its earlier pickle.
+        Those only get a warning. To check, temporarily remove the new keys and compare with the earlier pickle.
         """
         # ``tables`` has each defaultdict with its earlier size. Dicts keep insertion order, so new keys come last.
         added = [(table, key, table[key]) for table, size in before.tables for key in islice(table, size, None)]

@@ -7,9 +7,9 @@ at all, so a test that skips its long waits with ``advance`` sees exact times, h
 A caller counts as waiting while it blocks in a call or awaits it, reads a ref that is not ready, or polls: that is,
 keeps repeating calls that return the same replies. Otherwise a loop that polls for an expiry would never end.
 
-A **deadline** is that of a timer or a timeout. An **outgoing call** is a Ray task or actor call that a replicated
-method has started. A **hold** briefly ignores other threads' waits, so that a test can check the outcome of
-``advance``.
+A **deadline** is that of a timer or a timeout. A **write** is any call that is not read-only. An **outgoing call** is a
+Ray task or actor call that a replicated method has started. A **hold** briefly ignores other threads' waits, so that a
+test can check the outcome of ``advance``.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ class _Polling:
             if len(self._answers) >= _MAX_REPLIES:
                 self._answers.clear()
             self._answers.add(key)
-            # Polling is detected only some time after the last new reply. Once it is, do not restart that time, since a
-            # reply may then be new only because the clock has moved.
+            # A loop counts as polling only after a period without new replies. Restart that period, unless the loop is
+            # polling already: then the clock is moving, which by itself may change the replies.
             if self.is_over():
                 self._last_new_reply_ns = now_ns
             self._n_repeats = 0
@@ -224,7 +224,7 @@ class Clock:
                 checked_ns = monotonic_ns()
                 try:
                     with self._moving:
-                        self._count_wait(min(checked_ns - before_ns, _MAX_POLL_NS))  # A long gap is a breakpoint.
+                        self._count_wait(min(checked_ns - before_ns, _MAX_POLL_NS))  # Do not count a debugger's pause.
                 except ConcoordError:  # That ensemble has stopped, and its calls fail. Other ensembles continue.
                     logger.exception("a local ensemble has stopped in a timer")
 

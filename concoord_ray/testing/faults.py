@@ -1,4 +1,4 @@
-"""Inject faults into a real ensemble."""
+"""Inject faults into a real ensemble on Ray, so that users can test how their code survives them."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ class Faults:
             alive = [(other.node_id, other.pid) for other in members if other.alive]
             return (member.node_id, member.pid) not in alive
 
-        # The plan has the actors' names. Prefer the GCS's: the connection's is stale after a restart of the ensemble.
+        # A plan lists the ensemble's actors. Prefer the copy in Ray's GCS: this process's copy may predate a restart.
         plan = gcs.find_plan(self.ensemble.name) or connection_to(self.ensemble.name).plan
         name = plan.actor_name(Role(member.role), member.index)
         ray.kill(named_actors.find_actor(name), no_restart=False)

@@ -34,7 +34,7 @@ _PATCHES = [Assignment(RLock, name, acquire) for name in ("acquire", "__enter__"
 
 @contextlib.contextmanager
 def in_sandbox() -> Iterator[None]:
-    """Enter the sandbox in which methods run, and make this thread the owner of the locks that methods hold.
+    """Enter the sandbox (replicated methods' deterministic environment), and take over the locks that methods hold.
 
     On exit, release those locks and save their hold counts for the next thread that enters.
     """

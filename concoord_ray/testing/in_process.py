@@ -83,9 +83,9 @@ class _SteppingClient(Client):
     @override
     def _run_call(self, call: PendingCall) -> None:
         """Execute a blocking call. Raise instead of hanging if it is nested in a method, or nothing could wake it."""
-        if SANDBOX.has_this_thread and not call.flags & RELEASES:  # A finalizer may release a lock.
+        if SANDBOX.has_this_thread and not call.flags & RELEASES:  # A finalizer may release a lock during any method.
             raise ConfigurationError(_INSIDE)
-        if self.is_on_loop:  # The client's loop, or a finalizer inside a method: neither may execute a call.
+        if self.is_on_loop:  # On the loop or in a method, waiting would deadlock. The base class only queues the call.
             super()._run_call(call)
             return
         self.begin(call)
@@ -115,7 +115,7 @@ class _SteppingClient(Client):
                 self.clock.on_wait(lambda: call.outcome is not None)
 
     def _attempt(self, call: PendingCall) -> None:
-        """Try to execute a call directly on this thread, after all earlier calls.
+        """Try to execute a call on this thread, after all earlier calls, so that a debugger sees a single stack.
 
         If the call is held back (by ``ObjectRef`` arguments), has no open session, is too large, or is refused, it
         stays pending, and the client's loop sends it as usual.
@@ -131,7 +131,7 @@ class _SteppingClient(Client):
         for reply in replies:
             if (reply.session, reply.seq) == (entry.session, entry.seq) and reply.outcome is not REFUSED:
                 self.tracker.answered(call, reply)
-                # ``block``, the id of the caller's ``with`` block, differs in each acquire. It would hide polling.
+                # The clock detects polling by equal requests, so omit the ``with`` block's id, which always differs.
                 asked = replace(call.command, block=None) if type(call.command) is Call else call.command
                 self.clock.on_reply((encode_message(asked), bytes(reply.payload)))
 

@@ -1,10 +1,10 @@
 """Thread-based emulation of the Ray tasks that replicated methods start in an in-process test ensemble.
 
 The dispatcher, which submits methods' outgoing calls for one Ray job and reports their results, is the production
-class. ``LocalTasks`` is its backend in place of Ray. A task is the test's function, with the test's globals and mocks.
-It runs outside the sandbox, so it sees the real clock. The supported Ray options are ``num_returns``, and
-``retry_exceptions`` with ``max_retries``. ``local_actors`` emulates the actors that methods create. Any other actor
-needs Ray.
+class. ``LocalTasks`` is its backend in place of Ray. A task is the test's function, with the test's globals and mocks,
+because tasks, refs and actors are **pickled by identity**: as keys that load as the original objects. A task runs
+outside the sandbox, so it sees the real clock. The supported Ray options are ``num_returns``, and ``retry_exceptions``
+with ``max_retries``. ``local_actors`` emulates the actors that methods create. Any other actor needs Ray.
 """
 
 from __future__ import annotations
@@ -148,7 +148,7 @@ class LocalTasks:
 
         On exit, kill all local actors and stop the worker threads.
         """
-        # Each pickler calls Ray through the hooks in its module's ``of_ray``. A local ref needs no ``deposit`` to live.
+        # ``of_ray`` holds each pickler's hooks into Ray. ``deposit`` keeps refs alive, which local refs do not need.
         for_tasks = ray_tasks.TaskFunctions(parts_of, self._dump_task, self.load_task)
         for_refs = ray_refs.RefFunctions(self.describe, self.rebuild, deposit=lambda *_: None)
         for_actors = actor_handles.RayFunctions(fields_of, self.load_actor, failed_call)
@@ -270,9 +270,9 @@ class LocalTasks:
         return SentRef(key, RefResult(ResultKind.STORED, b"", key))
 
     def rebuild(self, sent: SentRef) -> Any:
-        """Unpickle a ref that has left the ensemble as a ``SentRef``: its key, and its result if the call has finished.
+        """Unpickle a ref that a method has returned or passed on. ``sent`` has its key, and its result if there is one.
 
-        If the ref is unknown here and has no result yet, return a new ref that follows the dispatcher's ref for it.
+        If the ref is unknown here and has no result yet, return a new ref that resolves when the dispatcher's ref does.
         """
         if sent.key in self._refs:
             return self._refs[sent.key]

@@ -53,7 +53,7 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
         self._call = call
         self._future: Future[Any] = Future()
         self._future.set_running_or_notify_cancel()  # So that cancelling an ``await`` cannot cancel the future.
-        #: The call whose outcome resolves the ref: ``call``, or a placeholder that ends when its result may be read.
+        #: The call whose outcome resolves the ref. An acquire passes a placeholder, to resolve it later than ``call``.
         self._published = call if published is None else published
         self._published.on_end = partial(_resolve_ref, client, self._future, finished)
 

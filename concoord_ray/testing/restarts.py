@@ -80,7 +80,7 @@ class Restarts:
         if self._is_fresh or self._n_rounds >= _MAX_ROUNDS:
             self._is_fresh = False
             return False
-        if 0 <= MARKER.entry < self._n_entries - 1:  # Deferring would run the slot's next entry before the round.
+        if 0 <= MARKER.entry < self._n_entries - 1:  # A later entry of this slot would overtake a deferred round.
             return False
         # Tasks that only spin on ``sleep(0)`` are polling, and more restarts would show nothing new.
         if all(task is not None and task.n_spins > _MAX_SPINS for task in map(coroutines.task_of, callbacks)):
@@ -89,7 +89,8 @@ class Restarts:
         if not machine.state.refcounts.is_referenced(callbacks[0].owner.object_id):
             return False
         with saving(machine.effects):
-            # Defer only a picklable round. A task may hand on any value, such as a ``re.Match``, which would be lost.
+            # Callbacks may hold unpicklable values, such as a ``re.Match``. A restart would lose those, so do not
+            # defer.
             if not call_or_empty(size_of, callbacks, {}, sys.maxsize):
                 return False
         machine.state.timers.set(Alarm(_NextRound(callbacks), machine.effects.time_ns))

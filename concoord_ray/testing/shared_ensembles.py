@@ -2,6 +2,8 @@
 
 There is one ensemble per size. They run on the user's Ray cluster if Ray is initialized, or else on a local Ray that is
 started for them. A user's fixture may start or stop Ray at any time, so ``ray.init`` and ``ray.shutdown`` are wrapped.
+
+A **module-level handle** refers to a replicated object that one of the user's modules created at import time.
 """
 
 from __future__ import annotations

@@ -152,7 +152,11 @@ def resolve_denylist() -> dict[int, DenylistEntry]:
 
 
 def _resolve_names(path: str, names: str, rule: Rule) -> Iterator[DenylistEntry]:
-    """Resolve a rule's ``names`` in a module or class, such as "pathlib.Path". "*" is ``__all__``; "-x" exempts x."""
+    """Yield denylist entries for a rule's ``names`` in a module or class, such as "pathlib.Path".
+
+    The scan matches objects, so that an alias cannot hide a call. "*" is ``__all__``, and "-x" yields an entry without
+    a rule, which exempts x because the first entry wins.
+    """
     module, _, class_name = path.rpartition(".")  # ``path`` is never imported: if unloaded, it yields nothing.
     namespace = sys.modules.get(path) or getattr(sys.modules.get(module), "__dict__", {}).get(class_name)
     all_public = " ".join(getattr(namespace, "__all__", ()))

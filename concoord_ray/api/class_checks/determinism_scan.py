@@ -145,7 +145,10 @@ def _writes_of(cls: type, method: str) -> Iterator[Finding]:
 
 
 def _written_target(steps: list[_Instruction]) -> str:
-    """Return what ``steps`` assign or delete in the value loaded just before them, such as ".n" or ".d[...]", or ""."""
+    """Detect a write to ``self`` in a ``@readonly`` method. ``steps`` are the steps that follow a load of ``self``.
+
+    Return the part that they assign or delete, such as ".n" or ".d[...]", or "" if they write nothing.
+    """
     path = "".join(f".{step.argument}" for step in takewhile(lambda step: step.op == "LOAD_ATTR", steps))
     padding = [_Instruction("", None, 0, 0)] * 3  # So that three steps remain after the attribute loads.
     first, second, third, *_ = steps[path.count(".") :] + padding
@@ -194,7 +197,7 @@ class _ClassScan:
             advice = instead_of_blocking(
                 rule.instead,
                 is_constructor=self._method.endswith((".__init__", ".__new__")),
-                is_plain=not any_has(  # No async code or ``max_concurrency``, so an await is new to the class.
+                is_plain=not any_has(  # If so, the advice adds that an await would let calls interleave.
                     {**method_flags(self.cls), **self._methods}, MethodFlag.ON_LOOP | MethodFlag.LIMITED
                 ),
             )
@@ -277,7 +280,7 @@ class _FunctionScan:
             if step.op.startswith("LOAD"):
                 self._check_value(value, step, following)
             self._check_assignment(step, following)
-            self._check_remote(step)  # Reports ``self.method.remote``.
+            self._check_remote(step)  # Reports ``self.method.remote``, which fails: ``self`` is not a handle.
             self._values.append(value)
         for inner in self._code.co_consts:
             if isinstance(inner, CodeType):
@@ -326,7 +329,7 @@ class _FunctionScan:
         if name == "__class__" and self._is_self(owner):
             return _CHECKED_CLASS
         if owner is _CHECKED_CLASS and _is_public_class_method(self._scan.cls, name):
-            owner = self._scan.cls  # Its other members are not followed through the class.
+            owner = self._scan.cls  # Otherwise the placeholder stays, and resolves to None: its MRO is empty.
         if owner is None:
             return None
         if type(owner) is _Instance:
@@ -353,7 +356,7 @@ class _FunctionScan:
         if value is os.environ:  # The only denylisted object that is used without a call.
             self._check_denylist(value, step)
         elif following.op == "IS_OP" and _is_copied_constant(value):
-            self._report(step, f"is {step.argument}", SAME_CONSTANT)  # A snapshot copies it, which breaks ``is``.
+            self._report(step, f"is {step.argument}", SAME_CONSTANT)  # A snapshot copies a str, float or tuple.
         elif callable(value) or isinstance(value, classmethod):
             if callable(value) and not isinstance(value, type):  # A class is scanned only where it is called.
                 self._scan.read(value, None)
@@ -401,7 +404,10 @@ class _FunctionScan:
         return type(name) is str and name == ":memory:"
 
     def _check_local_time(self, name: str, call_offset: int, step: _Instruction) -> None:
-        """Report a call that uses the local time zone, unless its result is immediately converted to an instant."""
+        """Report a call that uses the local time zone, since replicas run on UTC and would disagree with callers.
+
+        The call is harmless if its result is immediately converted to an instant, as in ``datetime.now().timestamp()``.
+        """
         call, after_call, *_ = (later for later in self._instructions if later.offset >= call_offset)
         # ``call.argval`` counts the arguments, and ``LOCAL_CLOCKS`` has each function's highest count without a zone.
         has_no_zone = call.opname != "CALL_FUNCTION_EX" and call.argval <= LOCAL_CLOCKS.get(name, -1)
@@ -433,7 +439,8 @@ class _FunctionScan:
             self._report(step, f"global {step.argument}", SHARED_STATE)
         elif step.op == "STORE_ATTR":
             if step.argument == "__dict__" and stored is not None and owner is not _DECIMAL_CONTEXT:
-                self._report(step, "__dict__ = ...", SHARED_DICT)  # An argument or result would unshare the dict.
+                # Passing such an object as an argument or result makes separate copies of its attributes and the dict.
+                self._report(step, "__dict__ = ...", SHARED_DICT)
             else:
                 self._check_changed_attribute(owner, step.argument, step)
         elif step.op in ("COPY", "DUP_TOP") and following.op == "LOAD_ATTR":  # As in ``Shop.sold += 1``.

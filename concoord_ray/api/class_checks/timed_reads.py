@@ -41,8 +41,9 @@ def timed_reads(cls: type, methods: Mapping[str, int]) -> dict[str, int]:
     """Return the flags of each read-only method, plus ``NEEDS_TIME``, ``MAY_SAVE`` and ``MAY_CHANGE`` as needed."""
     reads = [name for name, flags in methods.items() if flags & MethodFlag.READONLY]
     if not reads or is_builtin(cls):
-        return {}  # ``without_additions`` drops what this package has added to the class.
+        return {}
     user_bases = [base for base in cls.__mro__ if not is_builtin(base)]
+    # ``without_additions`` drops the attributes that this package has added to the class.
     members = [member for base in user_bases for member in without_additions(vars(base)).values()]
     functions = {
         function

@@ -243,7 +243,7 @@ def _settings_for(
     unwrapped = functools.partial(inner, *function.args, **function.keywords) if is_partial else inner
     timeout_s = None if timeout is None else float(timeout)
     runner = map_workers.ChunkRunner(unwrapped, item_classes, timeout_s, options)
-    # A test's in-process ensemble runs the function unpickled, with its mocks. Random bytes then make the id unique.
+    # A test's in-process ensemble never pickles the function, so that mocks work. Its ``settings_id`` is then random.
     code = runner.pack() if stand_in() is None else uuid.uuid4().bytes
     # Ray gets only the options that apply to a whole chunk. The runner itself implements ``retry_exceptions``.
     ray_options = {key: value for key, value in options.items() if key not in _NOT_FOR_CHUNKS and value is not None}
@@ -253,16 +253,15 @@ def _settings_for(
         ray_options["max_task_retries"] = 0
         # After a cluster's loss the actors are recreated. Without restarts left, each would fail with a warning.
         ray_options["max_restarts"] = -1
-    held = {
-        "num_cpus": 0 if is_pool else 1
-    } | ray_options  # The resources that each actor or task holds while it lives.
+    # The resources that each actor or task holds while it lives.
+    held = {"num_cpus": 0 if is_pool else 1} | ray_options
     wrap = map_workers.class_for if is_pool else map_workers.task_for
     wrapped = wrap(runner, getattr(inner, "__name__", type(inner).__name__))
     inputs = code, ray_options, list(map_workers.classes_of_script()), RELEASE, ray.__version__
     name, hashes = signature_of(unwrapped)
     data = BoundData(unwrapped)
     settings = {
-        # A class version ignores data, so this id forces a new version if the function differs only in its data.
+        # A class's version hashes only code, so this id forces an upgrade if only values, such as arguments, differ.
         # Maps with equal ids share their class, which takes 90 kB of each snapshot.
         "settings_id": hashlib.sha256(cloudpickle.dumps(inputs)).hexdigest(),
         "task": ray.remote(**ray_options)(wrapped) if ray_options else ray.remote(wrapped),
@@ -308,8 +307,9 @@ def _object_module() -> Any:
 def _begin_run(name: str, settings: dict[str, Any], data: BoundData, *, redo: bytes | bool, has_items: bool) -> Any:
     """Create the map's object, or start a new run in the existing object by upgrading it. Return the handle.
 
-    ``redo`` is a bool, or the keys of results to discard. If the previous run stored no hashes of its bound data,
-    nothing can be compared, so those arguments are added to ``data.uncompared``, for a warning.
+    ``redo`` holds the keys of results to discard. True discards all results, and False keeps them even for a changed
+    function. If the previous run stored no hashes of its bound data, those arguments are added to ``data.uncompared``,
+    for a warning that a change would go undetected.
     """
     attributes = {**settings, "__module__": MAP_MODULE}
     cls: Any = replicated(type(_CLASS_NAME, (_object_module().MapOfChunks,), attributes))
@@ -570,7 +570,10 @@ class _MapCaller:
         return True
 
     def _pages_to_add(self) -> Iterator[tuple[list[bytes], list[bytes]]]:
-        """Yield pages of unclaimed keys and their chunks' records, one per ``add``. Only a lone chunk may overflow."""
+        """Split the unclaimed items into pages that fit the ensemble's message limit, and yield their keys and chunks.
+
+        Each page is submitted in one call. Only a page with a single chunk may exceed ``_page_bytes``.
+        """
         unclaimed = list(self._unclaimed)
         chunks: list[bytes] = []
         first = size_bytes = 0  # The index of the page's first key, and the page's size so far.

@@ -95,7 +95,8 @@ class MapItems:
                     f"an item's id."
                 ) from None
             first = labels.setdefault(key, label)
-            if first is not label and not self._is_listed_twice(first, label):  # Equal items with a NaN are fine.
+            # A NaN makes equal items distinct dict keys with the same hash. That is a duplicate, not a collision.
+            if first is not label and not self._is_listed_twice(first, label):
                 raise TypeError(
                     f"durable_map knows items by their value, and two that are not equal have the same: "
                     f"{reprlib.repr(label)}. Give it a key= that returns an item's id."
@@ -116,7 +117,7 @@ class MapItems:
         return b"".join([key for key, label in self.labels.items() if label in chosen])
 
     def _labels_named_by(self, entry: Any) -> list[Any]:
-        """Return the labels that an entry of the user's ``redo`` list names: as a label, as an item, or as both."""
+        """Return the labels named by an entry of ``redo``, the user's list of the items or labels to recompute."""
         try:
             labels = [entry] if entry in self.by_label else []
         except TypeError:  # It is not hashable.
@@ -217,7 +218,7 @@ def _hash_of_plain_parts(item: Any) -> bytes:
 
 
 def _plain_parts(value: Any) -> Any:
-    """Return a value's plain parts, so that changes in those can be detected. In a list, others are ``_NOT_PLAIN``."""
+    """Strip a value's non-plain parts, so that the rest can still be hashed. A list keeps ``_NOT_PLAIN`` for them."""
     if _is_a(value, "pandas", "Series"):
         value = {str(label): part for label, part in value.items()}  # Strings sort several times as fast as dates.
     elif _is_a(value, "numpy", "bool_"):  # Another run may have Python's bool here.

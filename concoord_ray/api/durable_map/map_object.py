@@ -235,7 +235,7 @@ class _ActorPool:
         if actor not in self._loading:  # ``shrink`` has stopped it meanwhile.
             return
         del self._loading[actor]
-        if error is not None:  # The actor died. That counts only if the failure count is unchanged since ``load``.
+        if error is not None:  # The actor died. ``n_failures_before`` makes actors that die together count once.
             self._note_early_death(actor, n_failures_before, error)
         elif outcome.result() is not None:  # The constructor raised: this is its traceback and pickled error.
             self.end(actor, is_constructed=False)
@@ -325,9 +325,10 @@ class MapOfChunks:
     def __init__(self) -> None:
         self.progress = _MapProgress(0, 0)
         self._run = 0  # The number of the current run.
-        #: The function (name and argument hashes) that the results are attributed to. ``signature`` is this class's.
+        #: The function (name and argument hashes) that the results belong to. ``begin`` compares it with the next
+        #: run's.
         self._signature = self.signature
-        self._data_of_run = self._run, self.data_signature  # The same for the function's bound arrays and models.
+        self._data_of_run = self._run, self.data_signature  # Likewise, the hashes of its bound arrays and models.
         #: The records that callers read: of results, of claims, which have no data, and of failures.
         self._results = bytearray()
         self._claims = bytearray()
@@ -397,8 +398,9 @@ class MapOfChunks:
     def read(self, run: int, starts: list[int]) -> tuple[list[bytes], dict[str, Any]]:
         """Return one page of results, claims and failures from the offsets ``starts``, and the run's status fields.
 
-        The three share ``page_bytes``, in that order. So a client that has read all claims has missed no earlier
-        result, and one that stopped early, expecting larger pages, has unread claims, for which ``add`` rejects it.
+        The three streams fill ``page_bytes`` in that order, so a client that has read all claims has missed no earlier
+        result. A client with a larger page size may mistake a full page for the last. That is safe: ``add`` rejects it
+        while it has unread claims.
         """
         if run != self._run:  # The client's offsets belong to an earlier run.
             starts = [0, 0, 0]
@@ -473,7 +475,8 @@ class MapOfChunks:
                 self._pool.end(attempt.actor)  # Lets it finish within a grace period, and then kills it.
             elif is_unwanted:
                 self._abort(number)
-            elif self.timeout_s is not None:  # Apply the new timeout: the attempt may have none, or await a node.
+            # The attempt may have started without a timeout, or be waiting for a node, so enforce the new timeout here.
+            elif self.timeout_s is not None:
                 concoord.call_later(min(self.timeout_s * len(attempt.chunk.positions), 1e9), self._abort, number)
         self._go_on()
 

@@ -154,9 +154,8 @@ class ChunkRunner:
         failures: dict[int, str] = {}
         items = None
         try:
-            code, classes, retried_errors = (
-                self.unpack()
-            )  # The function, the items' classes, and the exceptions to retry.
+            # The function, the items' classes, and the exceptions to retry.
+            code, classes, retried_errors = self.unpack()
             items = _ItemUnpickler(data, classes).load()
             function = code if instance is None else instance
         except (Exception, SystemExit):  # Loading runs user code. If it fails, every item fails.
@@ -313,7 +312,8 @@ def class_for(runner: ChunkRunner, name: str) -> Any:
                 traceback.print_exc()
                 raise
             finally:
-                # Collect cycles that refer to the instance first. Collected with them, its files could lose buffers.
+                # First collect garbage cycles that refer to the instance. If it were collected with them, its files
+                # could be finalized in any order, and lose buffered data.
                 gc.collect()
                 self.instance = None
                 gc.collect()

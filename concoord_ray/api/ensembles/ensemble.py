@@ -375,7 +375,8 @@ def _shut_down(plan: Plan, *, force: bool, timeout_s: float) -> None:
     if force:
         desired_state.kill(plan)  # Skips the final upload to the archive.
     else:
-        with time_to_save():  # After a SIGTERM, delays Ray's abort of this driver. Half the time may go to a guest.
+        # Up to half of the time is spent waiting for a starting guest, which would take over this cluster's held locks.
+        with time_to_save():  # After a SIGTERM, delays Ray's abort of this driver.
             desired_state.stop(plan, time.monotonic() + timeout_s, guest_timeout_s=timeout_s / 2)
     if plan.rescued is not None:  # A recovery had saved the only copy of the state there.
         text = "a recovery of %r had not ended: its state stays in %s, and recover() takes that file as source="
@@ -456,7 +457,8 @@ def attach_or_init(ensemble: str) -> EnsembleConnection:
                 return connection_to(ensemble)
             raise
         if has_ray():  # False in a local test ensemble, and in a forked child.
-            # A driver may recall where a run on an earlier cluster saved its state. For a worker, the GCS knows it all.
+            # The GCS records where this cluster's last run saved its state. A driver may also recall an earlier
+            # cluster's.
             saved_in = {} if is_worker() else last_saved_in.get(ensemble, {})
             in_cluster(check_hides_no_state, ensemble, with_environment({}), saved_in)
         init(ensemble)

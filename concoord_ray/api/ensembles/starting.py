@@ -92,8 +92,9 @@ def start_and_await_leader(
     if is_start:
         refuse_untested_python()
     plan = _await_serving_run(name, config, given, desired, until_s, needs_state=needs_state)
-    # State from disks may refer to jobs of earlier Ray clusters, so tell the ensemble that they have ended. Any process
-    # does so until one has completed the start, since the process that began it may have died.
+    # State from disks may hold references of earlier Ray clusters' jobs, so report that those jobs have ended. Every
+    # process does so until the start is marked complete (``has_starter``), since the process that began it may have
+    # died.
     if plan.config.storage and not plan.config.archive and not has_starter(name):
         report_previous_clusters(plan)
     if desired is DesiredState.OWN and (run := gcs.find_run(plan)) is not None and run.way_back:
@@ -103,8 +104,9 @@ def start_and_await_leader(
         warnings += find_closed_ports(plan)
     for warning in warnings:
         _warn_once(warning)
-    if is_start and plan.config.storage and not gcs.is_guest(plan):  # Archives and updates do this elsewhere.
-        retry_missing_code(connection_to(name).client)  # Resumes objects that were quarantined for missing code.
+    # Resume objects that were quarantined for missing code, which the restarted members may now have.
+    if is_start and plan.config.storage and not gcs.is_guest(plan):
+        retry_missing_code(connection_to(name).client)
     if is_start:
         adopt_calls(name)  # Marks the start as complete, and lets restored objects submit their Ray calls again.
     return plan
@@ -194,7 +196,7 @@ def _claim_name(
     run = _first_run(name, config, given, desired or default_role or DesiredState.STAND_BY, until_s)
     if run is None:
         return None
-    # The run is empty unless it was recovered (``is_first`` is false), or found on the disks (it has a view).
+    # A run has state if it comes from a recovery or an archive (not ``is_first``), or from the disks (it has a view).
     is_empty = run.plan.is_first and run.view is None
     if needs_state and is_empty:
         if gcs.find_plan(name) is not None:  # A concurrent start has cut the search for data short.

@@ -53,7 +53,7 @@ def member_notices(
     return (
         *placement_warnings.notices_of(observed),
         *_slow_method_notices(load),
-        *([furthest.polling] if furthest is not None and furthest.polling else []),  # Objects that poll.
+        *([furthest.polling] if furthest is not None and furthest.polling else []),  # Objects that poll with timers.
         *(() if furthest is None else furthest.state_notes),
         *_archive_notices(archive),
         *clock_notices(reports),

@@ -97,7 +97,7 @@ def _describe(cls: type, pickled: bytes) -> DescribedClass:
 
     The result is cached, and sent with each creation or upgrade. Raises NotDeterministic for unsupported async code.
     """
-    refused = _refused_methods(cls)  # Class methods that failed the checks. Only their reasons are sent, as help.
+    refused = _refused_methods(cls)  # Class methods that replicas cannot run. Handles get only the reason, in ``help``.
     methods = {
         name: with_num_returns(flags, option_of_method(cls, name, "num_returns"))
         for name, flags in method_flags(cls).items()

@@ -83,10 +83,10 @@ def warn_of_edit(cls: type, local: About, info: ObjectInfo, ensemble: str) -> No
 
 def warn_of_unsent_edit(cls: type, local: About, info: ObjectInfo, ensemble: str) -> None:
     """Warn if a library class's source has changed locally: the replicas import it, so an upgrade cannot send it."""
-    sources = local.source, info.about.source  # Hashes of the class's modules. The next line gets those of its package.
-    packages = [about.place.partition(PACKAGE_HASH)[2] for about in (local, info.about)]  # Empty for 1.0.0rc3.
+    sources = local.source, info.about.source  # Hashes of the class's modules. ``packages`` covers its whole package.
+    packages = [about.place.partition(PACKAGE_HASH)[2] for about in (local, info.about)]  # Empty from old releases.
     has_other_source = any(ours and theirs and ours != theirs for ours, theirs in (sources, packages))
-    # ``cls`` is an empty subclass of the library's class, which is sent by value if its package has a decorated class.
+    # ``cls.__base__`` is the library's class. If it is sent by value after all, an upgrade does include the edit.
     if has_other_source and info.about.module == local.module == LIBRARY and not goes_by_value(cls.__base__):
         text = (
             f"The installed package of {cls.__module__}.{cls.__qualname__} has changed, but an upgrade does not send "
@@ -103,7 +103,8 @@ def warn_of_unsent_edit(cls: type, local: About, info: ObjectInfo, ensemble: str
 def warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:
     """Warn if ``get_if_exists`` found an object with other constructor arguments. ``texts`` has ours as strings."""
     existing = {IDLE_TTL: "None", **info.given}  # The option ``idle_ttl`` is compared like an argument.
-    arguments = {name: text for name, text in texts.items() if not is_field(name)}  # ``texts`` also lists fields.
+    # ``texts`` also has entries for the fields of large arguments, such as "config.retries", to show where they differ.
+    arguments = {name: text for name, text in texts.items() if not is_field(name)}
     differing = [name for name, text in arguments.items() if texts_differ(existing.get(name, text), text)]
     if differing:  # Show an argument's differing fields, or else the whole argument.
         shown = [

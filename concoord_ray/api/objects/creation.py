@@ -76,7 +76,7 @@ class ReplicatedClass(Generic[P, H_co]):
 
     def __init__(self, cls: type[Any], /, **options: Any) -> None:  # noqa: DOC101, DOC103
         """Validate and store the options of ``@replicated`` or ``.options()``."""
-        # Options for a Ray actor's process are ignored with a warning. Groups would matter only if a method awaits.
+        # Options for an actor's process are ignored with a warning, as are ``concurrency_groups`` if any method awaits.
         has_groups = bool(options.get("concurrency_groups")) and any_has(method_flags(cls), MethodFlag.SUSPENDS)
         warning = check_class_options(cls, options, Options.__annotations__, has_groups=has_groups)
         if warning and executing() is None:  # An executor that imports the module has no user to warn.
@@ -237,8 +237,9 @@ class ReplicatedClass(Generic[P, H_co]):
             with advising_take_over(connection):  # Explains an ImportError from another cluster's replicas.
                 info: ObjectInfo = connection.client.call(_prepare_for(connection, creation))
         except RecursionError as error:
-            # Unpickling a wrapper with a delegating ``__getattr__``, such as a tqdm bar, recurses forever.
-            if (explained := unloadable_variable(self._cls)) is None:  # An error that names such a variable.
+            # Unpickling a wrapper with a delegating ``__getattr__``, such as a tqdm bar, recurses forever. If the class
+            # uses such a global or attribute, raise an error that names it.
+            if (explained := unloadable_variable(self._cls)) is None:
                 raise
             raise explained from error
         if self._may_call_ray(creation.args):
@@ -295,7 +296,7 @@ class ReplicatedClass(Generic[P, H_co]):
             raise ConfigurationError("Only a family spreads over several ensembles: write keyed(...), or name one.")
         described = encode_for_ensemble(self._cls)
         used: list[Any] = []  # Receives the handles and ObjectRefs among the arguments.
-        # Arguments that a container merely ``stores`` become opaque bytes, which the replicas need not unpickle.
+        # Arguments that the class only stores, like a queue's items, become opaque bytes that replicas never unpickle.
         encoded = sent_arguments(0, described.about.stores.get("__init__", ()), args, kwargs, used)
         for name in ensembles:
             check_ensemble(used, name)  # Refuses handles of other ensembles.
@@ -315,7 +316,7 @@ class ReplicatedClass(Generic[P, H_co]):
             about=described.about,
             is_family=is_family,
             uses_asyncio=described.uses_asyncio,
-            family_keys=family_keys(used, described.methods),  # Keys whose objects the constructor needs.
+            family_keys=family_keys(used, described.methods),  # Locks from a family, as for a ``Condition``.
             idle_ttl_s=self._idle_ttl_s,
             max_concurrency=self._max_concurrency,
             ensembles=ensembles if len(ensembles) > 1 else (),

@@ -281,7 +281,7 @@ def check_class(cls: type, determinism: Determinism, max_concurrency: int = 0) -
     A class method or static method such as ``find()`` may be meant to run in the client. If no other method uses it,
     its violations do not reject the class: only calls to it through a handle are refused.
     """
-    methods = with_queueing(method_flags(cls), max_concurrency)  # Plain methods may wait under a limit.
+    methods = with_queueing(method_flags(cls), max_concurrency)  # Flags the methods whose calls may have to queue.
     unused = unused_class_methods(cls, methods)
     refused = {name: reason for name in unused if (reason := _why_refused(cls, name, methods[name], determinism))}
     methods = {name: flags for name, flags in methods.items() if name not in refused}

@@ -88,8 +88,9 @@ def _delete(handle: Handle[Any], *, force: bool, may_be_gone: bool) -> None:
         return
     try:
         deletion = Delete(object_id, force, site=current_site())
-        # With ``about``, the client orders the deletion behind earlier calls that wait for ObjectRef arguments. Omit it
-        # if the object queues calls in order, since a deletion overtakes that queue too.
+        # Given ``about``, the client sends the deletion only after earlier calls that still wait for ObjectRef
+        # arguments. Omit it if calls queue in order under ``max_concurrency``: a deletion overtakes queued calls
+        # anyway.
         about = None if queues_in_order(info.methods) else info
         handle.concoord_connection().client.call(deletion, about=about)
     except NoSuchObject:

@@ -251,7 +251,7 @@ def _shards_of(handle: Handle[Any]) -> Iterable[Handle[Any]]:
 def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Sequence[type]) -> tuple[Upgrade, bool]:
     """Return the ``Upgrade`` command, without its ``object_id``, and whether the new class may submit Ray tasks."""
     cls = decorated.cls
-    stored_classes = _encode_by_id(classes)  # New versions of the classes of values in the object's state.
+    stored_classes = _encode_by_id(classes)  # The user's new classes for values stored in the object, like dataclasses.
     package_hash.cache_clear()  # The package may have been updated since this process created an object.
     new_class = encode_for_ensemble(cls)
     command = Upgrade(
@@ -265,7 +265,7 @@ def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Seque
         class_names=tuple(f"{stored.__module__}:{stored.__qualname__}" for stored in classes),
         site=current_site(),
         uses_asyncio=new_class.uses_asyncio,
-        constructed=constructed_attributes(cls),  # To refuse the upgrade if the object lacks any of these.
+        constructed=constructed_attributes(cls),  # What the new ``__init__`` assigns, which the object must have.
         migration_id=b"" if migrate is None else _version_of_migration(migrate),  # Tells whether it has already run.
         max_concurrency=concurrency_limit(cls, decorated.options),
     )
@@ -316,7 +316,7 @@ def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
     confirm_upgrade(handle.concoord_connection().client, info)  # Raises if a failover has rolled it back.
     handle.concoord_update(info)
     if report.keeps_later:  # The object had this version earlier, as when old code restarts, so it was not applied.
-        # If the object's own class matches, the outdated version is that of a class in ``classes``.
+        # If the object's own class is current, the outdated class is one that the user named for its stored values.
         has_class = info.about.class_id == command.about.class_id
         earlier = " or ".join(command.class_names) if has_class else command.class_name
         text = (
@@ -417,10 +417,11 @@ def _send_upgrade(handle: Handle[Any], command: Upgrade) -> _UpgradeReply:
 
 
 def _send_with_spares(handle: Handle[Any], command: Upgrade) -> Any:
-    """Send an upgrade with ``spares``: this process's versions of other classes in the object's state.
+    """Send an upgrade with ``spares``: this process's versions of the classes of values in the object's state.
 
-    Classes from the new class's package are always sent. If the reply is that another class was pickled by a different
-    version of Python, and so cannot be loaded, retry with the local version of that class too.
+    The spares upgrade those values too, without the user naming their classes. Classes from the new class's package are
+    always sent. Any other class is added, in a retry, if the replicas cannot load it because a different version of
+    Python pickled it.
     """
     client = handle.concoord_connection().client
     package = package_of(command.about.module)
@@ -458,9 +459,9 @@ def _encode_local_versions(full_names: Iterable[str]) -> dict[bytes, bytes]:
 def confirm_upgrade(client: Client, info: ObjectInfo) -> None:
     """Raise Quarantined if the upgrade whose reply was ``info`` has been rolled back since.
 
-    An upgrade is undone if it crashes on all replicas but the leader, and that leader is lost before it proposes
-    another slot. So this function sends a no-op command to force another slot. After that slot the upgrade is either
-    safe, or known to be rolled back.
+    An upgrade is undone if it crashes on all replicas but the leader, and that leader is lost before a later slot shows
+    that it executed the upgrade (Rule R22). So this function sends a no-op command to force such a slot. After that
+    slot the upgrade is either safe, or known to be rolled back.
     """
     try:
         client.call(EndWait(0))  # No call has the sequence number 0, so the command is a no-op.

@@ -110,7 +110,7 @@ def _why_needed(run: Run, node_id: str) -> str:
     plan = run.plan
     if run.phase is Phase.ENDING:  # The members are being stopped anyway.
         return ""
-    # Wait while a release is in progress, or while the drains will end this cluster and it still has members.
+    # Wait while the archive is being released, or if the members have nowhere to go but have not been removed yet.
     if run.ownership is not None and holds_up_drain(run.ownership, is_drained=is_cluster_shutting_down(plan.config)):
         if run.is_guest:
             return "its members could still take the archive over"

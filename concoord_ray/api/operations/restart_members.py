@@ -318,13 +318,16 @@ def _recent_state(plan: Plan, replicas: list[MemberReport], until_s: float) -> S
 
 
 def _hand_over_archive(old: Plan, plan: Plan, successor: Successor, until_s: float) -> None:
-    """Have the old run release its archive, and the new run claim it. All processes start before calls pause."""
+    """Execute step 3 with an archive: have the old run release it, and the new run claim it.
+
+    The controller, the actor that performs both, is replaced first, so that its start-up does not lengthen the outage.
+    """
     archive_requests.await_writer(old, until_s, "")  # Fail early if the old leader cannot write the archive.
     named_actors.kill(plan.controller_name)  # Its replacement has the new members' package version and environment.
     _await(lambda: named_actors.find_actor(plan.controller_name) is None, until_s, "The old controller's end")
     controller = create_controller(plan)
     ray.get(controller.wake.remote(), timeout=_left_s(until_s))  # Wait until the new controller has started.
-    while (run := _serving_run(plan.name, old.run_id)).ownership is not None:  # Compare-and-swap: order the release.
+    while (run := _serving_run(plan.name, old.run_id)).ownership is not None:  # Request the release: compare-and-swap.
         if gcs.change_ownership(run, ownership.record_before_step(run.ownership, Release(successor))):
             break
     controller.wake.remote()
@@ -337,7 +340,7 @@ def _hand_over_archive(old: Plan, plan: Plan, successor: Successor, until_s: flo
     record = ownership.record_of_new_run(run.ownership, claim, run_info(plan.boot(Role.REPLICA, 0)), last)
     _swap_runs(old, plan, lambda waiting: waiting.with_ownership(record))  # The controller acts on this record.
     controller.wake.remote()
-    for member in _running_with_role(old, Role.REGISTRY):  # Their clients then look up the new members through Ray.
+    for member in _running_with_role(old, Role.REGISTRY):  # Without these, clients find the new members through Ray.
         named_actors.kill(old.actor_name(*member))
     _await(lambda: gcs.is_running(plan), until_s, "The claim")
 
@@ -349,11 +352,12 @@ def _has_released(plan: Plan) -> bool:
 
 
 def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: float) -> None:
-    """Stop the old run, and bootstrap the new run from a snapshot that includes every acknowledged call.
+    """Execute step 3 without an archive: stop the old run, and bootstrap the new run from its final snapshot.
 
-    Once the leader has answered a read, the serving replicas together have all earlier calls. If the same processes
-    then stop serving, they also have all later calls. After the swap, a replica that restarts finds no view, and so
-    cannot serve.
+    The snapshot must include every acknowledged call. Once the leader has answered a read, some running replica has
+    applied each earlier call. Each later call is applied by the replica that acknowledges it. So if those same
+    processes all stop serving, their highest applied slot covers every call. A replica that restarts after the swap
+    finds no view, and so cannot acknowledge more.
     """
     before = _describe(old, gcs.members_of(old))
     for report in before:
@@ -377,9 +381,10 @@ def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: fl
         max(report.applied_slot for report in after)  # The snapshot must include this slot.
     )
     member_requests.wait_for_all([snapshot_ref], _LAST_SLOT_S)  # Let the leader commit its last state digests.
-    _stop(old, Role.ACCEPTOR)  # Otherwise the old leader would expire the sessions, since it ignores their renewals.
+    # The old leader now ignores session renewals. Stop its acceptors, so that it cannot commit the sessions' expiry.
+    _stop(old, Role.ACCEPTOR)
     stopped = [(role, index) for role, index in named_actors.running_members(old) if role is not Role.REPLICA]
-    # A stopped member would soon exit with an error. If the bootstrap is slow, restart its process, which then idles.
+    # A stopped member's process soon exits with an error. If the bootstrap is slow, restart it first, so that it idles.
     timer = threading.Timer(_STOPPED_S, _restart_processes, (old, stopped))
     with claiming.callers_waiting(plan, 0), contextlib.ExitStack() as stack:  # Clients do not time out meanwhile.
         timer.start()

@@ -94,11 +94,14 @@ def _take_snapshot(name: str, until_s: float) -> tuple[bytes, str]:
 
 
 def _try_snapshot(name: str, until_s: float) -> tuple[bytes, str]:
-    """Return a snapshot with all acknowledged calls, and the names of the objects that hold ObjectRefs."""
+    """Make one attempt to get a snapshot, for a backup, that includes every call acknowledged so far.
+
+    Also return the names of the objects that hold ObjectRefs, for a warning: a backup lacks the refs' values.
+    """
     connection = connection_to(name)
     gcs.check_is_owner(name, "backup()")  # Refuse if the members are in another cluster.
     before = status(name).leader
-    with_refs = read_summary(connection).with_refs  # A linearizable read: the leader has all earlier calls.
+    with_refs = read_summary(connection).with_refs  # Linearizable, so the leader has applied all acknowledged calls.
     members = status(name)
     after = members.leader
     # If the leader has changed since the read, the old leader may have applied calls that no survivor has applied yet.
@@ -116,7 +119,8 @@ def _try_snapshot(name: str, until_s: float) -> tuple[bytes, str]:
 def backup_writer(target: str | Path) -> Callable[[bytes], None]:
     """Return a function that writes a snapshot as a backup. Raises ConfigurationError if ``target`` is unusable.
 
-    The file is labelled with the snapshot's format version, so that an older release can read its ensemble's backup.
+    ``backup`` calls this first, so that a bad path or URL fails before the snapshot is taken. The file is labelled with
+    the snapshot's format version, not this process's, so that an ensemble on an older release can read its own backup.
     """
     if not is_url(target):
         return partial(_write_file, checked_target(target))

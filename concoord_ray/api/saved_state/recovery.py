@@ -175,8 +175,8 @@ def _recover_from(
 ) -> Ensemble:
     """Replace the ``old`` ensemble, if any, by a new one that begins with ``state`` and the ``given`` settings.
 
-    ``has_source`` means that the user chose the state, to roll back. Otherwise the archive's state is used instead if
-    it is more recent. ``is_healthy`` means that ``old`` still has a quorum, so that it can flush its archive first.
+    ``has_source`` means that the user chose ``state``, to roll back. Otherwise a configured archive's state wins if it
+    is more recent. With ``is_healthy``, ``old`` first archives its last calls, so that the rollback can be undone.
     """
     earlier_config = state.saved.config if old is None else old.config
     config = msgspec.structs.replace(earlier_config or config_of(), **given)
@@ -187,7 +187,7 @@ def _recover_from(
     if config.archive and not has_source:
         generation = disks_generation if old is None else old.generation
         state = archive_if_further(name, config.archive, state, generation, progress)
-    # Raise if the state has calls awaiting replay, which only an older package version can execute.
+    # Raise if an older release saved the state with calls that a quarantined object must replay: only that release can.
     check_retained_calls(state.saved, state.origin)
     loss = _describe_loss(old, state.saved) if old is not None and has_source else ""
 
@@ -196,7 +196,7 @@ def _recover_from(
     run = recovery_run(plan, old, until_s) if config.archive else Run(plan)
     if old is not None and is_healthy and old.config.archive:
         _archive_last_calls(name)
-    # After a rollback, objects could repeat their Ray calls. The type ``EarlierState`` holds them until ``resume``.
+    # After a rollback, objects could submit Ray tasks twice. ``EarlierState`` suspends such calls until ``resume``.
     saved = EarlierState(*msgspec.structs.astuple(state.saved)) if has_source else state.saved
     with naming_rescue_directory(plan):
         restored = _replace_ensemble(run, old, saved, until_s, progress)
@@ -216,7 +216,8 @@ def _new_plan(
 ) -> Plan:
     """Return the plan of the recovered ensemble. First rescue its state if stopping ``old`` would destroy the state.
 
-    ``replaced`` lists the ensembles with data on the nodes' disks, and ``disks_generation`` is their top generation.
+    ``replaced`` lists the earlier ensembles with data on the nodes' disks, which a later restart must ignore.
+    ``disks_generation`` is their highest generation.
     """
     # Fencing tokens count up from the generation, so they must start above all that an earlier run may have issued.
     earlier = [0 if run is None else run.generation for run in (old, state.archived)]
@@ -224,7 +225,7 @@ def _new_plan(
     rescued = rescue(old, state.saved) if old is not None and state.needs_rescue else state.rescued
     return Plan(
         name=name,
-        ensemble=recovered_id(state.saved.ensemble, secrets.token_hex(16)),  # A new id, with the old id's prefix.
+        ensemble=recovered_id(state.saved.ensemble, secrets.token_hex(16)),  # Shares a prefix, so old handles work.
         secret=run_plan.new_secret(),
         config=config,
         generation=generation,
@@ -243,7 +244,11 @@ def _archive_last_calls(name: str) -> None:
 
 
 def _replace_ensemble(run: Run, old: Plan | None, saved: SavedState, until_s: float, progress: OnProgress) -> Restored:
-    """Stop the ``old`` ensemble, if any, start ``run`` from ``saved``, and wait until the new ensemble serves."""
+    """Stop the ``old`` ensemble, if any, start ``run`` from ``saved``, and wait until the new ensemble serves.
+
+    With an archive, a ``Controller`` claims it and starts the members. That first step runs in this process, which has
+    ``saved``. A controller actor then manages the claim. Returns the state from which the run has started.
+    """
     plan = run.plan
     detach(plan.name, plan.ensemble)  # Close this process's connection to the old ensemble.
     if old is not None:  # Record the rescue directory in the old plan too, in case this process dies half-way.
@@ -256,15 +261,15 @@ def _replace_ensemble(run: Run, old: Plan | None, saved: SavedState, until_s: fl
         )
     if plan.config.archive:
         watch_exit()  # Flush the archive when this driver exits.
-        restored = Controller(plan, saved, progress).claim(until_s)  # Claim the archive here, where ``saved`` is.
+        restored = Controller(plan, saved, progress).claim(until_s)
     else:
         restored = build(plan, until_s, saved, progress)
-        if restored is not None and restored.has_quarantines:  # Resume objects disabled for missing code.
+        if restored is not None and restored.has_quarantines:  # The new run may have code that the old run lacked.
             retry_missing_code(connection_to(plan.name, plan.ensemble).client)
     if restored is None:
         raise ConfigurationError(f"The ensemble {plan.name!r} was stopped while it was being recovered.")
     if plan.config.archive:
-        wake_controller(plan)  # From now on, the controller actor manages the archive's ownership.
+        wake_controller(plan)
     client = connection_to(plan.name, plan.ensemble, plan.clients_id).client
     client.wait_until_open(max(1.0, until_s - time.monotonic()))
     return restored
@@ -273,8 +278,8 @@ def _replace_ensemble(run: Run, old: Plan | None, saved: SavedState, until_s: fl
 def _is_healthy(plan: Plan) -> bool:
     """Return whether a run has a majority and a leader, or gets them soon. A run that is being stopped is not healthy.
 
-    The status is polled for a few election timeouts, because a healthy ensemble looks lost during an election, or if a
-    member answers late.
+    A recovery may lose acknowledged calls, so ``recover`` replaces a healthy run only if forced. The status is polled
+    for a few election timeouts, because a healthy run looks lost during an election, or if a member answers late.
     """
     if gcs.find_record(plan.name).is_ending:
         return False

@@ -87,10 +87,13 @@ def state_on_disks(name: str, storage: str, *, force: bool) -> RecoveredState:
 
 
 def furthest_state(old: Plan, until_s: float) -> RecoveredState:
-    """Return the most advanced state among replicas, disks and a rescue directory, or failing that the archive's."""
+    """Return the state with which recovering the failed run ``old`` loses the fewest calls. Raises ConfigurationError.
+
+    That is the most advanced state in replicas, on disks or in a rescue directory, or failing that the archive's.
+    """
     best = _furthest_of_replicas(old, until_s)
     if not (old.config.storage or old.rescued):  # Without ``storage``, members keep snapshots and logs in temp files.
-        known = SavedState(old.ensemble) if best is None else best.saved
+        known = SavedState(old.ensemble) if best is None else best.saved  # The best state so far, or an empty state.
         in_temp_dirs = find_in_temp_dirs(old, known)
         if in_temp_dirs.next_slot > known.next_slot:
             return RecoveredState(in_temp_dirs, "the members' temporary files", needs_rescue=True)
@@ -129,11 +132,11 @@ def _furthest_of_replicas(old: Plan, until_s: float) -> RecoveredState | None:
 def archive_if_further(
     name: str, archive: str, last: RecoveredState, generation: int, progress: OnProgress
 ) -> RecoveredState:
-    """Return the archive's state if it is more advanced than ``last``, and otherwise ``last``.
+    """Return the archive's state if it is more advanced than ``last``, the best state found elsewhere; else ``last``.
 
-    The recovered state will supersede the archive's, so the recovery must not start from an older state. If both states
-    are of the same ensemble, the one with more slots wins. If they are of different ensembles, the archive wins if the
-    run that wrote its last manifest has a generation of at least ``generation``, which is the generation of ``last``.
+    The recovered state will supersede the archive's, so the recovery must not start from an older state. The archive's
+    latest *manifest* records its slot and the run that wrote it. Slots are comparable only within one ensemble id.
+    Otherwise the archive wins unless that run is older than ``generation``, the generation of ``last``.
     """
     manifest = Chain(archive, name).last()
     if manifest is None or manifest.next_slot == NO_STATE:  # The archive is empty.

@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 
 def rescue(old: Plan, saved: SavedState) -> Rescued:
-    """Save the state of an ensemble that is about to be stopped in a rescue directory, laid out as a replica's."""
+    """Write ``saved`` to a rescue directory before ``old`` stops, as replica files that a later ``recover`` reads."""
     storage = Path(old.config.storage) if old.config.storage else None
     with wrap_os_errors(storage or Path(tempfile.gettempdir())):
         if storage is not None and storage.is_dir():

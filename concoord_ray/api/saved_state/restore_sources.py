@@ -156,11 +156,11 @@ def default_source(name: str, archive: str) -> str:
 
 
 def flush_if_recent(plan: Plan, source: str | Path, wall_ns: int | None) -> None:
-    """Flush the running ensemble's archive if it is the ``source`` and may not reach the time ``wall_ns`` yet.
+    """Flush the running ensemble's archive if it is the ``source``, so that it has all calls up to ``wall_ns``.
 
-    A ``wall_ns`` of None means the latest state. The local clock may differ from the leader's, so flushing is the safe
-    default. A flush might fail while the archive lags, though. Only then is the local clock trusted, and the flush
-    skipped if the archive already reaches ``wall_ns``.
+    The archive is written asynchronously. A ``wall_ns`` of None means the latest state. Deciding that no flush is
+    needed relies on the local clock, which may differ from the leader's. So the flush is skipped only if the archive is
+    so late that a flush might fail, and ``wall_ns`` is clearly before the archive's end.
     """
     archive = plan.config.archive
     if not archive or checked_source(source) not in (archive, f"{archive}/{plan.name}"):

@@ -151,7 +151,7 @@ def _restore_command(saved: SavedState, name: str, to: str, plan: Plan) -> Reins
         advice = f"Did you mean {' or '.join(map(repr, similar))}? If not, choose" if similar else "Choose"
         raise NoSuchObject(f"{then} there is no object called {name!r}. {advice} a time at which it existed.")
     records = machine.state.keyed_objects.with_members(info.object_id)
-    for record in records[1:]:  # For a family, these are the objects of its keys. Each key must belong in this shard.
+    for record in records[1:]:  # A family's keys. A key restored into the wrong shard would have two objects.
         _check_shard(info, record.info.key_text, plan.name)
     groups = dict.fromkeys(record.group for record in records)
     copied_ids = {object_id for group in groups for object_id in group.objects}

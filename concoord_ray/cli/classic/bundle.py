@@ -226,7 +226,7 @@ def _imported(file: Path, package: str) -> Iterator[str]:
 
 
 def needed_by(*requirements: str) -> dict[str, metadata.Distribution]:
-    """Return the installed distributions in the transitive dependency closure of ``requirements``, by name."""
+    """Return, by name, the installed distributions that ``requirements`` need transitively, for bundling."""
     needed: dict[str, metadata.Distribution] = {}
     pending = list(map(Requirement, requirements))
     while pending:

@@ -80,7 +80,7 @@ class NameServer(Publisher):
     def answer(self, request: bytes, peer: object, *, is_datagram: bool) -> bytes:
         """Return the answer to a DNS message, or ``b""`` to send nothing. An answer over TCP begins with its length."""
         try:
-            # Signatures are not checked. A malformed query is parsed as far as possible, so that it can get a FORMERR.
+            # TSIG signatures are ignored. A malformed query is parsed as far as possible, so that it can get a FORMERR.
             query = dns.message.from_wire(request[:_MAX_QUERY_BYTES], keyring=False, continue_on_error=True)
             response = dns.message.make_response(query, our_payload=_MAX_DATAGRAM_BYTES)
         except dns.exception.DNSException:  # The message has no header, or is itself an answer.

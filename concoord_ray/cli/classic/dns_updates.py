@@ -1,6 +1,8 @@
 """Keep an ensemble's records up to date on an external nameserver, by DNS UPDATE (``-t 2``) or Route 53 (``-t 3``).
 
-Publishing is a reconciliation: ``_read`` fetches the current records, and ``_write`` applies the differences.
+Publishing is a reconciliation: ``_read`` fetches the current records, and ``_write`` applies the differences. The
+records are the domain's A, AAAA and TXT, its SRV, and the addresses of the SRV targets, which we name like
+``ip-192-0-2-1.<domain>`` (``_is_host``). ``_read`` must return no others, since unwanted records are deleted.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Service discovery: a replicated list of an ensemble's *endpoints*, the fixed addresses where clients can join it.
 
 A client fetches its connection details (a ``Ticket``) from an endpoint. Entries are ephemeral, as in ZooKeeper: each
-lasts as long as the session that added it. ``nameserver`` publishes the list by DNS.
+lasts as long as the session that added it. ``concoord nameserver`` publishes the list by DNS, and lists itself too.
 """
 
 from __future__ import annotations
@@ -181,7 +181,7 @@ def _find_or_create(client: Client) -> ObjectInfo:
         cls=encoded,
         methods=method_flags(Endpoints),
         args=encode_arguments((), {}),
-        owner=_OWNER,  # The caller's name within its session.
+        owner=_OWNER,  # Identifies the caller, as a thread's or task's name normally does.
         origin=f"{Endpoints.__module__}.{Endpoints.__qualname__}",  # An existing object must be of this class.
         about=About(class_id),
     )

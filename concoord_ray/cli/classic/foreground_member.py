@@ -173,7 +173,7 @@ def _run(role: Role, options: argparse.Namespace) -> int:
         )
         _check_object(options, ticket)
         _check_storage(options, ticket.boot.name, ticket.boot.config)
-    signals = EndSignals()
+    signals = EndSignals()  # Installs handlers for Ctrl-C, SIGTERM and SIGHUP.
     tickets = _Tickets(options)  # Binds the port. Clients wait there until ``tickets.serve``.
     with contextlib.closing(tickets.endpoint):
         if ticket is None:
@@ -181,7 +181,7 @@ def _run(role: Role, options: argparse.Namespace) -> int:
         else:
             connect(ticket.ray_address)
         ray_nodes.check_is_in_cluster()
-        signals.catch()  # Again, since Ray has installed its own signal handlers.
+        signals.catch()  # Reinstall our handlers, since connecting has installed Ray's.
         plan = _start_ensemble(options) if ticket is None else _find_ensemble(ticket)
         with _membership(plan, role, may_add=ticket is not None) as terminal:  # Only ``-b`` may add a member.
             log = _MemberLog(terminal, options)
@@ -382,7 +382,8 @@ class _MemberLog:
         ordinal = self._terminal.index
         if ordinal is None:  # The terminal stands by, and has no member.
             return
-        member = self._terminal.role, gcs.find_layout(plan).newest[ordinal]  # Moving to another node changes the index.
+        # The ordinal is the member's stable number. Its actor's index changes when it moves to another node.
+        member = self._terminal.role, gcs.find_layout(plan).newest[ordinal]
         if self._daemon:
             member_requests.send_log(plan, member, self._daemon, self._level)
         excerpt = member_requests.read_log(plan, member, self._position, self._level)

@@ -45,8 +45,8 @@ class LogReceiver:
         #: The listening address.
         self.address = Address(*self._socket.getsockname()[:2])
         self._senders: dict[_LogSource, None] = {}  # The open connections, oldest first, for eviction.
-        self._n_invalid = 0  # Invalid inputs since they were last reported.
-        self._is_report_recent = False  # While True, reports of invalid input are deferred, as a rate limit.
+        self._n_invalid = 0  # The number of inputs that were not log lines, since the last warning about such input.
+        self._is_report_recent = False  # While True, the next such warning is deferred, as a rate limit.
         self._loop = asyncio.new_event_loop()
         self._thread = ServerThread(f"concoord-logs-{self.address.port}", self._serve, self._loop)
 

@@ -176,7 +176,7 @@ class Proxy(HandleBase, Reference):
             self._concoord_target = self._concoord_find()
 
     def _concoord_find(self) -> _ProxiedObject:
-        """Connect, wait until the proxy's object exists, and return it. Raises NoSuchObject after the timeout."""
+        """Connect, and return the proxy's object, waiting in case it is still being created. Raises NoSuchObject."""
         where, token, timeout = self._concoord_endpoint
         until_s = deadline_of(timeout)
         connection, ticket = open_session(where, token, until_s)
@@ -189,7 +189,7 @@ class Proxy(HandleBase, Reference):
                 if time.monotonic() > until_s:
                     raise
                 time.sleep(_POLL_INTERVAL_S)
-        pin(info.about.module)  # As handles do: pickle arguments from the class's own package by value.
+        pin(info.about.module)  # Pickle classes of the object's package by value, as its own class was.
         return _ProxiedObject(connection, info, {method: MethodFlag(flags) for method, flags in info.methods.items()})
 
     def _concoord_show(self, method: str) -> str:

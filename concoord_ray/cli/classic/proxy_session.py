@@ -138,12 +138,12 @@ def open_session(where: str, token: Token, until_s: float) -> tuple[ProxySession
         from concoord_ray.on_ray.ray_private.worker import is_worker  # noqa: PLC0415
 
         if is_worker():
-            name_callers_by(TASKS)  # A grant's holder is then the task, and not the whole process.
+            name_callers_by(TASKS)  # A lock's holder is then the task, and not the whole process.
     with _lock:
         session = _sessions.get(_session_key(ticket))
         if session is None or session.client.is_gone:  # Its ensemble was shut down or replaced.
             session = ProxySession(ticket)
-            _inherit_from_earlier_sessions(session)  # So that it reports locks that were lost with a predecessor.
+            _inherit_from_earlier_sessions(session)  # Its first call reports locks lost with a replaced ensemble.
             _sessions[_session_key(ticket)] = session
     session.found_at(where, token, ticket)  # Remember the endpoint, to ask it again if no replica is reachable.
     session.client.wait_until_open(max(_MIN_LEADER_WAIT_S, until_s - time.monotonic()))

@@ -90,9 +90,9 @@ def _method_source(cls: type, name: str, flags: Mapping[str, int], names: _Proxy
     if name == "__enter__" and method.returns_self():
         return method.text(name, "enters", names.class_name)
     result = method.annotation("return")
-    if name == "__exit__":  # Unless it is annotated as None, type checkers may assume that it suppresses errors.
+    if name == "__exit__":  # Declare the result as None, or type checkers may assume that ``with`` suppresses errors.
         return method.text(name, "leaves", "None")
-    if name in ("__enter__", "__iter__"):
+    if name in ("__enter__", "__iter__"):  # These often return ``self``, even without such an annotation.
         return method.text(name, "enters", result)
     if flags[name] & MethodFlag.PROPERTY:
         return f"@{names.use('builtins', 'property')}\n{method.text(name, 'calls', result)}"
@@ -140,7 +140,7 @@ class _ProxyImports:
             # Constants, then classes, then functions, as isort orders them.
             names.sort(key=lambda name: (not name.isupper(), not name[:1].isupper(), name))
             line = f"from {module} import {', '.join(names)}"
-            if len(line) > _LINE_LENGTH - 4:  # Leave room for an indentation.
+            if len(line) > _LINE_LENGTH - 4:
                 line = f"from {module} import (\n" + "".join(f"    {name},\n" for name in names) + ")"
             lines.append((module, line))
         return "\n".join(line for _, line in sorted(lines))

@@ -98,7 +98,9 @@ class Terminal:
         """
         until_s = time.monotonic() + timeout_s
         with self._lock:
-            self._release()  # Release the member's lock first, so that of terminals that leave together, one is last.
+            # Release the member's lock first. Otherwise terminals that leave together could each see the other's lock,
+            # and none would stop the ensemble.
+            self._release()
             if self.is_standing_by:
                 self.is_standing_by = False
                 return LeaveOutcome.GONE
@@ -124,7 +126,7 @@ class Terminal:
             record = gcs.find_record(self.plan.name)
             if record.plan is None:  # The ensemble no longer exists.
                 return False
-            is_elsewhere = record.run is not None and record.run.is_guest  # A guest's members are in another cluster.
+            is_elsewhere = record.run is not None and record.run.is_guest  # The ensemble runs in another cluster.
             if record.phase is Phase.RUNNING or is_elsewhere:
                 break
             if time.monotonic() > until_s:  # The ensemble is still starting or stopping. The next call checks again.

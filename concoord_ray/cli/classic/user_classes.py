@@ -62,7 +62,8 @@ class ClassLocation(NamedTuple):
 
         The name is ``<module>proxy``, or ``<module><class>proxy`` if the proxy of another class has taken that name.
         """
-        module = self.module.rpartition(".")[2] if self.top is None else self.module  # No user package: no prefix.
+        # The proxy of a built-in or installed class goes into the current directory, so it has no package prefix.
+        module = self.module.rpartition(".")[2] if self.top is None else self.module
         existing = ""
         with contextlib.suppress(OSError):  # No proxy exists yet. Other errors show when the proxy is written.
             existing = (self.folder / f"{module.rpartition('.')[2]}proxy.py").read_text("utf-8", "replace")
@@ -170,7 +171,10 @@ def _look_up(location: ClassLocation) -> tuple[ModuleType, Any]:
 
 
 def _find_submodule(top: ModuleSpec, inner: list[str], name: str) -> ModuleSpec | None:
-    """Return the spec of the submodule of ``top`` at the path ``inner``; None if it is missing or a bare directory."""
+    """Find the submodule of ``top`` at the path ``inner`` without running any code, as ``locate`` requires.
+
+    Return None if it is missing or a bare directory. ``name`` is the user's "module.Class", for the error message.
+    """
     spec: ModuleSpec | None = top
     for part in inner:
         if spec is None:

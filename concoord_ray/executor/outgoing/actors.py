@@ -78,16 +78,19 @@ class ActorLife(OutboxCall):
 
     @override
     def on_result(self, index: int, result: RefResult) -> None:
-        """When the actor starts (index 0), index it by Ray's id. When it ends (index 1), free its arguments."""
+        """Handle the actor's start (index 0) or its end (index 1), after which its arguments are freed.
+
+        At the start, index the actor by Ray's id, to map Ray's handle back to a ``CreatedActor`` if it is passed in.
+        """
         if index:  # A handle may outlive its actor, and must not keep the values of its arguments.
             self.arguments = self.code = b""
             self.refs = []
         elif result.kind is ResultKind.VALUE:
-            self.n_fruitless_losses = 0  # Clear the count of dispatcher deaths: this creation evidently causes none.
+            self.n_fruitless_losses = 0  # The actor has started, so stop suspecting this call of killing dispatchers.
             outbox = self.outbox
             if outbox.actors is None:
                 outbox.actors = {}
-            outbox.actors[_rays_handle(result)._actor_id] = self  # To recognize Ray's handle if a caller passes it in.
+            outbox.actors[_rays_handle(result)._actor_id] = self
             if len(outbox.actors) > 2 * (_MAX_STALE_IDS + len(outbox)):  # Ids of ended or recreated actors pile up.
                 _evict_stale_ids(outbox.actors)
 

@@ -117,9 +117,9 @@ def _is_default(value: Any, parameter: Parameter) -> bool:
 def _stand_in_for(local: Mapping[int, Any], value: Any) -> list[Any] | None:
     """Return a process-independent substitute for a handle or a class in a fingerprint, or None for any other value.
 
-    A handle becomes its object's id, without the ensemble's id, which changes in a recovery. So does the calling object
-    (in ``local``, by identity), which is sent as its handle. A class becomes its name. But each value's class is hashed
-    too, and a handle's class depends on where it is held, so all such classes become "handle".
+    A handle becomes its object's id, without the ensemble's id, which changes in a recovery. The calling object (in
+    ``local``, by identity) is sent as its handle, and so becomes its id too. A class becomes its name. But each value's
+    class is hashed as well, and a handle's class depends on where it is held, so all handle classes become "handle".
     """
     if isinstance(value, type):
         is_local = any(info.class_name == value.__name__ for _, info in local.values())

@@ -117,7 +117,7 @@ class StoredHandle(Reference, AlwaysPicklable):
         return keyed_name(info.name, key_text) if key_text else info.name
 
     def __getattr__(self, name: str) -> Any:
-        """Resolve a remote method: a ``StoredMethod``, a block factory, or a stub if only client processes have it."""
+        """Resolve ``handle.name`` to a remote method, an ``async with`` factory, or a stub for a client-only method."""
         if name.startswith(("_", "concoord_")) and name not in OPERATORS:
             raise AttributeError(f"In a replicated method, a handle has only its object's public methods, not {name!r}")
         info = self.concoord_info()

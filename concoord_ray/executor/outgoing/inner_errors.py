@@ -50,8 +50,8 @@ def for_caller(error: BaseException, method: str) -> BaseException:
         if all(new is old for new, old in zip(replaced, members, strict=True)):
             return error
         reported = GROUP(GROUP.message.__get__(raised), replaced)
-    elif issubclass(type(raised), tuple(errors.LOST_BY.values())):  # A GrantLost that is also, say, a NoSuchObject.
-        reported = GrantLost(*raised.args)  # Drop that second class, which the caller would apply to its own call.
+    elif issubclass(type(raised), tuple(errors.LOST_BY.values())):  # A lost lock's error also has its cause's class.
+        reported = GrantLost(*raised.args)  # Drop that class (NoSuchObject, say), or it could mean "had no effect".
         reported.__cause__ = error
     elif "is_inner" in vars(BaseException)["__dict__"].__get__(raised):
         reported = OutcomeUnknown(
@@ -62,5 +62,6 @@ def for_caller(error: BaseException, method: str) -> BaseException:
         reported.__cause__ = error
     else:
         return error
-    # Keep the frames: replicas compare the traceback's text after the last frame, and snapshots drop a cause's frames.
+    # Copy the traceback to the new error. Replicas compare the error's text after the last frame, and the cause cannot
+    # supply the frames, because snapshots drop them.
     return reported.with_traceback(vars(BaseException)["__traceback__"].__get__(error))

@@ -230,9 +230,9 @@ class Mailbox(AlwaysPicklable):
     # For the object's code.
 
     def call(self, handle: Any, label: str, command: Call, flags: int, releases: Acquire | None) -> OpenCall:
-        """Admit a call against the quotas, send it, and track it as open. Raises Overloaded or FrameTooLarge unsent.
+        """Send a call and track it as open; or send nothing, and raise Overloaded (over a quota) or FrameTooLarge.
 
-        A release names its acquire (``releases``) in ``after``, so that it is refused if that grant has been revoked.
+        A release carries the seq of its acquire (``releases``), so that it is refused if that grant has been revoked.
         Seq 0 always counts as revoked, and stands for an acquire from an earlier epoch (``era``) of the mailbox.
         """
         call_bytes = _charged_bytes(command)
@@ -317,16 +317,16 @@ class Mailbox(AlwaysPicklable):
         return seq not in self.calls or self.calls[seq].cancel_seq <= executed_seq
 
     def receive(self, answer: Deliver) -> bool:
-        """Deliver a reply to its open call. Return False if a later ``Cancel`` may still change the reply."""
+        """Deliver a reply to its open call. Return False if the call stays open: a ``Cancel`` may change the reply."""
         call = self.calls.get(answer.seq)
         if call is None:  # A duplicate ``Deliver``.
             return True
         call.ref.cancel_if_given_up()  # If all awaits were cancelled, cancel now: their callback may not have run yet.
         if answer.outcome is Outcome.REFUSED and call.acquires and call.ref.outcome is None:
             error = _refusal(answer.payload)
-            if isinstance(error, (ResultTooLarge, OutcomeUnknown)):  # It may have acquired without a result: undo it.
+            if isinstance(error, (ResultTooLarge, OutcomeUnknown)):  # The acquire may have run, so undo its grant.
                 self.abandon(call.ref, error)
-        if not self.accepts(answer.seq, answer.executed_seq):  # The call stays open, for the reply after the cancel.
+        if not self.accepts(answer.seq, answer.executed_seq):  # The reply predates a ``Cancel`` of this call.
             return False
         if call.expects_release and answer.outcome is Outcome.PLAIN and decode_plain(answer.payload):
             self._record_acquire(call)  # A lock was acquired outside of a block. Its release will name this call.

@@ -108,7 +108,7 @@ class OutboxCall(StoresTimes):
                 awaited=[ref.is_awaited for ref in self.results],
                 is_repeat=self.is_repeat,  # An earlier dispatcher may have submitted the call.
                 n_losses=self.n_losses,  # How many dispatchers were lost while they had the call.
-                # Consecutive losses without progress: a poison call's sign.
+                # If too many were lost in a row without progress, the call is suspected of killing them, and fails.
                 n_fruitless_losses=self.n_fruitless_losses,
                 copies=self.copies or {},  # If objects were copied: the copies that replace handles in the arguments.
             )
@@ -190,7 +190,7 @@ class CallOutbox(Primitive):
         #: The errors that no code has read, by the id of their ref; each with the name of its task.
         self._unread: dict[str, tuple[str, RefResult]] = {}
         self._n_made = 0  # The number of calls so far, which is part of each call's id.
-        #: The ensemble, this object's id there, and the term, when requests were last sent. A change requeues them.
+        #: Who last fetched requests: (ensemble, this object's id there, term). If that changes, all calls are requeued.
         self._served_by = "", 0, 0
         #: The format of the key under which the dispatcher holds a result: job, ensemble, and a field for the ref's id.
         self._key_format = ""
@@ -206,7 +206,8 @@ class CallOutbox(Primitive):
     def call(self, target: Any, parts: tuple[Any, Any, Any], objects: Callable[[], Objects], max_bytes: int) -> Any:
         """Add a call of a task or an actor's method, and return its ref, a list of refs, or None, as Ray does.
 
-        ``parts`` is (args, kwargs, options). ``objects`` and ``max_bytes`` govern the pickling of the arguments.
+        ``parts`` is (args, kwargs, options). ``objects`` and ``max_bytes`` govern the pickling of the arguments. Even
+        with ``num_returns=0`` the call has one hidden result, whose arrival removes the call from the outbox.
         """
         is_task = type(target) is RemoteTask
         _, _, options = parts
@@ -218,7 +219,7 @@ class CallOutbox(Primitive):
                 f"A replicated method cannot call {target.name} with num_returns={n_results!r}, as for a streaming "
                 f"generator. Return a list, or make one call for each item."
             )
-        call = self.add_call(target, parts, objects, max_bytes, n_results=max(1, n_results))  # A result ends the call.
+        call = self.add_call(target, parts, objects, max_bytes, n_results=max(1, n_results))
         # Record the async method call that is running, so that its cancellation propagates to this Ray call.
         starter = current().effects.tasks_of(self.object_id).running_starter()
         for ref in call.results:
@@ -338,7 +339,8 @@ class CallOutbox(Primitive):
     def move_to(self, object_id: int, key_format: str) -> None:
         """Record the object's current id and job. If the job has changed, leave existing calls with the previous job.
 
-        The previous job's dispatcher may already be running those calls, and a call has one dispatcher at a time.
+        The job changes when another Ray job claims the object. The previous job's dispatcher may already be running the
+        existing calls, and a call has one dispatcher at a time.
         """
         self.object_id = object_id
         last_job = RefKey.parse(self._key_format or key_format).job  # The format of result keys contains the job.
@@ -406,7 +408,7 @@ class CallOutbox(Primitive):
         """Reset calls for resubmission by the next dispatcher, and count a loss for each unless ``is_orderly``.
 
         An orderly end is a dispatcher's clean shutdown. Consecutive losses without progress (``n_fruitless_losses``)
-        identify a poison call, which may be what kills the dispatchers.
+        identify a poison call, which may be what kills the dispatchers. At a limit it fails, and is not resubmitted.
         """
         for call in calls.values():
             if call.is_offered and call.target is not None:  # It was sent to the dispatcher, and so may have run.
@@ -442,7 +444,7 @@ class CallOutbox(Primitive):
         Return refs for the errors to report because no code will read them: those of dropped refs that were not passed
         to another process, and the oldest beyond ``_MAX_UNREAD``.
         """
-        _, _, current_term = self._served_by  # A replay of retained calls may have set a later term.
+        _, _, current_term = self._served_by  # A replay of calls after a quarantine may have set this beyond ``term``.
         for call_id, revision in completions.received:
             job = self.previous_job_of(call_id)  # Only the term that now has the call can acknowledge it.
             is_of_term = term == (current_term if job is None else self._left[job].term)

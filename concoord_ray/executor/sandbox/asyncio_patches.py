@@ -83,7 +83,10 @@ def asyncio_class_patches(asyncio: Any) -> Iterator[Patch]:
 
 @contextlib.contextmanager
 def without_running_loop() -> Iterator[None]:
-    """Hide the replicated event loop while a method imports a module, which may run or patch a loop."""
+    """Hide the loop that runs async methods while a method imports a module.
+
+    An import may start a loop, which asyncio forbids inside a running loop, or may patch the loop that it finds.
+    """
     native: Any = sys.modules.get("_asyncio")
     if not hasattr(native, "_set_running_loop"):  # asyncio is not (fully) imported, so no loop is running.
         yield

@@ -144,10 +144,13 @@ def redirect_drawing(function: Any) -> Patch:
 
 
 def random_patches() -> Iterator[Patch]:
-    """Yield the patches that make ``random.Random``'s seeding and state, and ``uuid.uuid1``, use the running call."""
+    """Yield the patches that derive ``uuid.uuid1``, and a ``random.Random`` without a seed, from the call's seed.
+
+    They also redirect the state of ``random``'s global generator to a generator that is private to the running call.
+    """
     yield Assignment(uuid, "_generate_time_safe", partial(_generate_uuid1, vars(uuid).get("_generate_time_safe")))
     yield Assignment(_TWISTER, "seed", _seed)  # ``_TWISTER`` is the C base class of ``random.Random``.
-    for name in ("getstate", "setstate"):  # On the global generator, these act on the call's private generator instead.
+    for name in ("getstate", "setstate"):
         yield Assignment(_TWISTER, name, _method_on_call_generator(name))
     # ``gauss`` draws two numbers at a time, and keeps the second in this attribute. That must not leak to another call.
     spare = property(

@@ -28,8 +28,9 @@ _CLIENT = (f"{PACKAGE}.client.", f"{PACKAGE}.testing.")
 def calling_code() -> tuple[CallContext | None, str]:
     """Return the replicated call for which a patched function runs, and the installed package that has called it.
 
-    The call is None if the real function should run. The package is "" for the user's code that was pickled by value.
-    Only the patched function itself may call this, since the result depends on the depth of the stack.
+    The call is None if the real function should run. The package selects a separate stream of random numbers, so that a
+    library's draws cannot shift those of other code. It is "" for the user's code that was pickled by value. Only the
+    patched function itself may call this, since the result depends on the depth of the stack.
     """
     call = sandboxed_call()
     if call is None:
@@ -38,7 +39,8 @@ def calling_code() -> tuple[CallContext | None, str]:
     while (module := str(frame.f_globals.get("__name__"))) in _FORWARDING_MODULES and frame.f_back is not None:
         frame = frame.f_back
     package = module.partition(".")[0]
-    # Ray's RLlib and Tune may be replicated state. Our client may run inside a method, from a finalizer in a test.
+    # Ray is exempt, except for RLlib and Tune, whose objects may be replicated state. This package's client is exempt
+    # too: with an in-process test ensemble, a finalizer may run the client in the middle of a method.
     if (package in _EXEMPT_PACKAGES and not module.startswith(_RAY_LIBRARIES)) or module.startswith(_CLIENT):
         return None, ""
     is_imported = frame.f_globals.get("__spec__")  # The globals of a function that was sent by value have none.

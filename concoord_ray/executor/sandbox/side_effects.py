@@ -124,7 +124,7 @@ def warn_of_side_effects(machine: StateMachine) -> None:
     def hook(event: str, arguments: tuple[Any, ...]) -> None:
         # Python calls this for every ``id()`` too, so the other events must cost as little as possible.
         if event in _EVENTS and (call := sandboxed_call()) is not None:
-            with contextlib.suppress(RecursionError):  # Only some replicas warn, so a warning must not fail the method.
+            with contextlib.suppress(RecursionError):  # ``warned`` differs by replica, so this must not fail the call.
                 _warn_once(machine, call, _EVENTS[event](*arguments), warned)
 
     sys.addaudithook(hook)
@@ -141,7 +141,7 @@ def warn_of_side_effects(machine: StateMachine) -> None:
 def _warn_once(machine: StateMachine, call: CallContext, action: str, warned: set[tuple[bytes, str, str]]) -> None:
     """Add a warning about ``action`` to the call's output, once per (class, method, advice), tracked in ``warned``."""
     record = machine.objects.record(call.object_id)
-    # An empty ``action`` is harmless. A read-only call runs on one replica, and is never replayed.
+    # ``action`` is "" for a harmless event. A read-only call runs on one replica, and is never replayed.
     if not action or record is None or isinstance(call.effects, ReadOnlyEffects):
         return
     method = MARKER.position().method  # The running user code, which may be a timer or a constructor.

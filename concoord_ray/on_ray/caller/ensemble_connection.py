@@ -2,7 +2,8 @@
 
 An ``EnsembleConnection`` holds the client for one ensemble, and finds this node's gateway (the actor that supplies the
 ``ObjectRef``s of ``.remote()``). It is valid only for one ``connection_id``, which changes with every ``ray.init``. A
-``Plan`` is the identity and settings of a run, an ensemble's lifetime from one start to its stop.
+``Plan`` is the identity and settings of a run, an ensemble's lifetime from one start to its stop. Successive runs
+**serve the same clients** if the clients' sessions carry over from one run to the next, as in a restart.
 
 After a sudden loss or a recovery, the process attaches to the new ensemble, which has a new id but the same
 **lineage**, so old handles still work (``protocol.lineage``). The first method call there fails with SessionExpired, to

@@ -49,14 +49,14 @@ def new_ref(
     process's session has closed. Ray is then kept from printing the ref's error.
     """
     ref, receipt = gateway.collect.options(name=WITH_RECEIPT, num_returns=2).remote()
-    held = []  # The ref, until it resolves, so that its error can be marked as read. Not if a drop must be detected.
+    held = []  # Holds the ref until it resolves, to mark its error as read. Stays empty if a drop must be detected.
     if dropped is None:
         held.append(ref)
     else:
         on_drop(ref, dropped)
 
     def on_end(ended: Ended) -> None:
-        """Call ``ended`` when the receipt resolves. Keep Ray from printing an unread cancellation or deletion error."""
+        """Call ``ended`` when the receipt resolves. As with actors, a cancellation or deletion is never printed."""
 
         def resolved(future: Future[None]) -> None:
             error = future.exception()

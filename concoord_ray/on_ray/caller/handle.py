@@ -7,8 +7,9 @@ pickled as names and ids, and uses the connection of the process that it is unpi
 ``Method`` makes the calls, and ``Handle`` returns a ``Method`` for each attribute. A **family** has one object for each
 key (``_FamilyHandle``), and may be sharded over several ensembles (``SpreadHandle``). Unnamed objects are reference
 counted (``reference_counting``). A call's **owner** identifies the calling thread or task, which holds any grant (such
-as a lock) that the call acquires. A method's flags say whether it acquires (``TAKES``), releases (``GIVES_BACK``), or
-may wait inside its object (``PARKS``). Pickles name ``Handle`` and ``received`` by this module.
+as a lock) that the call acquires. A method's flags say whether it acquires (``TAKES``, alias ``ACQUIRES``), releases
+(``GIVES_BACK``, alias ``RELEASES``), or may wait inside its object (``PARKS``). Pickles name ``Handle`` and
+``received`` by this module.
 
 A Ray worker imports this module during its first call, when it unpickles a handle. So whatever a call with plain
 arguments does not need is imported lazily.
@@ -1052,8 +1053,8 @@ def received(ensemble: str, info: ObjectInfo | int | FamilyKey, token: object = 
     A handle read from an ObjectRef comes with a ``token``: an ObjectRef that keeps the object alive until this process
     has registered its own reference in the log (see ``CountedReference``).
 
-    In another process's pickle, ``token`` is (the ensemble's name, the sender's Ray job, the token or None). A receiver
-    in the same job registers lazily, and a receiver in another job registers at once.
+    In another process's pickle, ``token`` is (the ensemble's name, the sender's Ray job, the token or None). Only a
+    receiver in the sender's job postpones registering until its first call. Any other receiver registers at once.
     """
     if not isinstance(info, ObjectInfo):  # Only the object's id or key is known, as for a deleted object.
         info = ObjectInfo.unknown(info)

@@ -132,7 +132,7 @@ def _start(
     ref = None
     if connection.make_ref is not None:  # ``testing.local()`` creates its own refs, before the call starts.
         ref = connection.make_ref(call, finished)
-    elif needs_ref_first(call):  # An async actor's cancellation reaches only the tasks that it has submitted.
+    elif needs_ref_first(call):  # Cancelling an async actor's method reaches this call only if its gateway task exists.
         ref = by_gateway(connection, call, finished)
     if arguments is not None and not arguments.fill(call):  # Some ref argument is not ready.
         # The call waits for its arguments. Only a gateway ref lets ``ray.cancel`` stop it meanwhile.
@@ -307,7 +307,10 @@ def _start_taskless(
 
 
 def by_gateway(connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None]) -> ray.ObjectRef[Any]:
-    """Return a gateway ref for a call. For an acquire, dropping the ref or cancelling its await cancels the call."""
+    """Return a gateway ref for a call. For an acquire, dropping the ref or cancelling its await cancels the call.
+
+    The subclass ``AwaitedRef`` detects a cancelled await. A release uses it only because it is faster to await.
+    """
     client = connection.client
     drop = partial(client.on_loop, client.tracker.drop, call) if call.flags & _ACQUIRES else None
     # ``AwaitedRef`` does not work with Ray Client, whose refs have another class and get their ids only later.
@@ -329,7 +332,8 @@ def _plain_gateway_ref(
 ) -> ray.ObjectRef[Any]:
     """Return a plain gateway ref for a call's outcome. ``drop`` is called when the last copy of the ref is gone.
 
-    ``finished`` is called once the ref has resolved, and the call is cancelled if an error has hidden its result.
+    ``finished`` is called once the ref has resolved. If it resolves to an error in place of the call's result, as after
+    ``ray.cancel``, the call is cancelled, since no reader would learn of its grant.
     """
     client = connection.client
     relay = connection.relay
@@ -370,7 +374,8 @@ def _deliver(
 ) -> Resolved:
     """Arrange to post a call's result to the gateway task behind ``ref``. Return the callback for its resolution.
 
-    If the ref resolves to an error that hides the result, the callback cancels the call, so that no grant is leaked.
+    If the ref resolves to an error in place of the result (``is_unseen``), as after ``ray.cancel``, the callback
+    cancels the call, so that no grant is leaked. A release is never cancelled, since its lock would stay held.
     """
     client = connection.client
     tracker = connection.client.tracker

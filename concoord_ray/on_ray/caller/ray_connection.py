@@ -28,7 +28,8 @@ def connect(address: str) -> None:
     """
     logging.getLogger("ray").setLevel(logging.ERROR)  # Ray's hints would only confuse the user of this command.
     gcs_address = find_cluster(address)
-    if ":" in gcs_address and not gcs_address.startswith(_RAY_CLIENT):  # Only a GCS's host:port can be probed.
+    # Detect mismatched TLS settings first, to give a specific error. Only a GCS's host:port can be probed.
+    if ":" in gcs_address and not gcs_address.startswith(_RAY_CLIENT):
         check_tls(Address.parse(gcs_address, 0), is_name_checked=True)
     os.environ.setdefault("RAY_BACKEND_LOG_LEVEL", "fatal")  # Silence the log of Ray's C++ code too.
     try:

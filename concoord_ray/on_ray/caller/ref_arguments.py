@@ -35,11 +35,12 @@ class RefArguments:
         self, connection: EnsembleConnection, refs: list[ray.ObjectRef[Any]], handles: list[Any], prepare: Prepare
     ) -> None:
         """Wrap one call's unresolved ``refs``. ``prepare`` maps their values to (wire form, idempotency key)."""
-        #: Whether ``fill`` succeeded or ``begin_when_ready`` ran. Until then, an interrupted call lacks its values.
+        #: Whether ``fill`` succeeded or ``begin_when_ready`` ran. After Ctrl-C, this tells the caller whether it must
+        #: still queue a call that releases a lock.
         self.is_used = False
         self._connection = connection
         self._refs = refs
-        self._handles = handles  # The call's handles, which keep their objects alive. Those in the values are added.
+        self._handles = handles  # They keep the call's objects alive. Handles found in the refs' values are added.
         self._prepare = prepare
         #: The error of a ref, or that of pickling a value.
         self._error: BaseException | None = None

@@ -76,6 +76,7 @@ class CountedReference:
     )
 
     def __init__(self, object_id: int, token: Any = None, referring_job: str = "") -> None:
+        """Track this process's reference through one handle. ``token`` and ``referring_job`` come from its pickle."""
         # The number tells apart the handles that this process has received for one object. The creator's is 0.
         self._handle_ref = HandleRef(object_id, 0 if token is None else next(_numbers))
         #: The token that came with the handle. It is held until this process has registered.

@@ -143,7 +143,7 @@ class Relay:
         """
 
         def close() -> None:
-            """Wait for the tunnel threads. A later call of the actor would break Ray Client's next connection."""
+            """Wait for the tunnels to end: calling the actor after shutdown breaks Ray Client's next connection."""
             leave()
             deadline_s = time.monotonic() + _CLOSE_TIMEOUT_S
             while self._tunnels and not self.is_lost and time.monotonic() < deadline_s:
@@ -157,7 +157,7 @@ class Relay:
         self._tunnels: set[str] = set()
         before_client_closes(close)
         self.connection_id = connection_id()  # Identifies the one connection of Ray Client that this relay serves.
-        #: Handles in results of ``.remote()``, held to keep their objects alive: Ray Client reports no dropped refs.
+        #: The object handles that ``.remote()`` calls returned. Held for good, as Ray Client reports no dropped refs.
         self.retained: list[Any] = []
         here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
         options = {"max_restarts": -1, "max_concurrency": _MAX_CONCURRENCY, "enable_task_events": False}
@@ -191,10 +191,11 @@ class Relay:
         return ref
 
     def follow(self, key: str, resolved: Resolved, dropped: Callable[[], None], run: Callable[[Any], None]) -> None:
-        """Watch the ref from ``collect`` whose ``hex()`` is ``key``, and call ``dropped`` and ``resolved`` accordingly.
+        """Forward the events of an acquire's ref to this process, so that an abandoned acquire leaves no lock held.
 
-        ``run`` moves a blocking call off Ray Client's callback thread. If the relay dies, the ref is lost too. It then
-        counts as dropped, but not as unseen, since a reader may have learned of its grant.
+        ``key`` is the ref's ``hex()``. ``dropped`` is called when its last copy is gone, and ``resolved`` when its task
+        ends. ``run`` moves a blocking call off Ray Client's callback thread. If the relay dies, the ref is lost too. It
+        then counts as dropped, but not as unseen, since a reader may have learned of its grant.
         """
 
         def report(event: Future[bool | None]) -> None:
@@ -218,7 +219,10 @@ class Relay:
         return near
 
     def _tunnel(self, far: socket.socket, address: Address, key: str) -> None:
-        """Open a connection on the relay, and copy bytes between it and the socket ``far`` until either side closes."""
+        """Tunnel one connection to ``address`` through the relay, which knows it as ``key``, until either side closes.
+
+        ``far`` is one end of a local socket pair. The client uses the other end as if it were the TCP connection.
+        """
 
         def download() -> None:
             with contextlib.suppress(OSError):  # The client has closed its end.

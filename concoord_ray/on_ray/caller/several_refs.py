@@ -43,9 +43,10 @@ def start_for_refs(
     parts = _SplitCall(connection, call, handles, count)
     try:
         window.enter(call)
-        refs = parts.refs() if needs_ref_first(call) else []  # Cancelling an async method reaches only existing refs.
+        # If the caller is an async actor's method, Ray propagates its cancellation only to refs that already exist.
+        refs = parts.refs() if needs_ref_first(call) else []
         if arguments is None or arguments.fill(call):  # All ObjectRef arguments are ready.
-            if connection.make_ref is None:  # Not under ``testing.local()``.
+            if connection.make_ref is None:  # Only the in-process ensemble of ``testing.local()`` sets this.
                 client.pacer.pace(call)  # Throttle a loop of calls that gets far ahead of the ensemble.
             client.begin(call)
         else:
@@ -135,7 +136,8 @@ _REFS_AS_SENT = {pickled_name(make): partial(_AsSent, make) for make in (arrivin
 def _pickled_items(reply: Reply, count: int) -> list[bytes]:
     """Split a reply into ``count`` separately pickled items. Raises ValueError if the number of items differs.
 
-    Handles and refs are decoded as stand-ins, so that they are pickled again exactly as a replica would pickle them.
+    Each item becomes the reply of a part, so it must be pickled exactly as a replica would pickle it. The object
+    handles and ObjectRefs in it are therefore not rebuilt here, but decoded as inert placeholders (stand-ins).
     """
     stand_ins: dict[object, tuple[str, ObjectInfo]] = {}
 

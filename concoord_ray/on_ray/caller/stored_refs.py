@@ -226,8 +226,8 @@ class _RefRenewer:
     def _borrow(self) -> None:
         """Ask the dispatchers to lend the refs that are not borrowed yet, and to renew the leases, without blocking.
 
-        Getting a ref in the reply to ``lend`` borrows it. A deposit may be late, so each ref is retried until it times
-        out.
+        Receiving a ref in the reply to ``lend`` makes this process a borrower, so that Ray keeps the value for it. The
+        writer's deposit may not have reached the dispatcher yet, so each ref is requested again until it times out.
         """
         lent: set[str] = set()
         for dispatcher, call in list(self._lending.items()):  # The ``lend`` calls in flight, one per dispatcher.

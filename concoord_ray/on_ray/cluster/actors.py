@@ -105,9 +105,10 @@ def _class_of(role: Role) -> Callable[[Boot, ProcessInfo, RayDiscovery], Any]:
 
 
 def _prepare_temp_dir(boot: Boot, node_id: str) -> tuple[str, str]:
-    """Return this node's folders for a run without ``storage=``: (on disk, in shared memory). "" if none is needed.
+    """Return this node's temporary folders for member data: (on disk, in shared memory). "" if none is needed.
 
-    A replica also starts a thread that deletes the data that dead Ray nodes have left on this machine.
+    Without ``storage=``, acceptors and replicas write their data there, to survive a restart of their process. A
+    replica also starts a thread that deletes the data that dead Ray nodes have left on this machine.
     """
     if boot.config.storage or boot.role not in (Role.ACCEPTOR, Role.REPLICA):
         return "", ""
@@ -203,7 +204,7 @@ class RoleActor:
 
         # Each task is kept in an attribute, since the loop has only a weak reference to it.
         loop = asyncio.get_running_loop()
-        self._reporting = loop.create_task(report_starvation(decoded, self._process.node_id))  # Of CPU, to the GCS.
+        self._reporting = loop.create_task(report_starvation(decoded, self._process.node_id))  # Lack of CPU time.
         if revive is not None:
             self._keeping = loop.create_task(_supervise_reconciler(Plan.of(decoded), revive))
             # Test our assumptions about Ray's internals. Not after a restart, so that a crash in the test cannot loop.
@@ -215,7 +216,7 @@ class RoleActor:
             self._starting = loop.create_task(self._keep_starting(decoded, self._process))
 
     async def _start(self, boot: Boot, process: ProcessInfo) -> bool:
-        """Try once to start the role and its metrics export. On failure, record the fault and return False."""
+        """Try once to start the role and its background tasks. On failure, record the fault and return False."""
         from concoord_ray.on_ray.cluster.metrics_export import Exporter, with_limits  # noqa: PLC0415
         from concoord_ray.on_ray.cluster.records.gcs_reports import report_start  # noqa: PLC0415
 
@@ -312,10 +313,11 @@ class RoleActor:
             await cast("AcceptorRole | ReplicaRole", self._role).save(slot)
 
     async def retire_data(self) -> None:
-        """Set aside the data that replaced members with this role left on this node, so that a restart ignores them.
+        """Rename the data directories that departed members with this role have left on this node.
 
-        A move to another node adds ``SUCCESSOR_STEP`` to a member's index. So the stale indices are the earlier indices
-        of each current member, and this member's own, except those that the layout still lists.
+        A later start from the disks would otherwise recreate those members. A move to another node adds
+        ``SUCCESSOR_STEP`` to a member's index. So the stale indices are the earlier indices of each current member, and
+        this member's own, except those that the layout still lists.
         """
         # Imported lazily, to keep a caller's first call fast.
         from concoord_ray.storage.disk.acceptor_storage import retire_data  # noqa: PLC0415
@@ -456,9 +458,9 @@ class GatewayActor(RoleActor):
     async def collect(self) -> Any:
         """Wait until a caller posts the result of one replicated call, and return it as this task's value.
 
-        The call is identified by this task's id, because an argument would cost a quarter of a Ray call. For the same
-        reason the task's name says whether it has a second return value, the receipt. That is None or the call's error,
-        and lets the caller watch the task without holding its result (``caller.gateway_refs``).
+        An argument would make this task a quarter more costly. So the task's id identifies the call, and the task's
+        name says whether to return a second value, the receipt. The receipt is None or the call's error, and lets the
+        caller watch the task without holding its result (``caller.gateway_refs``).
         """
         gateway = await self._gateway()
         receipt = None

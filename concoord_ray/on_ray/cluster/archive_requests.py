@@ -92,8 +92,9 @@ def await_writer(plan: Plan, until_s: float, outcome: str) -> ArchiveReport:
 def checkpoint(plan: Plan, until_s: float, max_bytes: int) -> None:
     """Wait until the archive has every slot that has been executed so far, and a snapshot that covers those slots.
 
-    This runs when a driver exits, since its cluster may be deleted next. No new snapshot is requested if the previous
-    one is larger than ``max_bytes``, or if a replica's last snapshot has failed (``unsaved``). Raises at ``until_s``.
+    This runs when a driver exits, since its cluster may be deleted next, and a later version of this package can start
+    only from a snapshot, not from the log. No new snapshot is requested if the previous one is larger than
+    ``max_bytes``, or if a replica's last snapshot has failed (``unsaved``). Raises at ``until_s``.
     """
     slot = None
     while gcs.is_running(plan):
@@ -115,13 +116,14 @@ def checkpoint(plan: Plan, until_s: float, max_bytes: int) -> None:
 def has_current_snapshot(plan: Plan) -> bool:
     """Return whether the archive's snapshot is known to cover all archived calls. False if in doubt.
 
-    A later version of this package cannot replay this version's log, so it can start only from such a snapshot.
+    A later version of this package cannot replay this version's log, so it can start only from such a snapshot. An
+    exiting driver asks this to learn whether it must request another snapshot.
     """
     chain = chain_of(plan)
     with contextlib.suppress(ConcoordError):
         last = chain.last()  # The log after its snapshot starts in ``first_manifest``. A long log is not downloaded.
         if last and last.snapshot and last.number < last.first_manifest + _MAX_MANIFESTS:
-            log = OlderLog()  # Finds ``needed_below``, the slot from which on the log can be dropped without loss.
+            log = OlderLog()  # Its ``needed_below`` is the slot that a snapshot must reach to make the log redundant.
             for number in range(last.first_manifest, last.number + 1):
                 for segment in chain.read(number).segments(str(chain)):
                     for slot, value in enumerate(segment.values, segment.first_slot):

@@ -88,7 +88,7 @@ def _report(plan: Plan, ended: list[str], known: set[str]) -> set[str]:
             return working
         client.wait_until_open(plan.config.quorum_timeout_s)
         leader = client.tracker.leader
-        time.sleep(max(_HANDOVER_S, plan.config.session_ttl_s))  # A pause that loses no lock must lose no object.
+        time.sleep(max(_HANDOVER_S, plan.config.session_ttl_s))  # A receiver may be paused for a whole session lease.
         working |= _working_jobs(plan, client)  # The first check may have fallen between two of an object's calls.
         if leader is None or client.tracker.leader != leader:
             return set()

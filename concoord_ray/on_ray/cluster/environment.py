@@ -68,7 +68,10 @@ def _is_same_release(plan: Plan) -> bool:
 
 @functools.lru_cache(maxsize=1)
 def _release_import_error(_: bytes, timeout_s: float | None = None) -> str:
-    """Return why this job's tasks cannot import this release, or "". ``_``, a connection id, only keys the cache."""
+    """Probe by a task whether actors that this job creates could import this release. Return the reason if not, or "".
+
+    The result is cached for each connection to Ray: ``_`` is the connection's id, and serves only as the cache key.
+    """
 
     def try_import() -> str:  # Local, so that Ray sends it by value, and it also runs where this package is missing.
         try:

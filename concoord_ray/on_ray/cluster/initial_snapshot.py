@@ -62,14 +62,12 @@ def restore_state(plan: Plan, saved: SavedState, until_s: float, progress: OnPro
 
     Objects whose calls cannot be replayed are quarantined, with a warning. Raises the errors of ``replay_log``.
     """
-    # In a state that the user rolls back to, outgoing Ray calls are held, since the objects may have progressed since.
+    # A rollback's objects are outdated copies that could repeat side effects, so their Ray calls wait for a resume.
     is_rollback = isinstance(saved, EarlierState)
     if saved.values:  # There is a log after the snapshot. Any replica can replay it.
         index = min(index for role, index in gcs.members_of(plan) if role is Role.REPLICA)
         saved = SavedState.of(replay_log(plan, index, saved, until_s, progress))
-    if (
-        not is_rollback and (restored := _continue_unopened(plan, saved)) is not None
-    ):  # The fast path, without decoding.
+    if not is_rollback and (restored := _continue_unopened(plan, saved)) is not None:  # The fast path.
         return restored
     machine = open_snapshot(saved)
     for quarantine in machine.quarantined:
@@ -125,9 +123,9 @@ def retry_missing_code(client: Client) -> None:
 
 
 def open_snapshot(saved: SavedState) -> StateMachine:
-    """Return the state in the snapshot of ``saved``, with all objects still pickled.
+    """Load the snapshot of ``saved``, to inspect or rewrite its core. The objects stay pickled: no user code runs.
 
-    Raises SnapshotUnusable, or ConfigurationError if the log in ``saved`` was written by another version of Python.
+    Raises SnapshotUnusable, or ConfigurationError if the log in ``saved`` has code compiled by another Python version.
     """
     # Imported lazily, to keep a process's first call fast.
     from concoord_ray.executor.state_machine.state_machine import StateMachine  # noqa: PLC0415

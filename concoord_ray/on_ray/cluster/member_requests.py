@@ -71,7 +71,10 @@ def describe(plan: Plan, members: Sequence[Key], timeout_s: float = DESCRIBE_TIM
 
 
 def find_leader(plan: Plan, replicas: Sequence[Key], timeout_s: float) -> dict[Key, MemberReport]:
-    """Ask replicas for their reports until one claims to lead. Return ``{its key: its report}``, or an empty dict."""
+    """Ask replicas for their reports until one claims to lead. Return ``{its key: its report}``, or an empty dict.
+
+    The status uses this to wait longer for a slow leader, without also waiting for every unresponsive replica.
+    """
     member_of = {actor.describe.remote(): member for member, actor in find_members(plan, replicas).items()}
     until_s = time.monotonic() + timeout_s
     while member_of:
@@ -136,7 +139,8 @@ def read_log(plan: Plan, member: Key, after: LogPosition, level: str) -> LogExce
 def save_storage(plan: Plan) -> None:
     """For a graceful shutdown with ``storage=``, stop serving, and wait until all acknowledged slots are on every disk.
 
-    Unresponsive members are skipped. The acceptors' disks have the acknowledged slots in any case.
+    The replicas also take a last snapshot, so that a restart need not replay the log. Skipping unresponsive members is
+    safe, since a majority of the acceptors has already synced every acknowledged slot.
     """
     members = _members_with_data(plan)
     # Acceptors get ``describe`` only as a liveness check.

@@ -101,9 +101,9 @@ def build(
 
     If a node has a member's data, the member starts with those data.
 
-    With ``saved``, the new log begins at the slot where the saved state ends, and the restored state is returned.
-    Otherwise the result is None. Only the process that has ``saved`` builds a recovered ensemble. Other processes wait
-    for the first view, since they would otherwise start an empty ensemble.
+    ``saved`` is the state to recover from. The new log then begins at the slot where that state ends, and the restored
+    state is returned. Otherwise the result is None. Only the process that has ``saved`` builds a recovered ensemble.
+    Other processes wait for the first view, since they would otherwise start an empty ensemble.
 
     ``claim`` is called at the last moment before the members can serve, so that a failed start leaves the archive
     unchanged. ``start_timeout_s`` limits the wait for the members' first reports.

@@ -138,7 +138,7 @@ class Reconciler:
         self._applied: Layout | None = None
         self._applied_at_s = 0.0
         self._busy_until_s = 0.0  # After a step, rounds are more frequent and poll the members, until this time.
-        #: When to scan the nodes' disks, if there is still no leader then.
+        #: When to scan the nodes' disks, if there is still no leader then: members may have restarted without data.
         self._scan_at_s = time.monotonic() + _SCAN_AFTER_S
         self._failures = Failures()  # Tracks unresponsive members, and the nodes to avoid because of them.
         self._dispatchers = DispatcherReviver(plan)  # Revives the per-job actors that call Ray for replicated methods.
@@ -172,7 +172,7 @@ class Reconciler:
         if run is None or run.phase is Phase.ENDING:
             named_actors.kill(plan.reconciler_name)  # The ensemble has stopped, so this actor kills itself.
             return
-        if not run.has_members:  # Another cluster runs the members. This actor only creates helper actors for callers.
+        if not run.has_members:  # Another cluster runs the members, so there is nothing to reconcile here.
             return
         layout = run.layout or Layout.first(plan.config)
         if run.phase is Phase.STARTING:  # Until the run has started, the starting process chooses the layout.

@@ -203,7 +203,7 @@ class DispatcherActor:
     """Runs a ``Dispatcher`` on dedicated threads. Its methods serve the processes that store and read refs."""
 
     def __init__(self, name: str, ensemble: str, job: str) -> None:
-        """Start the threads: the main loop, the long poll for requests, measuring results, and the health check."""
+        """Start four threads: the main loop, the long poll for requests, sizing of results, and the health check."""
         raise_priority()  # Ray gives its workers a lower CPU priority, and has them killed first if memory runs out.
         gc.freeze()  # Later collections need not scan the objects from start-up.
         self._job = job
@@ -275,7 +275,8 @@ class DispatcherActor:
         """Kill this actor permanently if its ensemble is gone, or if its job has ended and left nothing to serve."""
         try:
             if not self._link.is_gone():
-                is_needed = self._dispatcher.is_needed or self._n_readers  # By the last periodic scan.
+                # ``is_needed`` is a cached answer to whether the state has objects or refs of this job.
+                is_needed = self._dispatcher.is_needed or self._n_readers
                 if is_needed or not find_ended([self._job]):
                     return
                 if self._dispatcher.has_objects():  # Ask afresh: the job may have just created a replicated object.

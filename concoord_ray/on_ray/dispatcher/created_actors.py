@@ -1,8 +1,8 @@
 """Track the Ray actors that a dispatcher has created for replicated methods. ``outgoing.actors`` is the replicas' side.
 
-The dispatcher is the actor that calls Ray on behalf of replicated objects, and a **term** is one period in which it
-serves its job. Creating an actor is one outgoing call with two results for the log: the handle, and later the actor's
-death.
+The dispatcher is the actor that calls Ray on behalf of the replicated objects of one Ray job, and a **term** is one
+period in which it does so. Creating an actor is one outgoing call with two results for the log: the handle, and later
+the actor's death. If a term ends before that death, the next term gets the call again, as a **repeat**.
 
 The dispatcher owns the actors, so Ray kills them when it dies. Otherwise it stops each actor explicitly instead of
 dropping the handle, because a task or a caller that has borrowed the handle must not keep the actor alive. An actor
@@ -78,7 +78,7 @@ def limit_restarts(call: CallSpec, defaults: dict[str, Any], options: dict[str, 
     if not call.is_repeat:  # No earlier dispatcher can have created the actor.
         return
     restarts = (defaults | options).get("max_restarts") or 0
-    if 0 <= restarts < max(1, call.n_losses):  # -1 is unlimited. 0 forbids a repeat even after a graceful stop.
+    if 0 <= restarts < max(1, call.n_losses):  # -1 is unlimited. 0 forbids any repeat, even if no dispatcher crashed.
         raise died(
             f"The actor {call.name} has ended with its cluster, or with the process that had created it for a "
             f"replicated object. That counts as a restart, and it has none left. Let a method create a new actor, "
@@ -120,17 +120,17 @@ class CreatedActors:
             result = encode_error(outcome)
         key = self._key_of(request)
         self._actors[key] = _Actor(request.object_id, request.call_id, outcome)
-        # A caller may already hold a lazy handle of the actor, which resolves through this ref.
+        # The method may have returned the actor to its caller already, whose handle waits on this ref for Ray's handle.
         self._ref_store.pin(key, self._backend.put(outcome))
         self._exchanges.add_result(request.object_id, request.call_id, 0, result)  # Result 0 is the handle.
         if result.kind is not ResultKind.VALUE:
             self._end(key)  # Also report result 1, the actor's death.
 
     def find(self, sent: SentRef) -> Any:
-        """Return Ray's handle for an actor that a replicated method created. ``sent`` is the ref of that handle.
+        """Return Ray's handle for an actor that a replicated method created, to call the actor or pass it to a call.
 
-        If another job's dispatcher has yet to create the actor, return a handle that waits for it. Raises the
-        creation's error, or ActorDiedError if the actor cannot be reached.
+        ``sent`` is the ref of the creation's result. If another job's dispatcher has yet to create the actor, return a
+        handle that waits for it. Raises the creation's error, or ActorDiedError if the actor cannot be reached.
         """
         if sent.key in self._actors:
             found = self._actors[sent.key].outcome
@@ -140,7 +140,7 @@ class CreatedActors:
             found = AwaitedActor("Actor", self._backend.rebuild(sent))
         else:  # This dispatcher has yet to create it, and waiting would block the only thread that can.
             found = died("The actor is not created yet, since it is another object's. Await one of its calls first.")
-        if type(found) is ActorHandle:  # Our stand-in class, not Ray's: Ray's handle could not be rebuilt.
+        if type(found) is ActorHandle:  # A logged handle decodes to this package's class if Ray cannot rebuild it.
             found = died(f"{found!r} has ended with its job, or was in another Ray cluster.")
         if issubclass(type(found), BaseException):
             raise found.with_traceback(None)

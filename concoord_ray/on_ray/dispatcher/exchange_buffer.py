@@ -72,7 +72,7 @@ class ExchangeBuffer:
                 self._completions[object_id].results.append((call_id, index, result))
                 size_bytes += len(result.payload) + len(result.text)
                 n_results += 1
-            # The completions also hold each object's acknowledgements. The code's digests say what need not be resent.
+            # The completions also hold acknowledgements. ``_code`` lists the cached tasks, which the reply may omit.
             self._in_flight = Exchange(self.job, self.term, dict(self._completions), tuple(self._code))
             self._completions.clear()
             self._is_requested = False  # This exchange fetches the requests that were known to be pending.

@@ -1,9 +1,10 @@
 """The main loop of a dispatcher, the actor that submits Ray tasks and actor calls on behalf of replicated methods.
 
-The dispatcher attaches to the ensemble for a **term**, which lasts until another dispatcher replaces it. It then sends
-**exchanges**: commands that log the results of calls, and return new call requests. It also holds the ``ObjectRef``s
-that the replicated state contains (``ref_store``), and periodically **scans** the state to learn which are still in
-use. A **reader** is another process that waits here for the ref of an unfinished call.
+Each dispatcher serves the objects of one Ray **job**, and an object may move to another job. The dispatcher attaches to
+the ensemble for a **term**, which lasts until another dispatcher replaces it. It then sends **exchanges**: commands
+that log the results of calls, and return new call requests. It also holds the ``ObjectRef``s that the replicated state
+contains (``ref_store``), and periodically **scans** the state to learn which are still in use. A **reader** is another
+process that waits here for the ref of an unfinished call.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class Dispatcher:
         #: Submits the current term's calls to Ray. None between two terms.
         self._submitter: Submitter | None = None
         self._has_left = False  # Set when the ensemble is shut down. No new term starts then.
-        self._has_running_calls = False  # As of the last iteration, for other threads to read.
+        self._has_running_calls = False  # As of the last iteration. Other threads read it through ``is_busy``.
         #: The events from ``wake`` that are not set yet.
         self._wake_events: set[threading.Event] = set()
         #: The events to set after the next exchange.
@@ -87,10 +88,10 @@ class Dispatcher:
         self._scanned_s = monotonic()  # When the last scan ended.
         self._scan_pause_s = _SCAN_S  # The interval between scans, which adapts to their duration.
         self._collect_at_s = 0.0  # The earliest time for a scan that also has the leader collect garbage.
-        self._last_scan = RefsInUse(set(), [], has_objects=True)  # Until the first scan, assume there is work.
+        self._last_scan = RefsInUse(set(), [], has_objects=True)  # So the dispatcher does not exit before it scans.
         #: By key, the callbacks of the readers that wait for a result whose call has not been submitted yet.
         self._readers: dict[str, list[Callable[[Any], object]]] = {}
-        self._handed_out: dict[str, None] = {}  # An ordered set: the keys that readers have asked for.
+        self._handed_out: dict[str, None] = {}  # The keys that readers asked for. Their errors do not count as unread.
 
     @property
     def term(self) -> int:
@@ -115,10 +116,11 @@ class Dispatcher:
     def wake(self) -> threading.Event:
         """Make the dispatcher's thread send an exchange, to fetch new requests. Any thread may call this.
 
-        The returned event is set once the first batch of requests has been executed.
+        Call it when a replicated method may have made new Ray calls, since the ensemble does not push requests. The
+        returned event is set once the first batch of requests has been executed.
         """
         is_done = threading.Event()
-        self._wake_events.add(is_done)  # The dispatcher counts as busy until the event is set.
+        self._wake_events.add(is_done)  # Until it is set, ``is_busy`` holds, so a test's fake clock waits.
 
         def request_exchange() -> None:
             self._after_exchange.append(is_done)  # ``run_once`` sets these events.
@@ -193,7 +195,7 @@ class Dispatcher:
         config = self._link.config
         if site is None:
             return
-        # The ensemble replies with 0 to a cluster that it has left. The next iteration then tries again.
+        # The reply is 0 if the ensemble has moved from this cluster to another. The next iteration then tries again.
         if term := self._link.call(Attach(self._job, site, self._link.find_environment(self._job))):
             exchanges = ExchangeBuffer(self._job, term, config)
             self._submitter = Submitter(

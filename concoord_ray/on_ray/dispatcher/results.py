@@ -23,7 +23,8 @@ _TRACEBACK_CHARACTERS = 16_000
 def encode_outcome(outcome: Future[Any], referred: list[Reference], max_bytes: int) -> RefResult:
     """Encode the value or error in a ref's completed future, and append the refs nested in it to ``referred``.
 
-    A value that cannot be pickled, or exceeds ``max_bytes``, is replaced by an error that says so.
+    The dispatcher must keep those nested refs alive. A value that cannot be pickled, or exceeds ``max_bytes``, is
+    replaced by an error that says so.
     """
     error = outcome.exception()
     if error is None:

@@ -260,7 +260,7 @@ class Submitter:
         if ensemble is None:
             return ref_for_caller(*call.refs[which])
         if ensemble != ACTOR_ARGUMENT:
-            # If the calling object was copied with this call pending, the arguments must point at the copied objects.
+            # An object restored as a copy inherits its original's pending calls. Redirect their handles to the copy.
             if which.object_id in call.copies:
                 which = msgspec.structs.replace(which, **call.copies[which.object_id]._asdict())
             return calls.make_handle(self._ensemble, which)

@@ -62,8 +62,9 @@ def download_state(plan: Plan, chain: Chain, last: Manifest) -> SavedState:
     version writes (Rule A11). Its log cannot be replayed here, and is dropped if that loses no call.
     """
     saved = chain.state(last).without_older_log(f"The state in the archive {chain}")
-    # Only the version that wrote them can replay the calls retained for quarantined objects. Refuse such a state now,
-    # unless the owner has already handed over, which cannot be undone. ``resume`` then refuses those calls later.
+    # A quarantined object (suspended after a fault) may have calls left to replay, which only the version that saved
+    # them can do. Refuse such a state, unless the old owner has already stopped and handed over to this cluster. In
+    # that case the run starts, and the error comes only when a user tries to resume that object.
     if last.successor is None:
         check_retained_calls(saved, f"the archive {chain}")
     if last.snapshot is not None and is_older(last.owner.release, RELEASE):
@@ -108,7 +109,8 @@ def callers_waiting(plan: Plan, after_manifest: int) -> Iterator[None]:
 
     def notify_periodically() -> None:
         while not is_done.wait(_PROGRESS_INTERVAL_S):  # Each repetition is a sign of progress.
-            # "Seed" is the bootstrap snapshot. Replicas comply only until a claim follows manifest ``after_manifest``.
+            # "Seed" is the bootstrap snapshot. The replicas ignore this once any run has claimed the archive after
+            # manifest ``after_manifest``, because the clients' leases may expire from then on.
             notify_replicas(plan, "expect_seed", after_manifest)
 
     threading.Thread(target=notify_periodically, name="concoord-progress", daemon=True).start()

@@ -133,7 +133,7 @@ class Controller:
         record = run.ownership
         assert record is not None
         if run.phase is Phase.ENDING:  # The run is being removed.
-            if record.has_left:  # This actor began the removal itself, and was interrupted.
+            if record.has_left:  # The controller began this removal, and was interrupted, so finish it.
                 members.destroy(run.plan)
             return _ROUND_S
         if run.is_owner:
@@ -205,7 +205,7 @@ class Controller:
             members.remove_replaced(run.plan, new.plan)
 
     def _end(self, run: Run, step: End, seen: Observation) -> None:
-        """Stop the cluster's run. Raises ClaimLost if the reason is that a recovery can no longer claim the archive."""
+        """Stop the cluster's run. Raises ClaimLost if ``recover`` started the run, and cannot claim the archive."""
         assert run.ownership is not None
         if step.reason is EndReason.RECOVERY_FAILED:
             members.destroy(run.plan)
@@ -243,7 +243,7 @@ class Controller:
             return
         if self._restored is None:  # No state was loaded: the run is empty, or its members had their state already.
             return
-        if self._restored.has_quarantines:  # Objects were suspended, perhaps for code that this cluster has.
+        if self._restored.has_quarantines:  # Resume objects quarantined for missing code: this cluster may have it.
             retry_missing_code(connection_to(plan.name, plan.ensemble).client)
         if origin is not None:
             claiming.log_start(plan, origin, self._restored)

@@ -97,13 +97,15 @@ def _await_settled(plan: Plan, desired: DesiredState | None, until_s: float, *, 
     """Poll until the cluster has reached ``desired``, and return its run's plan, or None if the run is stopped.
 
     This wakes the controller, or finishes an unattended start itself if possible. Raises ConfigurationError on timeout.
-    If this process has created the run (``is_ours``), it also waits for an owner's first write to the archive.
+    If this process has created the run (``is_ours``), it also waits for an owner's first write to the archive, so that
+    the user learns at once if the leader's node cannot reach the object store.
     """
     is_woken = False
     while (run := gcs.find_current(plan)) is not None and run.phase is not Phase.ENDING and not run.is_leaving:
         assert run.ownership is not None
         if _is_unattended(run):
-            if ownership.may_finish_claim(run.ownership, has_view=run.view is not None):  # It needs no more state.
+            # This process has no state to give the members, so it can help only if they have theirs, or start empty.
+            if ownership.may_finish_claim(run.ownership, has_view=run.view is not None):
                 controller.Controller(run.plan).step(run, until_s)
         elif not is_woken:  # Wake it once. That also starts a missing controller.
             controller.wake_controller(run.plan)

@@ -1,9 +1,9 @@
 """Bring a cluster's saved state up to date before a driver exits, because the cluster may end with the driver.
 
 An ensemble may save its state on the nodes' disks (``storage=``), or asynchronously in an **archive** in object
-storage. A driver whose one-node Ray ends with it stops such ensembles, as ``shutdown`` does. That releases the
-archives, and leaves a final snapshot, without which a later release could not start. Any other driver waits until the
-archives have a snapshot that includes its calls, and leaves the ensembles running.
+storage. A driver whose one-node Ray ends with it stops such ensembles, as ``shutdown`` does. That gives up ownership of
+the archives, and leaves a final snapshot, which a later version of this package needs to start. Any other driver waits
+until the archives have a snapshot that includes its calls, and leaves the ensembles running.
 
 ``on_ray.exit_hook`` runs ``leave`` in ``ray.shutdown``, and at exit after the program's hooks, which may make calls.
 Those hooks may also stop the cluster, so ``save_archives`` runs before them. At exit Python may refuse new threads, so

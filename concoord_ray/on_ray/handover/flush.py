@@ -1,4 +1,8 @@
-"""Wait until the archive, the ensemble's asynchronous copy in object storage, has every acknowledged call."""
+"""Wait until the archive, the ensemble's asynchronous copy in object storage, has every acknowledged call.
+
+The leader writes the archive. It reports the archive as **verified** up to a slot once it has archived the slots below,
+and has checked that every file that a restore needs exists.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +24,8 @@ _PROBE_INTERVAL_S = 0.5
 def await_archive(client: Client, timeout_s: float, is_gone: Callable[[], bool] = lambda: False) -> None:
     """Wait until the archive has every call acknowledged so far, and is verified to be complete, as ``flush`` promises.
 
-    This needs no Ray, because the leader's archive reports reach the client in the member directory. While it waits, it
-    polls ``is_gone``, and raises OutcomeUnknown if that returns True.
+    This needs no Ray, because the leader's archive reports reach the client with the list of the members' addresses.
+    While it waits, it polls ``is_gone`` (whether the ensemble has died), and raises OutcomeUnknown if that is true.
     """
     name = client.boot.name
     if not client.boot.config.archive:
@@ -58,7 +62,7 @@ def _await_flush(client: Client, call: PendingCall, timeout_s: float, is_gone: C
     probe_at_s = time.monotonic() + _PROBE_INTERVAL_S
     while True:
         report = archive_requests.best_report(client.directory.members)
-        if report is not None and (report.checked_slot >= slot or report.is_released):  # Released means complete.
+        if report is not None and (report.checked_slot >= slot or report.is_released):  # Or it has the final state.
             return
         fenced = "" if report is None else report.fenced  # A text, if another cluster has claimed the archive.
         if fenced or client.is_closed:

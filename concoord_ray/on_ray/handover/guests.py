@@ -114,7 +114,10 @@ class Outbox:
         submit_join_request(self._bucket, owner_run_id, Successor(cluster))
 
     def publish_members(self, owner_run_id: str, plan: Plan) -> Successor:
-        """Start the guest's members, and publish their addresses in a join request, unless that was done recently."""
+        """Start the guest's members, and publish their addresses in a join request, unless that was done recently.
+
+        An owner that stops can then name this guest as its successor, and direct its clients to those addresses.
+        """
         from concoord_ray.storage.archive.join_requests import submit_join_request  # noqa: PLC0415
 
         timeout_s = _START_TIMEOUT_S
@@ -183,7 +186,8 @@ class Inbox:
             self._handler = JoinHandler(self._bucket, plan.run_id, plan.secret)
             self._run_id = plan.run_id
         self._read_at_s = time.monotonic() + _READ_INTERVAL_S
-        # The leader reports an outage. Raising would keep the controller from removing a run that has lost the archive.
+        # Ignore a bucket outage, which the leader reports anyway. Raising would abort the controller's step, and so
+        # keep it from removing a run that has lost the archive.
         with contextlib.suppress(ArchiveUnavailable):
             if self._handler.answer():  # This also records a request for a hand-over, in ``asked_by``.
                 logger.warning("%r has handed its secret to a cluster that can write to its archive", plan.name)

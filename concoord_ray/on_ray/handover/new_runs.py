@@ -146,8 +146,8 @@ def _await_begin(
 ) -> tuple[Begin, Observation] | None:
     """Poll until a cluster without a run may start one, and return that step with the observation behind it.
 
-    Return None once ``is_wanted`` returns False. Raises ConfigurationError on timeout, if the cluster is being drained,
-    or if it can neither call nor replace the archive's owner.
+    Return None once ``is_wanted`` returns False. Raises ConfigurationError on timeout, if node drains are about to end
+    the cluster, or if it can neither call nor replace the archive's owner.
     """
     logged_wait = None
     while is_wanted():
@@ -230,7 +230,8 @@ def _plan_of(
         logger.warning(text, name, step.least_retention_s, config.archive_retention_s)
         config = replace(config, archive_retention_s=step.least_retention_s)
     new_id = uuid.uuid4().hex
-    # ``step`` keeps the owner's id unless calls may be lost. A new id ends all sessions, but shares the old prefix.
+    # ``step`` keeps the owner's ensemble id unless calls may be lost. A new id ends all sessions, but shares a prefix
+    # with the old id, so that existing handles stay valid.
     ensemble = step.ensemble or (new_id if last is None else recovered_id(last.owner.ensemble, new_id))
     run_id = run_plan.new_run_id()
     return Plan(

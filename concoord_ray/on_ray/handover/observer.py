@@ -2,7 +2,8 @@
 
 An archive is a **chain** of manifests in object storage. The cluster that **owns** it runs the ensemble, and writes
 manifests as heartbeats. An owner whose last manifest is stale is **silent**, and may be replaced. An owner that stops
-gracefully writes a release, which may name a **successor**: a guest (standby) cluster that is to take over.
+gracefully writes a release, which may name a **successor**: a guest (standby) cluster that is to take over. A cluster
+is **drained** if Ray's node drains are about to end it.
 """
 
 from __future__ import annotations
@@ -311,7 +312,7 @@ class Observation(Facts):
         name = self._observer.name
         hosts = ", ".join(self.last.hosts)
         text = f"{self._observer.chain} belongs to an ensemble that runs in another cluster, on {hosts}"
-        if self.can_call_owner:  # The versions match, so this is a recovery, which must not depose a live owner.
+        if self.can_call_owner:  # Only ``recover`` fails on a compatible owner: it may neither join nor depose it.
             return (
                 f"{text}. Call {advise('shutdown', name)} there first. Another archive= (--archive) would start an "
                 f"ensemble without its objects."

@@ -53,6 +53,8 @@ def handle_of(cluster: str, data: bytes) -> Any:
 def failed_call(text: str) -> ray.ObjectRef[Any]:
     """Return the ref for a call of an unreachable actor, which raises ActorDiedError. Without Ray, raise that directly.
 
+    A handle in the replicated state may outlive its actor, and its calls should then fail as those of Ray's handles do.
+
     If Ray's internals change: the error has Ray's default text.
     """
     if is_ray_client():  # Ray Client can rebuild no stored handle, so the actor may well be alive.

@@ -49,9 +49,9 @@ def draining_nodes() -> set[str]:
 
 @contextlib.contextmanager
 def without_advice_on_groups() -> Iterator[None]:
-    """Silence Ray's warning about restartable actors in a placement group that may be removed.
+    """While a member's actor is created, silence Ray's warning about restartable actors in a placement group.
 
-    The warning does not apply, because ``shutdown`` kills the actors before it removes their placement groups.
+    Ray warns that the group may be removed, but ``shutdown`` kills the actors before it removes their groups.
 
     If Ray's internals change: Ray prints its warning.
     """
@@ -144,12 +144,12 @@ _SERVICES = ("concoord_ray.", "ray.data.", "ray.train.", "ray.util.collective.")
 
 
 def ended_among(names: list[str]) -> list[str]:
-    """Return the jobs and processes in ``names`` that have certainly ended, so that their references can be dropped.
+    """Return the jobs and processes in ``names`` that have certainly ended, so that their handles no longer count.
 
-    A name is "session/job id" or "session/job id/worker id". A job has ended when its driver and its detached actors
-    have exited: those actors may hold handles of replicated objects that they have never used, or get handles from a
-    pending call or on a restart. All other actors die with the driver or a detached actor, or were created by a
-    replicated method, and belong to its dispatcher.
+    An unnamed replicated object is deleted with its last handle. A name is "session/job id" or "session/job id/worker
+    id". A job has ended when its driver and its detached actors have exited. Those actors count because they may hold
+    handles that they have never used, or get handles from a pending call or on a restart. All other actors die with the
+    driver or a detached actor, or were created by a replicated method and belong to this package's dispatcher actor.
 
     If Ray's internals change: return []. An unnamed object that a job has passed on then exists until it is deleted.
     """

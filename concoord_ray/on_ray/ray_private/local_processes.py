@@ -67,6 +67,8 @@ def _commands() -> Iterator[tuple[int, list[str]]]:
 def worker_ports(node_id: str) -> Sequence[int]:
     """Return the ports that the raylet of a node on this machine gives to workers. Empty if they take any free port.
 
+    The ensemble's members listen among these ports by default, so that a firewall needs no rules beyond Ray's.
+
     If Ray's internals change: the result is empty. Members then take any free port, unless ``init`` is given ``ports``.
     """
     try:

@@ -1,6 +1,7 @@
 """Assumptions about ObjectRefs: how to convert one to plain data and back, and how large its value is.
 
-Ray's own pickle of a ref would pin the value for as long as the process lives. The plain data hold no reference at all.
+The replicated state stores refs as such plain data, which hold no reference at all. Ray's own pickle of a ref would pin
+the value for as long as the process lives.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ def location_of(ref: Any) -> ObjectPlace:
 
 
 def ref_at(location: ObjectPlace) -> ray.ObjectRef[Any] | None:
-    """Rebuild a ref from plain data, or return None if it was in another cluster. Raises TypeError outside the cluster.
+    """Rebuild a stored ref, or return None if it was in another cluster. Raises TypeError in a fork or Ray Client.
 
     The ref does not keep its value alive: the owner learns of this borrower only if Ray also passes it the same ref.
 

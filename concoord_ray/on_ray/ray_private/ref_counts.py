@@ -36,9 +36,9 @@ _ADD_DROPPED = "global_worker.core_worker.add_object_out_of_scope_callback"
 def counts_references() -> bool:
     """Inspect the stack, and return whether Ray counts the ObjectRefs in what the calling thread is pickling.
 
-    Ray counts the refs that its own pickler serializes. It does not count refs in another pickle that is nested in
-    Ray's, nor refs in the constructor arguments of an actor that may restart: Ray builds the actor again from the
-    pickle, even if the refs are gone.
+    Only then can a token track a pickled handle. Otherwise the handle's object must be pinned. Ray counts the refs that
+    its own pickler serializes. It does not count refs in another pickle that is nested in Ray's, nor refs in the
+    constructor arguments of an actor that may restart, which Ray unpickles again even if the refs are gone.
 
     If Ray's internals change: return False. An unnamed object whose handle was sent to another process then exists
     until it is deleted.

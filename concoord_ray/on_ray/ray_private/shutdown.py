@@ -1,4 +1,4 @@
-"""Assumptions about how a driver leaves Ray."""
+"""Assumptions about how a driver leaves Ray, so that ``exit_hook`` can save the ensembles' state beforehand."""
 
 from __future__ import annotations
 

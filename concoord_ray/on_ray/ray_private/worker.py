@@ -26,10 +26,10 @@ NO_JOB_HEADER = ":job_id:ffffffff\n"
 
 
 def worker_id() -> bytes:
-    """Return Ray's id of this process; empty if the process is not connected.
+    """Return Ray's id of this process; empty if it is not connected. This is also the cheap test for a connection.
 
-    A driver's id may repeat in the next cluster, as its job's id does. So compare ``connection_id`` instead.
-    A process that is connected by Ray Client has the id of that connection.
+    A driver's id may repeat in the next cluster, so compare ``connection_id`` to detect a new ``ray.init``. A process
+    that is connected by Ray Client has the id of that connection.
 
     If Ray's internals change: each call takes two microseconds more, and takes a lock of Ray, which a forked child may
     find held for ever.
@@ -118,6 +118,8 @@ def _on_fork() -> None:
 
 def connection_check() -> Callable[[], bool]:
     """Return a function that returns True until the current connection to Ray ends or is replaced by a new one.
+
+    A cached connection to an ensemble runs this check before it is reused, so the check must be cheap.
 
     If Ray's internals change: each call asks for the ``connection_id``, which takes some microseconds.
     """
@@ -265,13 +267,15 @@ class _CallWhenFreed:
 def before_disconnect(leave: Callable[[], None]) -> bool:
     """Call ``leave`` when ``ray.shutdown`` begins, while Ray still counts references. Safe to repeat.
 
+    This is the last chance to drop ObjectRefs so that their owners notice, and to stop threads that use Ray.
+
     If Ray's internals change: return False. If a process calls ``ray.shutdown`` while it has handles to unnamed objects
     that it has passed on, those objects exist until they are deleted.
     """
     try:
         # ``ray.shutdown`` clears this mapping early, and so finalizes whatever was put into it.
         contexts = find(RAYS_WORKER, "global_worker.serialization_context_map")
-        if leave not in contexts.keys():  # noqa: SIM118  # Only a mapping will do.
+        if leave not in contexts.keys():  # noqa: SIM118  # ``keys`` raises if Ray no longer uses a mapping.
             contexts[leave] = _CallWhenFreed(leave)  # Its ``__del__`` calls ``leave``.
     except signs_of_change():
         return False

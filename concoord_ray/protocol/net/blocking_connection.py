@@ -1,4 +1,4 @@
-"""A dialed connection for a thread that waits for each answer itself, without an event loop."""
+"""A blocking connection, authenticated by a shared secret, for a command that has no event loop (``join_ticket``)."""
 
 from __future__ import annotations
 

@@ -534,7 +534,7 @@ class HandshakeTransport(asyncio.Protocol):
                 gone=self._gone,
             )
             self._transport.set_protocol(connection)
-            self._settled(HandshakeOutcome(connection))  # The owner must know the connection before the handler does.
+            self._settled(HandshakeOutcome(connection))  # Notify the owner first, since ``begin`` runs the handler.
             connection.begin(remainder)
 
     def _fail(self, refusal: RefusalReason, error: Exception, *, has_told_peer: bool = False) -> None:

@@ -261,7 +261,7 @@ class ConnectorHandshake:
             listener_nonce=message.nonce,
             binding=self.binding,
         )
-        # Check for the wrong member before the proof, so that ``probe``, which has no secret, can tell who listens.
+        # Check the member before the proof, so that a liveness probe, which has no secret, can tell who listens.
         if self._expected is not None and listener.member != self._expected:
             text = f"dialed {self._expected}, but {listener.member} answered: ask the directory where it is now."
             return Step(error=WrongMember(text), refusal=RefusalReason.OTHER_MEMBER)
@@ -302,7 +302,7 @@ class ListenerHandshake:
     def _challenge(self, hello: Hello) -> Step:
         """Answer a ``Hello`` with this listener's nonce and proof, or refuse it if versions or ensembles differ."""
         connector = hello.identity
-        # Adopt the protocol version for this kind of peer: callers have a fixed one, and members one for each release.
+        # Use the protocol version for this kind of peer: it is fixed for clients, and new in each release for members.
         self._identity = self._identity.in_connection_from(connector.member)
         mismatch = _mismatch(self._identity, connector)
         if mismatch is not None:

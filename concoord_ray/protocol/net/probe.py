@@ -30,9 +30,10 @@ _REFUSALS_OF_MEMBER = (RefusalReason.UNAUTHORIZED, RefusalReason.PROTOCOL, Refus
 def is_member(address: Address, member: Member, ensemble: str, timeout_s: float) -> bool:
     """Return whether a member answers at ``address`` in time, and does not identify itself as other than ``member``.
 
-    An open port proves nothing: a dead member's port may have been reused, even by a member of the probing cluster. So
-    this begins a handshake with a random secret, which must fail. A failure over the secret or a version shows that a
-    member is there, while a different member or ensemble fails for another reason.
+    This is a liveness check that needs neither Ray nor the secret, as when a cluster wants to take over from another.
+    An open port proves nothing, since a dead member's port may have been reused. So this begins a handshake with a
+    random secret, which must fail. A failure over the secret or a version shows that a member is there, while a
+    different member or ensemble fails for another reason.
     """
     contexts = load_tls_contexts()
     handshake = ConnectorHandshake(PeerIdentity(ensemble, Member(Role.CLIENT, 0, 0)), secrets.token_bytes(32), member)

@@ -130,7 +130,7 @@ class Messenger(PeerHandler):
         self._departed_registries: set[Member] = set()
         #: Whether the registries that Ray lists next belong to a different run than the previous ones.
         self._has_run_changed = False
-        self._first_secret = boot.secret  # A gateway stops reporting once a later run has changed the secret.
+        self._first_secret = boot.secret  # If a later run changes the secret, a new gateway supersedes this one.
         self._tick_interval_s = tick_interval_s
         self._ticker: asyncio.TimerHandle | None = None
         self._tick_at_s = -math.inf  # When the next tick is due. A long delay shows that the process was paused.
@@ -260,8 +260,8 @@ class Messenger(PeerHandler):
         self.peers.send(to, to_payload(message), urgent=type(message) in URGENT)
 
     def report_to_registries(self) -> None:
-        """Send this member's report to all registries now. Clients and superseded gateways do not report."""
-        if self._process is None or self.has_new_secret:  # After a change of secret, a new gateway takes this entry.
+        """Send this member's report to all registries now, so that the directory lists it. Clients do not report."""
+        if self._process is None or self.has_new_secret:  # A gateway from before a change of secret is superseded.
             return
         # The registries push every report to every process, so omit the fields that only the status command needs.
         short = replace(
@@ -401,7 +401,7 @@ class Messenger(PeerHandler):
         if not named or not self._departed_registries.isdisjoint(named):
             return  # None answered, or Ray still lists a run that has handed the ensemble over to another cluster.
         if self._has_run_changed and named.keys().isdisjoint(self.peers.targets(Role.REGISTRY)):
-            self._reset_members()  # This is skipped if the old leader has already redirected us to the new run.
+            self._reset_members()  # Not needed if we already dial the new registries, after the old leader's redirect.
         self._has_run_changed = False
         self._connect_to_registries(named)
 

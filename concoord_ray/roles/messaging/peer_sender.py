@@ -1,4 +1,8 @@
-"""Send consensus messages to other members, and suppress retransmissions of large values that are still in flight."""
+"""Send consensus messages to other members, and suppress retransmissions of large values that are still in flight.
+
+Consensus retransmits sooner than a large value can arrive, and the copies would fill the network. A message counts as
+*in flight* while it waits in this process's send queue, and for a grace period after it has *left* that queue.
+"""
 
 from __future__ import annotations
 

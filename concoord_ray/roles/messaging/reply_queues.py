@@ -52,7 +52,7 @@ class Replies:
                     peers.send(to, payload)
                 else:
                     self._held[to] = deque((message,))
-                    self._on_congested(to)  # This pauses the client's reads, which would lengthen its queue.
+                    self._on_congested(to)  # Pause this client's read-only calls, whose replies would pile up.
                     peers.when_drained(to, partial(self._drain, to))
 
     def disconnected(self, client: Member) -> None:
@@ -70,4 +70,4 @@ class Replies:
             self._peers.when_drained(to, partial(self._drain, to))
         else:
             del self._held[to]
-            self._on_drained(to)  # This resumes the client's reads.
+            self._on_drained(to)  # Resume this client's read-only calls, which were paused while it had a queue.

@@ -119,8 +119,8 @@ class Archiver:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._errors: dict[str, str] = {}
         self._prune_at_s = 0.0  # When to next delete the archived data that are past their retention.
-        #: For a fenced run: where it has saved its last state, and the fallback if the bucket refuses. Without
-        #: ``storage=`` that is the folder of Ray's session, because the members' folder is deleted with them.
+        #: Where a fenced run has saved its last state. If the bucket refuses that state, it goes to ``_fallback_dir``:
+        #: ``storage=``, or else the folder of Ray's session, which outlives the members' temporary folder.
         self._saved_to = ""
         self._host = process.host
         self._fallback_dir = Path(boot.config.storage or Path(process.temp_dir).parent)
@@ -137,8 +137,9 @@ class Archiver:
         """Start the archive requests that are due if this replica leads, and keep unarchived slots from truncation."""
         replica = self._core.replica
         writer = self.writer
+        # A successor's manifests may hide this run's release. The writer infers a release only if the run had stopped.
         if replica.is_ending and not writer.is_over:
-            writer.has_stopped = True  # Only a run that had stopped may infer its release from a successor's manifest.
+            writer.has_stopped = True
         if replica.is_leader or writer.is_over:  # Once it is over, any replica may have to save its state and report.
             self._continue_chain(now_s)
             writer.begin_snapshot(replica, now_s)
@@ -163,7 +164,7 @@ class Archiver:
             self._complete_at_s = now_s
             return
         self._complete_at_s = now_s - archive.lag_s
-        if archive.is_working:  # The ensemble is running, so a later gap in the clocks is a jump, not downtime.
+        if archive.is_working:  # The ensemble is up, so the archive must not record a leap of wall time as downtime.
             self.writer.may_have_stopped = False
         if archive.last_manifest:
             self._reported_manifest = archive.last_manifest
@@ -267,10 +268,12 @@ class Archiver:
         before = writer.last
         self._reported_manifest = msgspec.msgpack.encode(replace(result.manifest, members=()))  # For the next leader.
         writer.record_end(result.manifest, is_intact=result.is_intact, was_writing=written is not None)
-        # Clients wait for a hand-over only while it progresses. It cannot if snapshots fail, since a release needs one.
+        # Clients wait for a hand-over only while they are told of progress. Report none while snapshots of the state
+        # fail (``dry_runs.failure``), since the release needs a snapshot.
         if not self._core.state.dry_runs.failure:
             self._core.announcer.progress_at_s = writer.progress_at_s
-        if written is not None and writer.may_end(self._core.replica, now_s):  # It was asked to end; the bucket works.
+        # After a request to end the run, stop serving only once an append has shown that the bucket accepts writes.
+        if written is not None and writer.may_end(self._core.replica, now_s):
             self._core.end(now_s)
         if writer.is_over:
             self._core.end(now_s)

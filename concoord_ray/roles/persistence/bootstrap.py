@@ -1,7 +1,7 @@
-"""A replica before its first view: it waits for the **bootstrap snapshot**, from which a recovered run starts.
+"""A replica before its first view (membership): it waits for the **bootstrap snapshot**, the state to start from.
 
-In a hand-over or a restart, clients connect to the replica meanwhile. They are asked to wait, for as long as the
-bootstrap is making progress.
+In a restart, or a hand-over from another cluster, clients connect to the replica meanwhile. They are asked to wait, for
+as long as the bootstrap is making progress.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ class ReplicaBootstrap:
     def __init__(self, messenger: Messenger) -> None:
         """Track one replica's bootstrap snapshot, from when it is expected until the replica has started."""
         self.snapshot: bytes | None = None  # The bootstrap snapshot, from its arrival until the replica has started.
-        #: The executor's result of loading ``snapshot``.
+        #: The result of loading ``snapshot`` in the executor (the child process that runs user code).
         self.loaded: Applied | None = None
         #: Set once ``loaded`` is there, or the replica has started and need not wait for it.
         self.is_done = asyncio.Event()
-        #: Set when a caller connects before the first view: a sign that the old cluster has released the archive.
+        #: Set when a client connects before the first view: a cue to check whether the old cluster has handed over.
         self.is_called = asyncio.Event()
         #: Whether the first view is decided, so that a bootstrap snapshot comes too late.
         self.is_too_late = False

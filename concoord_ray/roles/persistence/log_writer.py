@@ -1,6 +1,8 @@
 """With ``storage=``, write a replica's decided slots to its disk, and recreate its files if they are removed.
 
-No call waits for these writes: the acceptors have every acknowledged slot already.
+No call waits for these writes: the acceptors have every acknowledged slot already. Together with a snapshot, the files
+restore the ensemble if too few acceptors are left. A *gap* is a range of slots that the files will never get, as when
+the replica catches up from a peer's snapshot. A snapshot on disk must then cover those slots.
 """
 
 from __future__ import annotations
@@ -110,7 +112,7 @@ class StoredLog:
                 size_bytes = 0
         if durable_slot != self._dropped_at_slot:  # There is a new snapshot on disk.
             self._dropped_at_slot = durable_slot
-            self._files.drop_below(self._snapshots.oldest_slot)  # The older snapshot is a fallback, and needs its log.
+            self._files.drop_below(self._snapshots.oldest_slot)  # Keep the log of the previous snapshot, a fallback.
         if must_sync:
             self._files.sync()
         return was_removed

@@ -118,11 +118,11 @@ class SnapshotRequests:
             self._record_failure(core, str(snapshot.faults[0]), snapshot.faults)
         if (
             core.state.differs_from_leader and core.replica.election.leader is not None
-        ):  # This replica's next repair may be minutes away, so do not let callers wait for it.
+        ):  # This state is divergent, and its repair may be minutes away, so do not let callers wait for that.
             self._fail_requests(ConcoordError("an object differs between the replicas, and the leader's state counts"))
-        # A caller gets it only if the slots that it needs had been checked against the leader's digests.
+        # Answer a caller only if the slots that it asked for had been checked for divergence from the leader.
         self._answer_requests(snapshot.data, min(snapshot.slot, attempt.checked_slot))
-        if snapshot.faults or snapshot.is_in_doubt:  # It is only good for a backup or a recovery.
+        if snapshot.faults or snapshot.is_in_doubt:  # Such a snapshot is only good for a backup or a recovery.
             return
         if archiver is not None:
             archiver.on_snapshot(snapshot)

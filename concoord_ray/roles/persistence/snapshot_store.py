@@ -88,7 +88,8 @@ class SnapshotStore:
         """Return the slot below which this replica allows log truncation: normally that of its snapshot on disk.
 
         Without ``storage=``, the log is retained during a disk fault, so that a brief fault loses nothing even if all
-        members die. If the fault lasts or the log gets long, the state in memory counts, since a full log stops calls.
+        members die. If the fault lasts or the log gets long, slots that are applied only in memory count as durable,
+        since a full log would stop all calls.
         """
         if isinstance(self._files, TempSnapshots) and self.fault:
             has_lasted = self._ticked_at_s - self._was_healthy_at_s > _DISK_RETRIES * self._check_interval_s

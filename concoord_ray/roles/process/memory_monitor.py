@@ -137,7 +137,10 @@ def left_bytes() -> int:
 
 
 def limit_bytes() -> int:
-    """Return the memory usage at which the kernel's OOM killer acts: the machine's total, or a lower cgroup limit."""
+    """Return the memory usage at which the kernel's OOM killer acts: the machine's total, or a lower cgroup limit.
+
+    ``oom_score_adj`` counts in thousandths of this limit, which is thus needed to rank an executor as the first victim.
+    """
     limits = [_sum_of("MemTotal:", _read(f"{_PROC}/meminfo")) << 10]
     # Each line of this file is "id:controllers:/path". The controllers are "memory" in cgroups v1, and empty in v2.
     local_groups = re.findall(r"(?m)^\d+:(?:memory)?:/(.*)", _read(f"{_PROC}/self/cgroup"))

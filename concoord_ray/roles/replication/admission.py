@@ -103,7 +103,8 @@ class Admission:
                 routes[call_id] = [client]
                 self._reads.add(entry, size_bytes)
         elif size_bytes > self._size_limit.small_bytes and not self._size_limit.check(size_bytes):
-            self._outbox.send(client, self._size_limit.make_refusal(call_id, "it", size_bytes))  # "it" is the call.
+            # The call would not fit into one network frame, so a retry is useless. The error text calls it "it".
+            self._outbox.send(client, self._size_limit.make_refusal(call_id, "it", size_bytes))
         elif self._backlog.is_full_for(size_bytes) or self._learner.log_bytes >= self._max_log_bytes:
             # The log fills up while it is retained for a lagging replica. Commands then wait until that replica has
             # caught up or left the view, which bounds memory without dropping slots that are still needed (Rule P14).

@@ -49,9 +49,9 @@ class AntiEntropy:
     def __init__(self, config: Config) -> None:
         """Begin with no divergence known. Every replica has this state; only the leader proposes from it."""
         self.digests = UnloggedDigests(config)
-        #: The objects' states that the executor has found divergent. While there are any, it executes no reads.
+        #: A record for each object whose state diverges and is not reported yet. Until then, no reads are executed.
         self.differences: tuple[FaultRecord, ...] = ()
-        #: The warnings for the status.
+        #: The warnings about divergent objects that users see in the ensemble's status.
         self.notices: tuple[Divergence, ...] = ()
         #: The last slot that this leadership has proposed for a comparison.
         self._comparing_slot = -1
@@ -111,7 +111,7 @@ class AntiEntropy:
         has_divergent_reply = False
         for event in applied.events:
             match event:
-                case ObjectDiverged(new_details=FaultRecord() as fault):  # It adds to an earlier report.
+                case ObjectDiverged(new_details=FaultRecord() as fault):  # It names what the logged report did not.
                     self.queue_divergences([fault])
                 case NoticesChanged(notices):  # The status warnings about divergent objects.
                     self._update_notices(notices, replica)
@@ -120,7 +120,7 @@ class AntiEntropy:
                 case ReplyDiverged(object_id):
                     self._divergent_replies[object_id] = None
                     has_divergent_reply = True
-        # The next tick would report too, but the sooner a divergence is logged, the fewer calls build on it.
+        # The next tick would notify it too, but the sooner a divergence is logged, the fewer calls build on it.
         if (self.differences or has_divergent_reply) and now_s >= self._report_at_s:
             self._report(replica, None, now_s)
 
@@ -181,9 +181,10 @@ class AntiEntropy:
         return fields
 
     def _report(self, replica: Replica, stopping_fault: FaultRecord | None, now_s: float) -> None:
-        """Notify the leader of the objects whose local states or replies diverge from the digests in the log.
+        """Notify the leader of the objects whose local states or replies diverge, so that it reports or checksums them.
 
-        ``stopping_fault``, which blocks the executor, is included if a divergence may have caused it (Rule R24).
+        ``stopping_fault`` is the failure of user code that blocks the executor, if any. It is included if it is an
+        exception that only this replica has raised, since a divergent state may have caused that (Rule R24).
         """
         # A state with calls that the log has since skipped is wrong: even deterministic objects diverge (Rule R23).
         if replica.progress.contradicts_log:
@@ -198,7 +199,7 @@ class AntiEntropy:
             return
         self._report_at_s = now_s + self._report_interval_s
         applied_slot = replica.progress.applied_slot
-        if replica.is_leader:  # It only queues checksums: ``QuarantineProposer`` handles its divergent states.
+        if replica.is_leader:  # The leader's own divergent states are handled in ``quarantine_proposals``.
             self._checksums.add(replies, applied_slot)
         elif replica.election.leader is not None:
             report = Differences(applied_slot, tuple(faults), replies)

@@ -65,7 +65,7 @@ class Backlog:
     """
 
     def __init__(self, config: Config) -> None:
-        """Create an empty backlog. A command counts until it is applied, so the limits bound every later queue."""
+        """Create an empty backlog. A command counts until it is applied, so the executor's queue is bounded too."""
         #: The entries that wait to be proposed, and their size.
         self.waiting: list[Entry] = []
         self._waiting_bytes = 0

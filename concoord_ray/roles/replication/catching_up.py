@@ -83,7 +83,7 @@ class Lag:
         """Measure the lag and choose a remedy, on a heartbeat of a leader that has applied up to ``leaders_slot``."""
         replica = self._replica
         lag_s = self._measure(leaders_slot, now_s)
-        is_restoring = replica.is_behind or self._applied_slot < replica.learner.first_slot  # From a snapshot.
+        is_restoring = replica.is_behind or self._applied_slot < replica.learner.first_slot  # It awaits a snapshot.
         if self._was_restoring and not is_restoring:
             self._snapshot_s = lag_s  # The lag right after a restore measures how long a skip takes.
         self._was_restoring = is_restoring
@@ -93,7 +93,7 @@ class Lag:
         self._choose_remedy(lag_s, needs_remedy=needs_remedy)
 
     def _measure(self, leaders_slot: int, now_s: float) -> float:
-        """Update ``is_lagging``, and return the lag: the age of the oldest leader's slot not yet applied here."""
+        """Update ``is_lagging``, and return for how long the leader has been known to be beyond this replica's slot."""
         progress = self._replica.progress
         samples = self._samples  # The leader's applied slots, each with the time when a heartbeat first reported it.
         if progress.applied_slot != self._applied_slot:
@@ -118,11 +118,12 @@ class Lag:
     def _choose_remedy(self, lag_s: float, *, needs_remedy: bool) -> None:
         """Request a snapshot if the lag clearly exceeds the time that a snapshot takes. Otherwise request pauses.
 
-        ``needs_remedy`` says that this follower lags persistently, although its executor is making progress.
+        ``needs_remedy`` says that this follower lags persistently, although its executor is making progress. If the log
+        is over half full, less lag is tolerated, since a full log would stop all commands.
         """
         snapshot_s = max(self._snapshot_s, self.state_bytes / _SNAPSHOT_BYTES_PER_S)
         tolerated_s = 2 * snapshot_s
-        if not is_long(self._replica.learner.log_bytes, self._config):  # Else skip sooner: a full log stops commands.
+        if not is_long(self._replica.learner.log_bytes, self._config):
             tolerated_s += _SKIP_ELECTIONS * self._config.election_timeout_s
         if lag_s <= tolerated_s:
             self._skip_above = None

@@ -66,7 +66,8 @@ class ChecksumSchedule:
     def take(self, slot: int, now_s: float) -> tuple[int, ...]:
         """Return ``Batch.examines`` for the leader's next slot: the id of one object to checksum, or an empty tuple.
 
-        An object's first checksum takes priority, and does not wait for the pause.
+        An object's first checksum takes priority, and does not wait for the pause. Only repeats are rate-limited, since
+        replies may diverge harmlessly in every call, as ``list(a_set)`` may.
         """
         if self._slot is not None:  # One at a time, since each pause is computed from its checksum's duration.
             return ()

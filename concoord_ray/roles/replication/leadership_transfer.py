@@ -91,7 +91,7 @@ class SlowLink:
     def tick(self, now_s: float) -> None:
         """Pause and then hand over, if this replica leads and a peer is much nearer to a majority."""
         replica = self._replica
-        self._check_recovery()  # Clear the slow-link mark if the latest ping was fast.
+        self._check_recovery()  # Withdraw the status warning about a slow link if the latest ping was fast.
         nearer = self._compare_links(now_s) if replica.is_leader else []
         untried = [other.member for other in nearer if now_s >= self._not_before_s.get(other.member, now_s)]
         # A peer is skipped for a while after a hand-over to it: the leadership has come back, presumably for a reason.
@@ -113,7 +113,7 @@ class SlowLink:
     def _compare_links(self, now_s: float) -> list[_NearerReplica]:
         """Return the peers that could lead and reach a majority of acceptors much faster, the fastest first.
 
-        If there are any, mark this leader's link as slow.
+        If there are any, set ``replica.slow_link``, which is the text of a warning in the ensemble's status.
         """
         replica = self._replica
         local_s = replica.quorum_check.times.quantile_s(0, now_s)  # The fastest recent round trip to a majority.

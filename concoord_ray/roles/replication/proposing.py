@@ -70,7 +70,7 @@ class Batcher:
         generation: int,
     ) -> None:
         """Connect the sources of batches (listed in the module docstring) to the leader of ``replica``."""
-        #: Whether the ensemble is being stopped, so that state comparisons are proposed at once. The role sets it.
+        #: Set at an orderly stop. States are then compared at once, so that they are checked before they are saved.
         self.is_stopping = False
         self.timer_slices = TimerSlices()
         self.outbox_schedule = OutboxSchedule()
@@ -190,7 +190,7 @@ class Batcher:
         """Store the executor's results that go into the next batch, or that determine when it is proposed."""
         self._next_deadline_ns = applied.next_deadline_ns
         self.last_token = applied.last_token
-        self._horizon_ns = None  # Each result repeats the conditions that still hold, so clear these four first.
+        self._horizon_ns = None  # Clear the horizon, quotas, outbox and timers: the events restate what still holds.
         self._over_quota_sessions = ()
         if self.outbox_schedule.pending:
             self.outbox_schedule.on_executed(applied.next_slot, self._replica.leader.next_slot)
@@ -209,8 +209,8 @@ class Batcher:
                     self.outbox_schedule.pending = entries
                 case SessionsOverQuota(sessions):  # Their calls are refused until they acknowledge replies.
                     self._over_quota_sessions = sessions
-        # A batch lists all calls that have raised in a range of slots, so that a replay can be checked against it (Rule
-        # R24). These slots are left out of the range if the list is too long, or if this replica has stamped nothing.
+        # A batch lists the calls that have raised in a range of slots, so that other executions can detect a call that
+        # raises only for them (Rule R24). Restart the range if the list is too long, or no batch has been stamped.
         if len(self._raised) > _MAX_RAISED or self._stamped_slot == _UNSTAMPED:
             self._raised = {}
             self._raised_from_slot = applied.next_slot
@@ -240,11 +240,13 @@ class Batcher:
             self._reads.advance(now_s)
 
     def propose_maintenance(self, now_s: float, wall_ns: int) -> None:
-        """Propose the fault records, comparisons and reports that are due, even if the backlog or the log is full.
+        """Propose the fault records and anti-entropy work that are due, even if the backlog or the log is full.
 
-        Call it after ``ReplicaCore.tick``. Calls may be blocked until a fault record or report is logged, so no limit
-        may delay that. A comparison makes all replicas digest their states. At a stop it is due at once, so that the
-        saved state is checked.
+        Call it after ``ReplicaCore.tick``. No limit may delay this work, because calls can depend on it: an executor is
+        blocked at a crash until the fault record is logged, and a leader with a divergent object serves no calls until
+        the log reports that divergence. A comparison makes all replicas digest their states. During an orderly stop
+        (``is_stopping``) it is due at once, so that the state is checked before it is saved. Once the replica is to
+        propose the ensemble's last view (``is_ending``), only fault records are still proposed here.
         """
         if self._may_propose():
             self._propose_fault_records(now_s, wall_ns)
@@ -295,7 +297,8 @@ class Batcher:
         stamp_ns = self._clock.now_ns(now_s)
         horizon_ns = self._horizon_ns
         digests = self._anti_entropy.digests
-        has_digests = digests.unchecked and applied_slot >= leader.adopted_below  # Adopted slots may carry them.
+        # An adopted slot may already carry the buffered digests, so propose none until those slots are executed.
+        has_digests = digests.unchecked and applied_slot >= leader.adopted_below
         batch = Batch(
             stamp_ns=stamp_ns,
             wall_ns=wall_ns,

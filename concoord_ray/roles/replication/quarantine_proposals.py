@@ -32,7 +32,7 @@ class QuarantineProposer:
         #: The fault that blocks this replica's executor, and since when.
         self.fault: FaultRecord | None = None
         self.fault_at_s = 0.0
-        #: This replica's divergences from the leader's states, if ``fault`` is the first of them; else empty.
+        #: The objects that diverge from the logged digests. If nothing blocks the executor, the first is ``fault``.
         self._differences: tuple[FaultRecord, ...] = ()
         self._replica = replica
         self._config = config
@@ -41,7 +41,7 @@ class QuarantineProposer:
         self._leads_since_s = math.inf  # A new leader waits for its peers' progress before it proposes a record.
         #: Whether this leadership has proposed a record of ``fault``.
         self._is_proposed = False
-        #: Faults that block no executor, such as those that snapshots find.
+        #: Faults that block no executor, such as an object that could not be pickled for a snapshot.
         self._reported: list[FaultRecord] = []
 
     def stopped_at(self, fault: FaultRecord | None, now_s: float, differences: tuple[FaultRecord, ...] = ()) -> None:
@@ -88,9 +88,9 @@ class QuarantineProposer:
     def take_due(self, now_s: float) -> tuple[FaultRecord, ...]:
         """Return the fault records to propose in the leader's next slot. Each is returned only once.
 
-        If the leader itself has diverged from the logged digests, its divergences become due together, once it has
-        executed all slots. Those that contradict a reply to a caller (kind ``REPLY``) lead to quarantines. If there are
-        none, the records are of the kind ``STATE``, which only reports the divergence.
+        A leader may itself diverge from the digests in the log, such as an earlier leader's. Its divergences become due
+        together, once it has executed all slots. Those that contradict a reply to a caller (kind ``REPLY``) lead to
+        quarantines. If there are none, the records are of the kind ``STATE``, which only reports the divergence.
         """
         leader = self._replica.leader
         # An adopted slot that is not decided yet may carry an earlier leader's fault record.
@@ -115,13 +115,14 @@ class QuarantineProposer:
     def _has_waited(self, fault: FaultRecord, now_s: float) -> bool:
         """Return whether the peers have had enough time to execute the slot of ``fault`` successfully.
 
-        Waiting may avoid a quarantine. It would gain nothing if the fault is outside the log (in a read or snapshot),
-        or is missing code in an entry that cannot have been answered: that entry is normally just refused.
+        Waiting may avoid a quarantine. It would gain nothing if the fault is outside the log (in a read or snapshot).
+        Nor would it if a call needs code that this replica lacks, such as a module, and no leader can have answered the
+        call: the fault record then normally just refuses that call.
         """
         if fault.slot == OUTSIDE_LOG:
             return True
         if fault.slot >= self._answered_below():  # No leader has answered this slot, so peers may be executing it now.
-            if fault.is_missing_code and fault.entry != BEFORE_ENTRIES:  # In an entry, not in a timer or a load.
+            if fault.is_missing_code and fault.entry != BEFORE_ENTRIES:  # In a call, not in a timer or in unpickling.
                 return True
             if now_s - self.fault_at_s < _GRACE_HEARTBEATS * self._config.heartbeat_interval_s:
                 return False
@@ -138,13 +139,13 @@ class QuarantineProposer:
         if fault.slot == OUTSIDE_LOG:  # It skips nothing, and applies from the slot that carries it.
             return replace(fault, slot=self._replica.leader.next_slot, entry=BEFORE_ENTRIES)
         if fault.slot >= answered_below or fault.kind in (FaultKind.STATE, FaultKind.CHECK):
-            return fault  # No skipped call was answered, or the kind (a report, an abandoned digest) skips none.
+            return fault  # No skipped call was answered, or none is skipped: a state diverged, or digesting failed.
         if fault.kind is FaultKind.REPLY:  # It was found by a leader's digest of the reply, so that call has run.
             return replace(fault, answered_below=answered_below, keeps_calls=True)
         learner = self._replica.learner
         batches = [decode_outline(decided.value) for decided in learner.page(fault.slot, learner.log_bytes)]
-        if fault.kind is FaultKind.CONSTRUCTOR and has_raised(fault, batches):  # No caller has received the object.
-            return fault
+        if fault.kind is FaultKind.CONSTRUCTOR and has_raised(fault, batches):
+            return fault  # The constructor raised on the leader too, so no caller has received the object.
         was_executed = self._replica.progress.reached_slot > fault.slot or _shows_execution(batches, fault.slot)
         # Missing code may be missing only here, or only since a restart, so the calls have probably been executed.
         return replace(fault, answered_below=answered_below, keeps_calls=was_executed or fault.is_missing_code)

@@ -76,7 +76,7 @@ class Reads:
         self._round: _Round | None = None  # The confirmation round in flight, if any.
         self._awaiting_barrier: deque[_Round] = deque()
         self._awaiting_capacity: deque[Reading] = deque()
-        #: The role takes these reads, and has them executed after every decision that is in ``replica.outputs`` now.
+        #: ``roles.replica`` passes these reads to the executor, after every decision now in ``replica.outputs``.
         self.ready: list[Reading] = []
         #: The reads that are ready or with the executor.
         self._running: set[CallId] = set()

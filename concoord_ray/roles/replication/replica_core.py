@@ -73,9 +73,9 @@ class ReplicaCore:
         entropy: Callable[[int], bytes],
         generation: int = 0,
     ) -> None:
-        """``entropy`` returns the given number of unpredictable random bytes.
+        """Create and connect the parts of a replica. ``entropy`` returns the given number of unpredictable bytes.
 
-        The slots that this replica proposes raise the fencing token counter to at least ``generation``.
+        Fencing tokens begin at ``generation``, so that they exceed the tokens that were issued before a recovery.
         """
         self.replica = replica
         self.clock = EnsembleClock(now_s)  # Replicated time, which stamps the batches.
@@ -237,13 +237,13 @@ class ReplicaCore:
 
     def receive_client(self, client: Member, message: ServiceMessage, now_s: float) -> None:
         """Handle a call or keep-alive from a client or gateway, or redirect the sender unless this replica serves."""
-        if self.replica.is_ending:  # Do not answer calls: clients will retry them with the members that take over.
+        if self.replica.is_ending:  # These members are shutting down. Clients will retry with any that take over.
             self.announcer.notify_leadership(client)
             if type(message) is KeepAlive:
                 self.announcer.notify_hand_over(client, message, now_s)  # Ask the client to wait out a hand-over.
         elif not self.replica.leader.is_leading:
             self.announcer.notify_leadership(client)
-            if type(message) is KeepAlive and message.session == NO_SESSION:
+            if type(message) is KeepAlive and message.session == NO_SESSION:  # A probe for a live leader.
                 self.replica.receive_probe(now_s)  # The client hears no leader. If that goes on, start an election.
         elif type(message) is Request or type(message) is Read:
             if client.role is _CLIENT:  # A call that a gateway sends does not show that the session's process lives.
@@ -257,7 +257,7 @@ class ReplicaCore:
         if message.session == NO_SESSION:  # The sender only asks whether the leader is alive.
             self.outbox.send(client, Kept(NO_SESSION, message.sent_ns))
             return
-        self.leases.record_caller(message)  # Its library release and its use of limits, for the status.
+        self.leases.record_caller(message)  # For the status: the client's version, and how near it is to its limits.
         is_open = self.leases.renew(message.session, now_s)
         # A leader that is cut off from the acceptors must not confirm a lease. Another replica may lead by now, and may
         # expire the session while its client still relies on its locks.
@@ -323,7 +323,8 @@ class ReplicaCore:
     def answer(self, reply: Reply | Reading) -> None:
         """Send a reply to every client that asked for it.
 
-        The executor passes a ``Reading`` instead of a reply if that read has to run again later.
+        The executor passes a ``Reading`` instead of a reply if a read has asked for the time. That read runs again once
+        a slot with a fresh timestamp is applied.
         """
         if not isinstance(reply, Reply):
             self.reads.postpone(reply)
@@ -335,7 +336,7 @@ class ReplicaCore:
         size_bytes = len(reply.payload)
         if self.reads.unanswered:
             self.reads.mark_answered(call_id, size_bytes)
-        # Only a read's result can exceed a frame here: the executor has already limited the replies to commands.
+        # Only a read's result can exceed a network frame here: the executor has already limited commands' replies.
         if size_bytes > self._size_limit.small_bytes and not self._size_limit.check(size_bytes):
             reply = self._size_limit.make_refusal(call_id, "the result of this read", size_bytes)
         departed = self._routes.departed  # Disconnected clients, which are removed from the routes lazily.
@@ -357,12 +358,12 @@ class ReplicaCore:
         self._size_limit.tick(now_s)  # Lets the peak call size in the status expire.
         self.replica.time_ns = self.clock.now_ns(now_s)  # Heartbeats carry this time to the followers.
         self.replica.tick(now_s)
-        self.state.tick(now_s)  # Fetch or serve snapshots; step down if the state is at fault.
+        self.state.tick(now_s)  # Fetch or serve snapshots; step down if a peer got past a crash that blocks this one.
         self.anti_entropy.tick(self.replica, self.state.fault_records.fault, now_s)
         self.stall.tick(now_s)  # This and the next may hand the leadership to a faster replica.
         self._slow_link.tick(now_s)
         self._check_leadership(now_s)
-        self.batcher.propose_overdue_digests(now_s)  # For the followers' divergence checks, if no batch took them.
+        self.batcher.propose_overdue_digests(now_s)  # Followers need this leader's digests to detect divergence.
         if self.is_serving and now_s >= self.leases.next_expiry_s:
             self._expire_sessions(now_s)
 

@@ -69,12 +69,12 @@ class SnapshotSchedule:
         self.durable_slot = 0
         #: A snapshot is due until ``durable_slot`` has reached this one.
         self.wanted_slot = 0
-        #: Whether the last snapshot was removed or could not be written, and now fits (``disk.temp_storage``).
+        #: Whether a disk fault has lost the last snapshot or the log files, so that a snapshot has to be written again.
         self.is_missing = False
         self._is_writing = False
-        self._has_log_files = bool(config.storage)  # Then every disk must be able to restore the ensemble.
-        self._min_growth_bytes = config.snapshot_log_bytes  # Less growth of the log never makes a snapshot due.
-        self._max_growth_bytes = config.max_log_bytes // _PARTS_OF_FULL_LOG  # This much does, for a state of any size.
+        self._has_log_files = bool(config.storage)  # With ``storage=``, the leader's disk needs snapshots too.
+        self._min_growth_bytes = config.snapshot_log_bytes  # The growth that makes a snapshot of a small state due.
+        self._max_growth_bytes = config.max_log_bytes // _PARTS_OF_FULL_LOG  # The same for a state of any size.
         self._slot_overhead_bytes = config.snapshot_log_bytes // _LOG_SLOTS
         #: The size and the age of the last snapshot.
         self._last_bytes = 0

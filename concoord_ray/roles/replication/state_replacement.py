@@ -107,8 +107,8 @@ class StateReplacement:
             self._send_all(pulls)
             if snapshot is not None:
                 self.restore_if_useful(snapshot.data, now_s)
-        elif message.kind is FaultKind.CACHE:  # An unpicklable cached result is only evicted, so trust the follower.
-            self.fault_records.report(message)
+        elif message.kind is FaultKind.CACHE:  # A ``functools`` cache on the follower holds an unpicklable result.
+            self.fault_records.report(message)  # The record only evicts that result, so it needs no confirmation.
         else:  # A follower's snapshot has failed, maybe only on its node. Try to reproduce the failure here.
             self.dry_runs.request()
 
@@ -126,7 +126,7 @@ class StateReplacement:
             self._consistent_from = next_slot  # This sets ``contradicts_log``, until a snapshot from this slot on.
             self._leaderless_since_s = now_s
             self._source.drop()  # The snapshot that it is sending may have the wrong state too.
-            # This cannot wait for ``tick``: these executor results would first be misreported as a divergence.
+            # Set these now, not at the next ``tick``, or the wrong state would be reported as a divergence meanwhile.
             replica.progress.contradicts_log = True
             replica.election.is_barred = True
             if replica.is_leader or replica.leader.is_scouting:  # Its answers may be wrong, so stop any campaign too.

@@ -3,6 +3,7 @@
 To detect divergence, every execution of a slot is checked against the leader's digests in the log (Rule R25). States
 are digested only at **comparison** slots. Digests piggyback on the leader's next batch, or get a dedicated batch if no
 call follows. Followers buffer digests too: if the leader dies before logging its own, the next leader logs its buffer.
+The buffer also tracks which slots are still **unverified**, so that a stopping replica can wait for their check.
 """
 
 from __future__ import annotations

@@ -111,8 +111,9 @@ class ExecutorProcess:
     def fork(self) -> ExecutorProcess:
         """Ask the executor process, which must be idle, to fork. Return the new process.
 
-        A fork serves as a rollback standby or takes a snapshot, and gets its socket and marker by descriptor passing.
-        Once the original process responds with ``Forked``, call ``on_forked`` on the result, or ``kill`` if it failed.
+        The fork takes a snapshot, or sleeps as a standby that replaces the executor after a crash. It gets its socket
+        and marker by descriptor passing. Once the original process responds with ``Forked``, call ``on_forked`` on the
+        result, or ``kill`` if the fork failed.
         """
         child = ExecutorProcess(self._receiver)
         try:
@@ -131,8 +132,8 @@ class ExecutorProcess:
     def send(self, request: ExecutorRequest) -> None:
         """Send a request. The process must be idle, so the socket has space. ``_write`` sends what does not fit."""
         if type(request) is Execute and request.values and not request.reads and len(request.values[-1]) > LARGE_BYTES:
-            # The job's last log value is large, so it is sent as an attachment, which avoids copying it into the
-            # message. Only ``head`` must then fit into one frame, and with reads it might not.
+            # The last log value to execute is large, so send it as an attachment, which avoids copying it into the
+            # message. The remainder (``head``) must then fit into one frame, which is not certain if it has reads.
             head = encode_message(msgspec.structs.replace(request, values=request.values[:-1]))
             self._unsent += map(memoryview, cut(Attached(head, request.values[-1]), LARGEST_FRAME_BYTES))
             self._loop.add_writer(self._socket.fileno(), self._write)

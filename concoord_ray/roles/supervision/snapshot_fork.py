@@ -1,10 +1,10 @@
 """Take a snapshot in a fork of the executor, and retry without any group whose pickling crashes or hangs.
 
-A **group** is the unit of pickling: one object, or built-in locks and conditions that share state. As in Redis, calls
-continue meanwhile, and a ``__getstate__`` cannot harm the state. But a fork does not inherit a library's threads, and
-polars waits for them for ever. So once a fork has got stuck, the executor takes the snapshots itself. (The executor is
-the replica's child process that runs user code.) A state is **in doubt** while it diverges from the leader's and the
-log has not reported that. Its snapshot is delayed, and is then only good for a recovery.
+The executor is the replica's child process that runs user code. A **group** is the unit of pickling: one object, or
+built-in locks and conditions that share state. With a fork, as in Redis, calls continue meanwhile, and a
+``__getstate__`` cannot harm the state. But a fork does not inherit a library's threads, and polars waits for them for
+ever. So once a fork has got stuck, the executor takes the snapshots itself. A state is **in doubt** while it diverges
+from the leader's and the log has not reported that. Its snapshot is delayed, and is then only good for a recovery.
 """
 
 from __future__ import annotations
@@ -47,14 +47,14 @@ class SnapshotTaker:
         #: Whether the executor's last fork was missing a library's threads, and whether any fork got stuck as a result.
         self.fork_misses_threads = False
         self.needs_threads = False
-        #: For how long the state has been in doubt. It restarts with each snapshot, so that each one is delayed.
+        #: For how long the state has been in doubt. Each snapshot resets this, so that the next is delayed too.
         self.in_doubt_s = 0.0
         self._is_fork = True  # Whether ``process`` is a fork, and not the executor itself.
         self._is_in_doubt = False  # Whether the state was in doubt when this attempt began.
         self._data = ChunkedBytes()  # The pieces of the snapshot that have arrived.
-        #: The crashes and hangs in earlier attempts at this snapshot, and in earlier snapshots. The former groups are
-        #: left out. The latter are tried again, unless they are still frozen by a quarantine.
+        #: The crashes and hangs in earlier attempts at this snapshot. The next attempt leaves out their groups.
         self._faults: list[FaultRecord] = []
+        #: The faults of groups that the last snapshot left out. Those are tried again, unless a quarantine froze them.
         self._earlier_faults: list[FaultRecord] = []
 
     def begin(self, process: ExecutorProcess, *, is_fork: bool, is_in_doubt: bool) -> None:

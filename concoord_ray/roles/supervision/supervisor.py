@@ -8,8 +8,8 @@ too much memory is killed (``watchdog``), and then treated like code that has cr
 their faults have the slot ``OUTSIDE_LOG``. The **rollback point** is the standby's state, or else a snapshot.
 
 A state is **in doubt** while it diverges from the leader's (``_anti_entropy.differences``) and the log has not reported
-that. It gets neither a standby nor, at first, a snapshot (``snapshot_fork``), since a fault record may yet undo the
-calls that have diverged (Rule R27).
+that. It does not replace the standby, and its snapshot is delayed (``snapshot_fork``), since a fault record may yet
+undo the calls that have diverged (Rule R27). The **slow log** is a sampling profiler of user code, for the status.
 """
 
 from __future__ import annotations
@@ -83,6 +83,7 @@ class ExecutorStatus:
     """The supervisor's observations of its executor, for the member's report and for the replica's core."""
 
     def __init__(self, slow_method_s: float) -> None:
+        """Hold the supervisor's observations of its executor, for the status and for the replica's own decisions."""
         #: Whether the executor is still importing its modules or loading a snapshot. Its first fork comes after both.
         self.is_starting = True
         #: The "Class.method" that has been running for more than a moment, else empty.
@@ -181,7 +182,7 @@ class Supervisor:
             self._anti_entropy.decided(batch)
             for record in batch.fault_records:
                 self._apply_fault_record(record)
-            # A call that raised only here needs no fault record once the log reports that its object has diverged.
+            # A call that raised here but not on the leader is no fault once the log reports its object as divergent.
             if self.fault is not None and is_reported(self.fault, [batch]):
                 self.fault = None
         self._reads += reads
@@ -276,7 +277,7 @@ class Supervisor:
             status.executing = ""
             status.stuck_slot = None
         else:
-            # A leader then yields to a peer that is ahead.
+            # A leader that is stuck hands over to a peer that has already executed ``stuck_slot``.
             is_stuck = running_s >= self._boot.config.election_timeout_s
             status.executing = position.activity if running_s >= _EXECUTING_REPORT_S else ""
             status.stuck_slot = self._slot_to_overtake(position) if is_stuck else None
@@ -424,7 +425,7 @@ class Supervisor:
                 self._anti_entropy.record_divergences(applied.differences, self.rollback.slot)
             if not is_replay:
                 self._reported_slot = applied.next_slot
-        if self._deaths.count and (response.replies or not is_replay):  # Progress, unlike a replay, resets the count.
+        if self._deaths.count and (response.replies or not is_replay):  # New work succeeded, so forget past crashes.
             self._deaths.clear()
             self._watchdog.clear_last_death()
             self.rollback.needs_standby = True  # Move the standby past the work in which the executor has died.
@@ -446,9 +447,9 @@ class Supervisor:
         memory = self.memory_use()
         self.status.is_starting = False
         self.status.usage = response.usage
-        # ``is_trimmed``: the executor has returned its freed memory to the OS, which it does at a limited rate.
-        # Otherwise that memory would count as used, and its later release would look like a deletion. So the
-        # measurement is then left to another fork (``needs_another``).
+        # Measure memory only if the executor has just returned its freed memory to the OS (``is_trimmed``), which it
+        # does at a limited rate. Otherwise the later release would look like deleted data, and trigger a needless
+        # snapshot. The measurement is then left to another fork (``needs_another``).
         if response.is_trimmed:
             self.status.used_bytes = 0 if memory is None else memory.used_bytes
         if not response.pid:
@@ -529,7 +530,7 @@ class Supervisor:
         self._roll_back()
 
     def _apply_fault_record(self, record: FaultRecord) -> None:
-        """Make the executor apply a fault record at the earlier slot that it blames. Roll back if that has started.
+        """Make the executor apply a fault record at the earlier slot that it blames, rolling back if that slot has run.
 
         If no rollback reaches that slot, the executor will report the record as late, and the replica then needs a
         peer's snapshot (Rule R23).

@@ -88,8 +88,8 @@ class ReplicaMonitor:
         #: Status notices, with their ensemble times, about objects that ended with unfinished calls. Followers record
         #: them too, as they may lead later. The one extra entry reveals that the list has overflowed.
         self._ends: deque[tuple[int, str]] = deque(maxlen=_MAX_END_NOTICES + 1)
-        #: The ``Audited`` lines that an earlier leader was to log, by session and seq. If this replica has to answer
-        #: such a call, that leader may have died before logging the line, so it is logged then.
+        #: The audit lines of calls that another leader proposed, by session and seq. If this replica has to answer such
+        #: a call, that leader may have died before logging the line, so this replica logs it then.
         self._unlogged: dict[tuple[int, int], str] = {}
         #: To rate-limit audit warnings: the current hour of ensemble time, and its line counts by action and caller.
         self._audit_hour = 0
@@ -161,8 +161,9 @@ class ReplicaMonitor:
     def check_clock(self, core: ReplicaCore, now_s: float, wall_ns: int) -> None:
         """Report if the leader's wall clock has jumped since the last call, or differs from the previous leader's.
 
-        A jump is a change in the offset of wall time from ensemble time. A period in which all replicas were stopped
-        increases the offset too. So a forward jump counts only if this process has seen a leader running before.
+        Operators need to know, since user code sees this clock, and a restore to a given time relies on it. A jump is a
+        change in the offset of wall time from ensemble time. A period in which all replicas were stopped increases the
+        offset too. So a forward jump counts only if this process has seen a leader running before.
         """
         replica = core.replica
         if self._jumps and now_s - self._jumps[0].noticed_at_s > _JUMP_NOTICE_S:

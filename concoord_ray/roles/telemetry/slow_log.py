@@ -83,7 +83,7 @@ class SlowLog:
         self._sampled: dict[tuple[int, int], None] = {}
 
     def sample(self, position: Position | None, running_s: float, elapsed_s: float, starved_s: float = 0.0) -> None:
-        """Record what the executor is running at one tick, and update ``blocker``, which clients are notified of.
+        """Record what the executor is running at one tick, and update ``blocker``, which explains clients' timeouts.
 
         ``position`` is the content of its marker, or None if it is idle. ``running_s`` is the time since a tick first
         saw the executor at ``position``, and ``elapsed_s`` is the time since the previous tick. For ``starved_s`` of

@@ -206,8 +206,9 @@ def waits_for(future: Any) -> list[Any]:
 def woken_by(future: Any) -> list[Any]:
     """Return the objects that asyncio's done callbacks on a future refer to, which are those that it may wake.
 
-    An example is the future of a ``gather`` that waits for this future. ``refused_awaits`` follows these links to find
-    out who waits for a future. Callbacks from outside ``asyncio.tasks`` are ignored.
+    An example is the future of a ``gather`` that waits for this future. When an await is aborted because its frame
+    cannot be pickled, ``refused_awaits`` follows these links to find and cancel the futures created for that await.
+    Callbacks from outside ``asyncio.tasks`` are ignored.
     """
     woken: list[Any] = []
     for callback in state_of(future).callbacks:

@@ -50,8 +50,8 @@ _REWRITERS = {
 def async_functions(cls: type, is_users: Callable[[FunctionType], bool]) -> list[FunctionType]:
     """Return the user-defined functions with async code among a class's methods and, transitively, their helpers.
 
-    A helper is a function that a method names as a global or in its closure. The methods of other classes are left out,
-    since only callers may use those. ``is_users`` distinguishes the user's functions from those of libraries.
+    These are the functions to check. A helper is a function that a method names as a global or in its closure. Methods
+    of other classes are left out: they might never run on a replica. ``is_users`` returns False for a library's code.
     """
     todo = [member for base in cls.__mro__ for member in without_additions(vars(base)).values()]
     reached: dict[FunctionType, None] = {}  # A set with a fixed order.
@@ -76,7 +76,7 @@ def _named_by(function: FunctionType) -> Iterator[object]:
 
 
 def shared_primitives(cls: type, user_functions: Iterable[FunctionType]) -> Iterator[str]:
-    """Yield a sentence for each primitive of asyncio that is a class attribute, or a variable of these functions.
+    """Yield a sentence for each asyncio primitive or ``alru_cache`` in a class attribute or a function's variable.
 
     Globals, closure variables and class attributes are stored with the code that all objects of the class share,
     whereas a task that waits in a lock, event or queue must belong to one object.
@@ -170,8 +170,8 @@ def _refusals_of(code: CodeType, *, uses_asyncio: bool) -> Iterator[str]:
     source = attached_source(code) or read_source(code)  # Code that was sent by value carries its source.
     if source is not None:
         yield from _awaits_of_threads(source)  # ``run_in_executor``, which replicas never support.
-    if not uses_asyncio:
-        return  # Nothing can then suspend the function, so it needs no source and may use any syntax.
+    if not uses_asyncio:  # The function's class does not use asyncio, so its awaits have no future to wait for.
+        return  # The function never suspends, so it needs no source and may use any syntax.
     where = f"{code.co_filename}:{code.co_firstlineno}"
     if code.co_name == "<genexpr>":
         yield f"A generator expression with an await cannot be suspended: {where}. Write a list comprehension."

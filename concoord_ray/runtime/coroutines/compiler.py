@@ -108,7 +108,11 @@ def compile_program(source: AsyncSource) -> Program:
 
 
 def _compile_program(source: AsyncSource, *, guards_loops: bool) -> Program:
-    """Run the compiler's passes. ``guards_loops`` wraps each ``for`` in a ``try`` that drops its iterator on exit."""
+    """Compile the source of an async function to its state machine, by running all passes in order.
+
+    ``guards_loops`` wraps each ``for`` in a ``try``, so that an exception drops its iterator too. It is False on a
+    retry, since those ``try`` blocks may have exceeded Python's limit of 20 nested blocks.
+    """
     function = source.parse()
     variables = local_variables(function) | set(source.free_variables)
     resumable_results = ResumableResults(function)  # Finds the calls whose generators may have to survive an await.
@@ -146,10 +150,11 @@ def compile_original(source: AsyncSource) -> CodeType:
 
 
 def _with_constants_of(original: CodeType, code: CodeType, source: AsyncSource) -> CodeType:
-    """Attach the source lines to compiled code, and substitute the original bytecode for its nested functions.
+    """Return the state machine ``code`` with source lines attached, and with the nested functions of ``original``.
 
-    Snapshots refer to the original bytecode by name, so that another version of Python can load a stored lambda. A
-    recompiled function is replaced only if its *twin* in ``original`` is unambiguous, unlike two lambdas on one line.
+    ``original`` is the user's function as Python compiled it. Snapshots record a name for original bytecode, by which
+    another version of Python can find a stored lambda, and a recompiled copy has no such name. A copy is replaced only
+    if its *twin* in ``original`` is unambiguous, unlike two lambdas on one line.
     """
     originals = _nested_functions(original)
     twins: dict[CodeType, CodeType] = {}
@@ -176,10 +181,11 @@ def _with_constants_of(original: CodeType, code: CodeType, source: AsyncSource) 
 
 
 def _nested_functions(code: CodeType) -> dict[tuple[Any, ...], list[CodeType]]:
-    """Group the functions nested in ``code`` by name and variables, to match them up between two compilations.
+    """Group the functions nested in ``code`` by a key that recompiling preserves: their names and variables.
 
-    Each group is in source order. Line numbers cannot be the key, because ``%autoreload`` changes them. Nor can all
-    local variables, because pytest adds some.
+    Compiling a state machine also recompiles the lambdas and functions inside it. ``_with_constants_of`` uses these
+    keys to swap each copy for Python's original bytecode, which snapshots can refer to by name. Each group is in source
+    order. The key omits line numbers, which ``%autoreload`` changes, and a ``def``'s locals, to which pytest adds.
     """
     _, *inner = nested_code(code)
     alike: dict[tuple[Any, ...], list[CodeType]] = {}
@@ -561,7 +567,7 @@ class _Statements(_Expressions):
         if keys:  # Mark the part to move into a nested function. As in Python, the first iterable stays outside.
             loop = statements("if our_at <= LAST: LOOP", node, LAST=len(self.sites), LOOP=loop)
             self.comprehension_loops[loop[0]] = keys
-        if self._guards_loops:  # Drop it on an exception too. Off only if the code would exceed 20 nested blocks.
+        if self._guards_loops:  # Drop the iterator on an exception too, unless Python's nesting limit forbids a try.
             self._plain_finally(node, loop, statements("ITERATOR = None", node, ITERATOR=iterator))
         else:
             self._block += loop

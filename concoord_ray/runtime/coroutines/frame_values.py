@@ -112,7 +112,7 @@ def make_frames_picklable(frames: list[Frame]) -> RefusedAwait | None:
     unpicklable: list[_UnpicklableValue] = []
     for frame in frames:
         of_frame = _find_unpicklable(frame, frames)
-        if of_frame:  # Native generators may be the cause. They are faster, so they are made picklable only now.
+        if of_frame:  # The cause may be a native generator, left unconverted for speed. Convert it, and check again.
             make_variables_resumable(frame, frame.site.read_later)
             of_frame = _find_unpicklable(frame, frames)
         if (of_frame or frame.losses) and not _is_cleaning_up(frame):
@@ -338,7 +338,7 @@ def _parts_of(value: Any) -> Any:
     kind: Any = type(value)
     if kind is CellType:
         return gc.get_referents(value)
-    if kind is Token:  # The result of ``ContextVar.set``. This package's pickler supports it, and these other types.
+    if kind is Token:  # From ``ContextVar.set``. Snapshots can store it, and the types below, if their parts pickle.
         return () if value.old_value is Token.MISSING else (value.old_value,)
     if kind is FunctionType:
         return value.__closure__, value.__defaults__, value.__kwdefaults__

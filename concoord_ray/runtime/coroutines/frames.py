@@ -98,7 +98,7 @@ class Definition:
         The program is None if the function neither awaits nor yields. The cache entry lives as long as the bytecode.
         """
         code = self.code
-        # Code that was sent by value carries its source. Its file name refers to the sender's machine.
+        # Code that was sent by value carries its source. Only code that this process imported has a file to read here.
         source = attached_source(code) or (read_source(code) if self.is_installed else None)
         program: Program | str | None = None
         if can_suspend(code) or code.co_flags & YIELDS:
@@ -153,13 +153,13 @@ class Frame:
         self.saved = SavedValues()  # Temporaries by number, such as the iterator of a ``for``.
         #: The number of the most recent await, or 0 if the frame has not started.
         self.position = 0
-        #: A frame, a future, ``NEXT_ITERATION`` or a ``Yield``. None unless the frame is suspended.
+        #: An inner frame, a future, ``NEXT_ITERATION``, or a ``Yield`` with a generator's item. None unless suspended.
         self.awaited: Any = None
         #: The text of a TypeError that the current await will raise, whatever its outcome.
         self.refusal = ""
         #: Whether an await was refused while this frame was in its task's chain. Its cleanup may then still await.
         self.was_refused = False
-        #: Whether the frame runs asyncio code from another Python version, which may fail here during its cleanup.
+        #: Whether this is a frame of asyncio, saved by another Python version. Its errors then become CancelledError.
         self.is_foreign = False
         #: The variables that were unbound because they could not be pickled, each with the error to raise on use.
         self.losses: dict[str, str] = {}
@@ -218,7 +218,7 @@ class Frame:
             kind = "generator" if self.definition.code.co_flags & YIELDS else "coroutine"
             raise RuntimeError(f"{kind} raised StopIteration") from stop
         except Exception as failure:
-            if self.is_foreign:  # Cancelled asyncio code from another Python version, whose cleanup may fail here.
+            if self.is_foreign:  # A frame of asyncio saved by another Python version: its cleanup may fail on this one.
                 raise asyncio.CancelledError from failure
             for name, text in self.losses.items():  # Explain a NameError that is caused by a lost variable.
                 if isinstance(failure, NameError) and repr(name.partition("$")[0]) in str(failure):
@@ -349,7 +349,8 @@ def frame_for(coroutine: Any) -> Frame | None:
     # On 3.10, ``asyncio.wait`` would start its coroutines in address order, which differs between replicas.
     if sys.version_info < (3, 11) and coroutine.cr_code is asyncio.wait.__code__:
         frame.cells["fs"].cell_contents = _Support.started(frame.cells["fs"].cell_contents)
-    # Some Pythons release the arguments only on ``throw``. A generator among them is converted only if it is unshared.
+    # On some Pythons, ``close`` retains the arguments, but ``throw`` releases them. A generator argument that the
+    # coroutine still referenced would look shared, and so would not be made picklable below.
     if asyncio_private.CLOSE_RETAINS_ARGUMENTS:
         with contextlib.suppress(GeneratorExit):
             coroutine.throw(GeneratorExit)

@@ -56,7 +56,7 @@ def picklable(value: Any, replacements: Replacements) -> Any:
         replacement = _rewrapped(value, replacements)
     elif asyncio_private.is_as_completed(value):  # A native generator, which cannot be pickled at all.
         replacement = _completions(value)
-    elif kind is GeneratorType and value.gi_code in _OF_ENUMS:  # So is the iterator over an enum's members.
+    elif kind is GeneratorType and value.gi_code in _OF_ENUMS:  # Iterating an enum also uses a native generator.
         replacement = iter(list(value))
     else:
         return value

@@ -37,7 +37,7 @@ def drop_unpicklable(holder: Any, is_unpicklable: _Predicate) -> str:
         return holder.location if frame_values.unbind_unpicklable(holder, is_unpicklable) else ""
     if kind is Callback:
         return _drop_call(holder, is_unpicklable)
-    if kind is FollowingIterator:  # A suspended ``for`` over a dict or set. Its frame's check skips internal types.
+    if kind is FollowingIterator:  # A suspended ``for`` over a dict or set, which may have unpicklable items.
         return _drop_iterated(holder, is_unpicklable)
     if not issubclass(kind, asyncio_private.FUTURES) or holder.get_loop() is not LOOP:
         return ""

@@ -28,7 +28,9 @@ from concoord_ray.runtime.coroutines.source import AsyncSource
 def reducer_of(value: Any) -> Callable[[Any], Any] | None:
     """Return the reducer for a value, or None for the default. Picklers cache it by class, except for functions."""
     kind = type(value)
-    if kind is FunctionType:  # Only those of asyncio and weakref get here. Their bytecode varies, so store the name.
+    # The caller passes only functions of asyncio and weakref, whose closures serve as callbacks. Their bytecode depends
+    # on the version of Python, so they are stored by name.
+    if kind is FunctionType:
         is_nested = "<locals>" in value.__qualname__
         return _reduce_closure if is_nested and _installed_code(value.__module__, value.__qualname__) else None
     if kind in contexts.REDUCERS:  # The types of ``contextvars``.
@@ -137,7 +139,10 @@ _previous_code = functools.lru_cache(compile_original)
 
 
 def _installed_code(module: str, qualname: str) -> CodeType | None:
-    """Find the bytecode of an installed, possibly nested function by name. Return None unless the match is unique."""
+    """Find the bytecode of an installed, possibly nested function by name. Return None unless the match is unique.
+
+    This lets a snapshot store such a function by name, although pickle cannot look up a nested function.
+    """
     outer, _, inner = qualname.partition(".<locals>.")
     owner: Any = importlib.import_module(module)
     for name in outer.split("."):

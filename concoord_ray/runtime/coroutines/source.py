@@ -156,10 +156,10 @@ def _parse(text: str) -> ast.Module:
 
 @functools.lru_cache(maxsize=8)
 def _functions(text: str) -> dict[str, list[_FoundFunction]]:
-    """Index all functions in a file's text by name, including nested functions, with what is needed to compile each.
+    """Index all functions in a file's text by name, as candidates to compile and compare with a function's bytecode.
 
-    Python compiles ``a.b()`` differently if ``a`` was imported. So each function gets the imports of each unit that may
-    have been compiled as its module: the file, its top-level statement, or that statement's body (a marimo cell).
+    Python compiles ``a.b()`` differently if ``a`` was imported in the same compilation. That may have covered the whole
+    file, one top-level statement, or that statement's body (a marimo cell), so all three import lists are recorded.
     """
     try:
         module = _parse(text)

@@ -271,7 +271,7 @@ class ResumableResults(ast.NodeTransformer):
 
     @override
     def visit(self, node: ast.AST) -> Any:
-        """Wrap a selected call to make a resulting generator picklable, and hide ``$`` variables from ``locals()``."""
+        """Wrap calls so that any generator they return can be pickled, and hide ``$`` variables from ``locals()``."""
         if not isinstance(node, SCOPES):
             self.generic_visit(node)
         if not isinstance(node, ast.Call):

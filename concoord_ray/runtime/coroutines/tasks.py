@@ -196,9 +196,10 @@ class Task(Future, Owned):
         return self.cancel_with_call(call, msg) if call else self._cancel(msg)
 
     def cancel_with_call(self, call: int, msg: Any = None) -> bool:
-        """Cancel this task on behalf of a caller that has cancelled the call whose task has the number ``call``."""
-        # A tag covers only the futures that exist now, which spares the calls that the task's cleanup will make. So
-        # keep the first tag if the call is cancelled again, as when a retry with its idempotency key times out too.
+        """Cancel this task because a caller has cancelled its call, and tag the task. ``call`` is the call's number."""
+        # The tag records the latest future's number, so that outgoing calls made later, by the task's cleanup, are not
+        # cancelled. So keep the first tag if the call is cancelled again, as when a retry with its idempotency key
+        # times out too.
         if self.cancellation is None or self.cancellation.call != call:
             self.cancellation = _CallersCancellation(call, self.owner.last_number)
         # Become the current task, so that the awaited future finds the tag when it is cancelled.
@@ -272,7 +273,7 @@ class Task(Future, Owned):
         self._waiting = None
         outer = asyncio_private.swap_current_task(LOOP, self)
         context = Context() if self.context is None else self.context
-        self.new_futures = []  # Collects the futures that this step creates. A refused await cancels its share of them.
+        self.new_futures = []  # The futures created in this step, so that a refused await can cancel those it started.
         try:
             context.run(self._advance, error, context)
         except asyncio.CancelledError as cancellation:
@@ -280,7 +281,8 @@ class Task(Future, Owned):
         except BaseException as failure:  # User code may raise anything.
             if is_out_of_memory(failure):  # Other replicas may have enough, so this must not become the outcome.
                 raise
-            self._waits = asyncio_private.waits_for(self)  # Report the failure only after these ``asyncio.wait`` calls.
+            # The failure is not reported as unretrieved while an ``asyncio.wait`` for this task is still pending.
+            self._waits = asyncio_private.waits_for(self)
             NativeFuture.set_exception(self, failure)
         finally:
             del self.new_futures
@@ -305,7 +307,8 @@ class Task(Future, Owned):
         frame = self.coroutine
         if error is not None and not frame.position:  # Also cancelled before it started.
             raise error
-        in_asyncio = _await_of_asyncio(frame) if frame.position else None  # To skip the check if only asyncio advances.
+        # If the task suspends in this same frame of asyncio again, no user code has run, so its frames need no check.
+        in_asyncio = _await_of_asyncio(frame) if frame.position else None
         result = frame.run(error)
         while frame.awaited is not None and (refusal := self._make_picklable(context, in_asyncio)) is not None:
             in_asyncio = None
@@ -344,7 +347,7 @@ class Task(Future, Owned):
 
     def _wait_for(self, awaited: Any, context: Context) -> None:
         """Schedule the next step for when ``awaited`` is ready. If it cannot be awaited, throw an error in instead."""
-        self.n_spins = self.n_spins + 1 if awaited is NEXT_ITERATION else 0  # Counts consecutive ``sleep(0)`` steps.
+        self.n_spins = self.n_spins + 1 if awaited is NEXT_ITERATION else 0  # Lets replicas throttle a busy loop.
         if awaited is NEXT_ITERATION:  # A ``sleep(0)``, which yields for one iteration of the loop.
             LOOP.call_soon(self.step)
         elif awaited is self:
@@ -512,10 +515,11 @@ class Tasks(Primitive):
             try:
                 return self.park(task)
             except (Overloaded, RuntimeError) as error:
-                # Parking failed, but may be unnecessary, as in ``wait_for(queue.get(), 1)`` with an item ready.
+                # Run the loop's ready callbacks, which may finish the task without parking, as for
+                # ``wait_for(queue.get(), 1)`` with an item ready.
                 current().effects.run_callbacks()
                 if task.cancel():  # False if the callbacks have finished the task.
-                    # The method has started, so mark Overloaded as ``inner``: it must not imply "no effect".
+                    # Overloaded normally means "no effect". The method has started, so flag it as raised from inside.
                     raise (inner(error) if type(error) is Overloaded else error) from None
         outcome = task.outcome()
         if type(outcome) is Raised:

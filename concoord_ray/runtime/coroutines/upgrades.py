@@ -37,7 +37,7 @@ class NewCode:
         behaviour_of_globals: Callable[[CodeType, dict[str, Any]], object],
         old_helper: Callable[[dict[str, Any], Any], Any],
     ) -> None:
-        """Index the new async functions by name.
+        """Index the upgraded class's async functions by name, so that suspended frames can find their equivalents.
 
         ``behaviour_of_globals`` returns equal values for two functions that use equal helpers and constants.
         ``old_helper(globals, value)`` returns the old version of an edited function, and any other value unchanged.
@@ -55,7 +55,7 @@ class NewCode:
 
     def adopt(self, tasks: Tasks) -> None:
         """Switch the frames whose code is unchanged to the new functions. All other frames retain their old code."""
-        tasks.may_run_older_code = False  # Lets reports of outdated tasks skip this object.
+        tasks.may_run_older_code = False  # While False, ``inspect`` need not search these tasks for old code.
         for task in tasks.pending.values():
             for frame in all_frames(task):
                 if frame.definition not in self._equals:

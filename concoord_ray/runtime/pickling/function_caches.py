@@ -218,7 +218,7 @@ def make_replicable(member: Any) -> Any:
 
 
 def reduce_cache(given: Any, *, is_state: bool) -> Any:
-    """Reduce a cache to a ``CommandCache``: with its results for a snapshot (``is_state``), or empty as sent code."""
+    """Pickle a cache as a ``CommandCache``. Its results go into a snapshot (``is_state``), but not into sent code."""
     cache = make_replicable(given)  # Converts an ``lru_cache``, and returns a ``CommandCache`` as it is.
     make, args, state = cache.__reduce__()
     if is_state:

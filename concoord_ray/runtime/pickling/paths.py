@@ -44,7 +44,7 @@ class Variable(NamedTuple):
 
 
 def variables_used_by(cls: type) -> Iterator[Variable]:
-    """Yield the variables that are sent to the replicas with a class, including those of the code that it uses."""
+    """Yield the variables that are sent with a class or with the code that it uses, to search them for a culprit."""
     modules: set[ModuleType] = set()  # The modules whose globals were already yielded.
     for code in code_used_by(cls):
         if type(code) is FunctionType:

@@ -63,8 +63,9 @@ def family_keys(
 ) -> tuple[FamilyKey, ...]:
     """Return the family keys whose objects the replicas must find or create before they execute a command.
 
-    These are ``known``, and possibly the keys of the ``handles`` in the arguments. The latter count only if the flags
-    in ``methods`` mark the class as a built-in lock or condition, which gets the lock objects in place of handles.
+    These always include ``known``. ``methods`` has the flags of the called class. If that is a built-in lock or
+    condition, such as ``MultiLock``, it operates directly on the locks that it is passed, so those must exist too. The
+    keys of the ``handles`` in the arguments are then added. Any other class gets mere handles, which need no object.
     """
     if not shares_locks(methods):
         return known

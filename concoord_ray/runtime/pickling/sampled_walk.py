@@ -112,7 +112,8 @@ class SampledWalk:
 
         self._on_path[key] = depth
         left = budget - 1
-        replacement = None if self._substitute is None else self._substitute(value)  # A hook: what to hash instead.
+        # An optional hook returns values to hash instead. For a class's version, it replaces a function with its name.
+        replacement = None if self._substitute is None else self._substitute(value)
         if replacement is not None:
             left -= self._add_items(list, replacement, left)
         elif info.has_only_items:  # An exact list, tuple, dict or set, which has no attributes.

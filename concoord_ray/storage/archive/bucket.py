@@ -195,7 +195,7 @@ class Bucket:
     def create(self, key: str, data: bytes) -> bool:
         """Put-if-absent: write an object unless the key exists, and return whether this call has written it.
 
-        The result may be False if an earlier attempt has succeeded without a response, or is still in flight.
+        False does not prove that another writer has won: an abandoned attempt of this call may have created the object.
         """
 
         def create(store: ObjectStore) -> bool:
@@ -208,8 +208,8 @@ class Bucket:
             self._sync(key)
             return True
 
-        # Skip the longest timeout: these writes are also the heartbeat of the archive's owner, which must not be silent
-        # for minutes. The owner retries with less data instead.
+        # Skip the longest timeout. These writes are also the heartbeat of the cluster that writes the archive, and
+        # after a long silence another cluster takes over. The writer retries with less data instead.
         return self._request("write", key, create, _TIMEOUTS_S if len(data) <= _SMALL_BYTES else _LONG_TIMEOUTS_S[:2])
 
     def delete(self, keys: Sequence[str]) -> None:

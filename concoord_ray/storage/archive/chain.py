@@ -154,7 +154,8 @@ class Chain:
     def missing(self, manifest: Manifest) -> dict[str, int]:
         """Return the keys of the missing objects that a restore of ``manifest`` needs, each with its manifest's number.
 
-        A missing snapshot has the number ``first_manifest``. Nothing is downloaded, so damaged objects are not found.
+        This detects external deletion while the owner can still repair it. A missing snapshot has the number
+        ``first_manifest``. Nothing is downloaded, so damaged objects are not found.
         """
         keys = {key_of(number): number for number in range(manifest.first_manifest, manifest.number + 1)}
         for folder in sorted({key.rpartition("/")[0] for key in keys}):
@@ -200,8 +201,8 @@ class Chain:
         """Try to append ``manifest``, with the log ``segment``. Return the chain's end, perhaps another writer's."""
         with_log = manifest if segment is None else replace(manifest, log=encode_segment(segment))
         is_written = self._create(with_log)
-        # A put also succeeds under a number that retention has freed. But then the snapshot that ``previous`` names is
-        # gone too, so it is not intact (Rule A6). In any doubtful case, list the chain to find its real end.
+        # A writer that was paused may succeed under a number that retention has freed. But then the snapshot that
+        # ``previous`` names is gone too (Rule A6). In any doubtful case, list the chain to find its real end.
         if is_written and previous is not None and self._is_intact(previous):
             return ChainEnd(manifest, is_intact=True)
         end = self.end()
@@ -241,8 +242,8 @@ class Chain:
         else:
             manifest = previous.following(ManifestKind.CLAIM, run, now_ns)
         if not is_restart:
-            # The chain already holds the state of ``bootstrap``. But a log may be replayed only on a snapshot of the
-            # same ensemble and package release, so upload ``bootstrap`` if either has changed (Rule A11).
+            # A log may be replayed only on a snapshot of the same ensemble and package release (Rule A11). If neither
+            # has changed, ``bootstrap`` is the state that was restored from this chain, and needs no upload.
             is_same = previous and (previous.owner.ensemble, previous.owner.release) == (run.ensemble, run.release)
             if bootstrap and not is_same:
                 manifest = self._with_uploaded_bootstrap(manifest, bootstrap)
@@ -259,7 +260,10 @@ class Chain:
         return last.owner.run_id == run.run_id
 
     def _with_uploaded_bootstrap(self, claim: Manifest, bootstrap: bytes) -> Manifest:
-        """Upload the snapshot from which a run starts, and return the run's claim with a reference to that snapshot."""
+        """Upload the snapshot from which a run starts, and return the run's claim with a reference to that snapshot.
+
+        The run's log needs this base if the chain is empty, or was written by another ensemble or package release.
+        """
         snapshot = SnapshotRef(
             first_manifest=claim.number,
             slot=header(bootstrap).next_slot,
@@ -365,7 +369,7 @@ class Chain:
     def search(self, low: int, high: int, is_early: Callable[[Manifest], bool]) -> Manifest | None:
         """Return the last manifest from ``low`` to ``high`` for which ``is_early`` is true, or None. Uses bisection.
 
-        If some manifests are unreadable, the result may be an earlier manifest.
+        ``is_early`` must be true only up to some point, as an age limit is. Unreadable manifests may lower the result.
         """
         last_early = None
         while low <= high:

@@ -1,9 +1,10 @@
 """Let other clusters (guests) ask an archive's owner, through the bucket, for its secret or for a hand-over.
 
-The ensemble's secret must not be readable in the bucket. So the guest writes a fresh public key, and the owner answers
-with the secret, encrypted to that key (HPKE, RFC 9180). The request proves that the guest has write access to the
-archive, which already suffices to run code on the members. The answer is in the bucket too, so nobody on the network
-can impersonate the owner. A request names one **run** (an ensemble from a start to its stop); no later run answers it.
+Clients need the ensemble's **secret** to connect, but it must not be readable in the bucket. So the guest writes a
+fresh public key, and the owner answers with the secret, encrypted to that key (HPKE, RFC 9180). The request proves that
+the guest has write access to the archive, which already suffices to run code on the members. The answer is in the
+bucket too, so nobody on the network can impersonate the owner. A request names one **run** (an ensemble from a start to
+its stop); no later run answers it.
 
 There is one object for requests and one for answers, so the owner polls with a single read. Guests that ask at the same
 time overwrite each other's requests, and retry.

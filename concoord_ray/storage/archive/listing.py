@@ -86,7 +86,7 @@ def _contents(name: str, chain: Chain, last: Manifest) -> Contents:
         if number > oldest.number and (before := read(number - 1)):
             gaps.append((time_text(before.as_of_ns), time_text(after.as_of_ns)))
     faults += (f"{chain.bucket.url_of(key)} is missing." for key in islice(chain.missing(last), _MAX_MISSING))
-    has_state = last.next_slot != NO_STATE  # A run that began from disks has none until it uploads a snapshot.
+    has_state = last.next_slot != NO_STATE  # An owner restarted from its nodes' disks may have uploaded nothing yet.
     return Contents(
         name=name,
         url=str(chain),
@@ -99,7 +99,7 @@ def _contents(name: str, chain: Chain, last: Manifest) -> Contents:
         hosts=last.hosts,
         snapshots=tuple(_listed_snapshot(chain, key, manifest) for key, manifest in first_manifests.items()),
         faults=tuple(sorted(set(faults))),
-        fenced=tuple(chain.fenced_states()),  # The final states that deposed owners have saved.
+        fenced=tuple(chain.fenced_states()),  # Final states saved by owners that lost the archive to another cluster.
     )
 
 

@@ -17,7 +17,8 @@ own** the archive unless it is drained, or its user wants only to ``CALL`` the o
 
 An owner is **silent** if the last manifest (``seen.last``) has not changed for a timeout. A release may **reserve** the
 archive for a named successor for a time. Clients need a run's ensemble id and **secret** to call it. A run's fencing
-tokens count up from its **generation**. The step ``End`` removes the cluster's run, or refuses to begin one.
+tokens count up from its **generation**. The step ``End`` removes the cluster's run, or refuses to begin one. The local
+run's leader writes the manifests; its **writing** is ``OVER`` once it is released or deposed, with all state uploaded.
 
 ``next_step`` is a pure function of the cluster's stored ``OwnershipRecord`` and of the ``Facts`` that it observes. So a
 process that crashes between two steps, or during a step, resumes by calling it again. The facts may be stale, which
@@ -488,7 +489,8 @@ def _as_owner(record: OwnershipRecord, seen: Facts) -> Step:
         return Release(seen.asked_by)
     if _may_own(record, seen):
         return Wait(Reason.SETTLED)
-    # Drained or shutting down. A drain with no guest to continue the sessions lets holders finish, up to a timeout.
+    # Drained or shutting down. If no guest is ready to serve the holders' sessions, a drain lets them finish first, up
+    # to a timeout.
     if seen.ready_guest is None and record.desired is not DesiredState.LEAVE and seen.delays_drain:
         return Wait(Reason.HOLDERS)
     return Release(seen.ready_guest)
@@ -621,7 +623,7 @@ def _beside_owner(record: OwnershipRecord, seen: Facts, last: Manifest) -> Step:
         return _join(record, seen, owner, state)
     if step := _redirect(record, owner.run_id, last.members):
         return step
-    if record.desired is DesiredState.LEAVE:  # Local holders delay the shutdown, or it would have ended (Rule S9).
+    if record.desired is DesiredState.LEAVE:  # A shutdown gets here only while local holders remain (Rule S9).
         return Wait(Reason.HOLDERS)
     if may_succeed and not _is_ready_guest(record, owner):
         return _begin_beside(owner, state, Secret.KEPT)  # Start members whose settings let them succeed this owner.

@@ -78,7 +78,7 @@ class _Search:
             elif not manifest.stretches:  # No clock readings were recorded up to this manifest.
                 break
             else:
-                # A manifest lists the previous manifest's last span and those that it begins, so one may be known.
+                # A manifest lists every span that it overlaps, so its last span may have been collected already.
                 known = spans[0] if spans else None
                 spans[:0] = [span for span in manifest.stretches if known is None or not span.is_same(known)]
                 number = min(number - 1, spans[0].first_manifest)
@@ -100,7 +100,7 @@ class _Search:
         if not segments:
             return _Cut(manifest, [], manifest.next_slot)
 
-        # The state ends with that log, or with the span, or before the span's first slot that is too late.
+        # Replay stops at the end of ``segments``, at the end of the span, or at its first slot after the wall time.
         ends = [segments[-1].next_slot]
         if next_span is not None and next_span.first_manifest == following.number:
             ends.append(next_span.first_slot)

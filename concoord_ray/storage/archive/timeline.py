@@ -69,8 +69,9 @@ def continued(
 ) -> tuple[Stretch, ...]:
     """Return the last span of ``before``, extended by these clock readings, and the new spans that they start.
 
-    ``manifest`` is the number of the archive object that contains the readings. With ``may_have_stopped``, wall time
-    that has run ahead of ensemble time is attributed to a stop, and not to a jump.
+    Each manifest (archive object) stores this result, so that a recovery finds the spans without reading the log.
+    ``manifest`` is its number. A reading has a slot with its wall time and ensemble time. With ``may_have_stopped``,
+    wall time that has run ahead of ensemble time is attributed to a stop, and not to a jump.
     """
     spans = [copy(span) for span in before[-1:]]
     for slot, wall_ns, time_ns in readings:
@@ -96,7 +97,7 @@ def continued(
 def _edges_of_jump(before_ns: int, after_ns: int, jump_ns: int) -> tuple[int, int]:
     """Return the end of the span before a jump, and the beginning of the next span, from the readings around the jump.
 
-    The jump was at some moment between the two readings. No slot is from that period, so both spans include it.
+    The jump was at an unknown moment between the readings. The state was constant then, so both spans get that period.
     """
     end_ns = after_ns - jump_ns  # The second reading, as the clock before the jump would have shown it.
     begin_ns = before_ns + jump_ns  # The first reading, as the clock after the jump would have shown it.
@@ -117,7 +118,7 @@ class Timeline:
         self._trusted = set(range(len(spans))) - _mistakes(spans)
 
     def spans_containing(self, wall_ns: int) -> list[int]:
-        """Return the indexes of the spans that contain a wall time, which is ambiguous unless they agree on the state.
+        """Return the indexes of the spans that contain a wall time. With several, its state may be ambiguous.
 
         The time of a stop, and all time after the archive's end, belongs to the span before it. The result is empty
         if only a wrong clock has shown the time, or if a jump has skipped it.
@@ -152,7 +153,7 @@ class Timeline:
 
 
 def _mistakes(spans: Sequence[Stretch]) -> set[int]:
-    """Return the indexes of the spans in which the clock was wrong: it briefly left its final setting and returned.
+    """Return the indexes of the spans in which the clock was wrong: it jumped away, and soon jumped back.
 
     A wall time that only such spans contain must not be restored, since the state there is from another moment.
     """

@@ -6,7 +6,8 @@ uploads its final state, and writes a **release** manifest, after which another 
 **over** once its run has released the archive, or another run (the **successor**) has claimed it.
 
 Manifests are also heartbeats, without which another cluster takes over. Each records the chain's **age** (the total
-time that it has been owned) and **effort** (the estimated bytes that replaying it costs), which make snapshots due.
+time that it has been owned) and **effort** (the estimated bytes that replaying it costs), which make snapshots due. A
+driver that exits may **request** a snapshot, and waits until the archive has that and the driver's last few slots.
 
 The writer has no separate log. It reads the replica's log, and tells the replica which slots not to drop yet
 (``needed_slot``). So the writer adds no work to a call, and the next leader can continue from its own copy of the log.
@@ -185,7 +186,7 @@ class ChainWriter:
         self.hands_over_to: Successor | None = None
         #: Everything that a restore of this slot needs was verified to exist, after the slot had been archived.
         self.checked_slot = NO_STATE
-        #: A ``flush`` waits until ``checked_slot`` has reached this slot, so a check is due until then.
+        #: A user's ``flush`` waits until ``checked_slot`` has reached this slot, so a check is due until then.
         self.flushed_slot = 0
         self.next_snapshot = NextSnapshot()  # The snapshot that is being taken or uploaded.
         self._run = run
@@ -217,7 +218,7 @@ class ChainWriter:
 
     @property
     def is_released(self) -> bool:
-        """Whether this run's release is in the archive.
+        """Whether this run's release is in the archive: it has handed over all its calls, and was not deposed.
 
         If another run has taken over, its manifests hide the release, which is inferred: a run with the same ensemble
         id but other disks (``data_name``) can only have started from a release. But unless this run ``has_stopped``
@@ -283,8 +284,8 @@ class ChainWriter:
         if needs_heartbeat or self._is_due_for_end(replica, now_s):  # An ending run must show progress, or release.
             return True
         applied_slot = replica.progress.applied_slot
-        has_snapshot = self.next_snapshot.to_name(applied_slot) is not None  # Uploaded, but not yet named.
-        if has_snapshot and (replica.is_ending or self.wanted_slot):  # A caller is waiting for the snapshot.
+        has_snapshot = self.next_snapshot.to_name(applied_slot) is not None  # Uploaded, but in no manifest yet.
+        if has_snapshot and (replica.is_ending or self.wanted_slot):  # A release or a request waits for the snapshot.
             return True
         # New slots count only if the replica's log continues the chain. Otherwise a snapshot has to come first.
         has_slots = self._continues(replica.learner) and applied_slot > self.last.next_slot
@@ -434,8 +435,8 @@ class ChainWriter:
             ref = SnapshotRef(
                 first_manifest=last.number + 1,
                 slot=applied_slot,
-                run_id=self._run.run_id,  # This and ``wall_ns`` are filled in once the snapshot is taken.
-                size_bytes=0,
+                run_id=self._run.run_id,
+                size_bytes=0,  # This and ``wall_ns`` are filled in once the snapshot is taken.
                 wall_ns=0,
                 effort_bytes=last.effort_bytes,
                 age_s=self._age_s(last, now_s),

@@ -95,8 +95,8 @@ class DurableStorage:
             sync_directory(directory)  # An earlier process may have died before the name of a segment was durable.
             # The frames beyond the watermark may never have been synced, and replies will rely on them from now on.
             self._log.write_again(mark.position, contents.end)  # A failed sync may have left them in the page cache.
-            #: Whether the next commit syncs the watermark. Otherwise, after a power failure, it might still point into
-            #: the segment before, and would not reveal the loss of the whole last one.
+            #: Whether the next append also syncs the watermark, which is done once per segment. Otherwise a power
+            #: failure could leave it in the previous segment, and the loss of the last segment would go unnoticed.
             self._is_segment_new = True
             self._append([])  # Find out now whether the data can be written.
             self._opened = opened.pop_all()
@@ -141,7 +141,7 @@ class DurableStorage:
         return copy
 
     def replaced_by(self, copy: Path) -> DurableStorage:
-        """Close this storage, replace its directory by the result of ``write_copy``, and open that.
+        """Finish repairing deleted files: close this storage, move the directory ``copy`` into its place, and open it.
 
         The copy gets the directory's name only when it is complete. If the process dies before that, the next process
         starts as a new acceptor. Raises ``StorageError``.
@@ -253,7 +253,7 @@ def read_votes(directory: Path) -> Votes | None:
     older_log = OlderLog()  # An earlier release's log is not replayed, so find the slot that a snapshot must reach.
     for vote in state.votes.values():
         pvalue = vote.pvalue
-        view = following_view(pvalue.value)  # Not None for a view change, which may have been decided.
+        view = following_view(pvalue.value)  # A view change may have been decided, so a restart needs its members too.
         if view is not None:
             proposed.append(Proposal(pvalue.ballot, view))
         elif mark.format != FILE_FORMAT:
@@ -275,8 +275,8 @@ def read_votes(directory: Path) -> Votes | None:
 def stash_directory(directory: Path, label: str = "corrupt") -> Path:
     """Rename a directory whose data must not be used any more to ``NAME.LABEL-N``, and return its new path.
 
-    The last few renamed directories are retained, but no more, so that repeated damage does not fill the disk. Raises
-    ``StorageError`` if a process has locked the directory, ``StorageFailed`` if the directory cannot be renamed.
+    The last few renamed directories are retained for the operator, but no more, so that repeated damage does not fill
+    the disk. Raises ``StorageError`` if a process has locked the directory, ``StorageFailed`` if the rename fails.
     """
     prefix = f"{directory.name}.{label}-"
     with wrap_os_errors(directory):
@@ -295,10 +295,10 @@ def stash_directory(directory: Path, label: str = "corrupt") -> Path:
 
 
 def retire_data(root: Path, role: Role, indices: Collection[int]) -> None:
-    """Rename the data directories of members that have left, as ``stash_directory`` does. Skip locked directories.
+    """Rename the unlocked data directories of members that have left, so that a restart from disk ignores them.
 
-    ``role`` and ``indices`` select the members, and ``root`` contains their directories. A restart from disk ignores
-    renamed directories. Every replacement leaves one, so only the last few are retained. Raises ``StorageError``.
+    ``role`` and ``indices`` select the members, and ``root`` contains their directories. Every replacement of a member
+    leaves a renamed directory, so only the last few are retained. Raises ``StorageError``.
     """
     with wrap_os_errors(root):
         for directory in sorted(root.glob(f"{role}-*")):

@@ -59,7 +59,7 @@ class QueuedConsole:
 
     @contextlib.contextmanager
     def pipe_to(self, descriptor: int) -> Iterator[int | None]:
-        """Yield a pipe for a child process that starts in the block. Its output is queued for ``descriptor``.
+        """Yield a pipe that queues output for ``descriptor``, so that a child started in the block avoids the disk too.
 
         Without ``install`` this yields None, so that the child inherits the descriptor.
         """

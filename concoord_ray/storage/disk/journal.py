@@ -140,7 +140,7 @@ class Journal:
         self._loaded: list[Record] = []
         self._is_closed = False
         try:
-            if self._temp_dir.fault or not self._resume(shared_memory):  # A fault here implies an empty directory.
+            if self._temp_dir.fault or not self._resume(shared_memory):  # With data, a disk error has raised above.
                 self._begin()
         except BaseException:
             self._file.close()
@@ -292,7 +292,7 @@ class Journal:
         self._job = _FileJob(future=future, pieces=pieces, end=self._end, begins_segment=begins_segment)
         self._needs_rewrite = False
         self._wants_segment = False
-        self._check_at_s = now_s + self._limits.check_interval_s  # Each job, even an empty one, checks the files.
+        self._check_at_s = now_s + self._limits.check_interval_s  # Even an empty job detects deleted files.
 
     def _collect(self, timeout_s: float) -> bool:
         """Handle the job's result, if it ends within the timeout. Return whether to start another job at once."""
@@ -441,7 +441,7 @@ def read_journal(directory: Path, tail_path: Path) -> JournalContents | None:
     ring = tail.read_from(log.end)  # If the ring has overwritten that position, no valid frame begins there.
     in_ring = list(frames_in(memoryview(ring), log.end))
     unwritten = ring[: length_of(in_ring)]
-    missing = tail.end - log.end - len(unwritten)  # The chain can only continue from a new snapshot.
+    missing = tail.end - log.end - len(unwritten)  # Bytes that replies may rely on, but neither file nor ring holds.
     if missing > 0:
         raise ValueError(f"the last {missing} bytes have not reached the disk, or are damaged")
     later = (record for frame in in_ring for record in decode_records(frame))

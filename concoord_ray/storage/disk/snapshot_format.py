@@ -72,7 +72,7 @@ def write_file(path: Path, data: bytes | ChunkedBytes, *, ensemble: str, slot: i
 
 
 def file_pieces(data: bytes | ChunkedBytes, *, ensemble: str, slot: int, version: int = 0) -> list[bytes]:
-    """Return a snapshot file's content in pieces, to avoid copying ``data``. ``version`` chooses an earlier format."""
+    """Return a snapshot file in pieces, to avoid copying ``data``. Pass ``version`` if ``data`` has an older format."""
     pieces = [data] if isinstance(data, bytes) else data.pieces
     header = FileHeader(
         ensemble=ensemble,
@@ -124,7 +124,8 @@ def read_file(path: Path) -> tuple[FileHeader, bytes]:
 def verify_file(path: Path, until_s: float) -> FileHeader:
     """Check a snapshot file without keeping it in memory, and return its header. Raises the errors of ``read_file``.
 
-    To bound a disk scan, the check stops at the monotonic time ``until_s``, and assumes that the rest is intact.
+    So that planning a restart from disk is quick, the check stops at the monotonic time ``until_s``, and assumes that
+    the rest is intact.
     """
     state = blake2b(digest_size=_DIGEST_BYTES)
     with wrap_os_errors(path), path.open("rb") as file:

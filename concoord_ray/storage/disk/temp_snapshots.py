@@ -1,6 +1,7 @@
 """A replica's snapshot without ``storage=``: one unsynced file in its ``temp_storage`` directory.
 
-A disk error only sets the directory's ``fault``. The replica continues from memory, and rewrites the snapshot later.
+If Ray restarts the replica's process, it resumes from that file. A disk error only sets the directory's ``fault``. The
+replica continues from memory, and rewrites the snapshot later.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class TempSnapshots:
     write_bootstrap = write
 
     def needs_repair(self) -> bool:
-        """Return whether a fault has left the snapshot unwritten, and there is space to retry. Call it regularly."""
+        """Return whether the snapshot is unwritten or was deleted, and there is space to retry. Call it regularly."""
         temp_dir = self.temp_dir
         with temp_dir.timed():  # Lets another thread detect a stalled disk.
             if self._last is None:  # No snapshot exists yet, so a fault ends as soon as the directory is usable.

@@ -1,4 +1,8 @@
-"""The watermark: a file beside an acceptor's synced log that says how far the log must reach, and whose it must be."""
+"""The watermark: a file beside an acceptor's synced log that says how far the log must reach, and whose it must be.
+
+A log whose end was lost or damaged looks like a log whose last append never finished. The watermark exposes that loss,
+and a log copied from elsewhere, so that the acceptor does not silently forget promises and votes that it acknowledged.
+"""
 
 from __future__ import annotations
 

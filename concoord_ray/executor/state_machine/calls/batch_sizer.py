@@ -51,8 +51,8 @@ class BatchSizer:
         #: The entry limit of the next batch, and how many entries are exempt from its time limit.
         self.max_entries = _BATCH_ENTRIES
         self._min_entries = _MIN_ENTRIES
-        #: Since the last batch: the number of client entries, and the entries allowed for the object-to-object calls
-        #: that those made. Both enlarge the next batch, or clients would outrun the calls that they cause.
+        #: Since the last batch: the number of clients' entries, and an allowance of entries for the object-to-object
+        #: calls that they caused. Both enlarge the next batch, or clients would cause calls faster than those are sent.
         self._n_client_entries = self._n_nested_entries = 0
         #: By (class, method): the seconds that an entry takes, and the replicated time at which that was measured.
         self._costs: dict[_Kind, tuple[float, int]] = {}

@@ -86,10 +86,10 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
 
 
 def sample_as_logged(state: ReplicatedState, logged: SlotDigests, object_ids: Iterable[int], applied: Applied) -> None:
-    """Sample these objects while a quarantined object's calls are replayed, with the budgets that the leader logged.
+    """Sample these objects during a replay of past calls, to verify that it reproduces the state that the leader had.
 
-    The due objects share a budget. The replay does not run all of them, so it would compute larger shares, and its
-    digests could not be compared with the leader's.
+    Such a replay restores an object after its quarantine. It uses the budgets that the leader logged, because the due
+    objects share a budget: the replay does not run all of them, so its shares, and thus its digests, would differ.
     """
     digester = _Digester(logged.slot)
     for object_id in object_ids:
@@ -213,9 +213,9 @@ def _find_variables(record: Record, *, is_checksum: bool) -> tuple[list[tuple[st
 def _choose_values(variables: Iterable[tuple[str, Any]], *, is_checksum: bool) -> list[_ComparedValue]:
     """Choose which values of these variables to compare.
 
-    Replicas may differ harmlessly in the keys of a cache or memo, and in their order, so a dict's newest items are
-    compared individually. Class instances count only in a full checksum, since a read may change them, as it does a
-    decimal context.
+    Replicas may differ harmlessly in the keys of a cache or memo, and in their order. So a dict is not compared as a
+    whole: a few of its newest items are compared individually, by key. Class instances count only in a full checksum,
+    since a read may change them on one replica, as it does a decimal context.
     """
     n_items = _CHECKSUM_NEWEST_ITEMS if is_checksum else _NEWEST_ITEMS
     chosen = []

@@ -25,7 +25,7 @@ class Timeouts:
     def fire_due(self, time_slice: Iterable[int] | None, fire: Callable[[Alarm], bool]) -> bool:
         """Time out the due waiters and pass the due alarms to ``fire``, in deadline order. Return whether any fired.
 
-        ``time_slice`` lists the objects whose repeating timers the leader lets fire in this slot; None means all.
+        Repeating timers could starve calls, so only the objects in ``time_slice`` may fire them; None means all.
         ``fire`` clears the alarm's deadline, and returns whether the alarm ran. To bound a slot's work, the leader may
         set a *horizon*: the deadlines after that time are left to later slots, although they are due.
         """

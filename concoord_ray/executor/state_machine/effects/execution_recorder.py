@@ -64,7 +64,7 @@ class ExecutionRecorder:
                 return
             local = state.checks.digests_of(state.next_slot, self._outbox.applied)
             local.add_method(object_id, method, self._marker.entry)
-        local.add_reply(state.given_up_checks, object_id, answer, result)  # Unless digesting has crashed on it before.
+        local.add_reply(state.given_up_checks, object_id, answer, result)
 
     def record_if_raised(self, object_id: int, method: str, answer: Answer, kind: FaultKind = FaultKind.OTHER) -> None:
         """If a reply is an exception, report it to the replica as ``CallRaised``, with a tentative fault record.

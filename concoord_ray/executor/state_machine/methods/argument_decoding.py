@@ -137,7 +137,7 @@ class ArgumentDecoder:
         seen_by_name = {version_of(cls).full_name: cls for cls in reversed(seen.values())}  # The first seen wins.
         seen_by_name.pop("", None)  # Classes without a name cannot be matched.
         codes = group.codes if record is None else (record.code, *group.codes)
-        # Arguments must match the first mapping's classes. It is empty here, as a stored value must not be refused.
+        # A value that does not fit its class in ``names[0]`` is refused. A stored value must load, so that is empty.
         names = [{}, *(code.names for code in codes), seen_by_name]
         classes = GroupTable(ChainMap(seen, library.by_id), names, group.installed)
         opened = opaque.load(classes.load, for_good=for_good)

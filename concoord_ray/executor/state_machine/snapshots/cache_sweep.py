@@ -8,7 +8,7 @@ makes all replicas sweep at the same slot. That would never end for a ``cached_p
 created, since each new instance brings another. Their unpicklable results are simply omitted, as by ``__getstate__``.
 
 **Nor does the ``__context__`` of an exception,** which Python attaches implicitly. It is replaced by a TypeError. The
-``obj`` of an AttributeError becomes None, as in Python's own pickles.
+``obj`` of an AttributeError becomes None, as in Python's own pickles. A suspended task loses unpicklable values too.
 
 A group's **code** (its classes with their globals) is saved apart from its data, and must not refer to object state.
 """
@@ -50,7 +50,7 @@ class CacheSweeper:
         self._references = references
         #: The functions whose caches have evicted results, by the id of an object of the swept group.
         self.swept: dict[int, str] = {}
-        #: The caches that sweeps have found, by their version, and the codes that were already swept.
+        #: The caches found so far, by version (which identifies the cached function), and the codes already swept.
         self._caches: dict[bytes | None, dict[CommandCache, None]] = {}
         self._swept_codes: set[Code] = set()
         #: The group that is being swept: the id of its first object, and its records by their instances' identities.
@@ -111,8 +111,8 @@ class CacheSweeper:
         if last is not None or (context is not None and self._must_drop(context, is_in_code=self._is_in_code)):
             object.__setattr__(error, "__context__", TypeError(_LOST_CONTEXT.format(type(context).__name__)))
             self._has_dropped = True
-        owner = context_of(error).get("obj")  # Probing it could miss that it is too deep or fails to load.
-        # ``obj`` stays only if it is one of the group's own objects, and the exception is not part of the code.
+        owner = context_of(error).get("obj")  # Not tested: a test could miss that it is too deep or fails to load.
+        # So ``obj`` stays only if it is one of the group's own objects, and the exception is not part of the code.
         if owner is not None and (self._is_in_code or identity(owner) not in self._records):
             object.__setattr__(error, "obj", None)
             self._has_dropped = True

@@ -111,7 +111,8 @@ class CodeReferences:
     def without_functions(self, code: Code) -> _Exports:
         """Return references to a code's classes, globals and variables, but not to its functions or cached results.
 
-        This serves to pickle a copy of those for upgrades. The copy must still share a sentinel or list with the data.
+        Functions and cached results are copied for upgrades with these references, so that the copies still share
+        variables, such as a sentinel or a list, with the data.
         """
         values = self._exports_of(code).values
         references = self.without_parts((code,))
@@ -200,7 +201,7 @@ class DataPickler(StatePickler):
         self.reached: set[int] = set()
         #: The ids of the objects whose primitives the most recently written data contain.
         self.through_primitives: set[int] = set()
-        #: If so: the number of non-plain dict and set keys in those data. A test load must find as many.
+        #: If unpickling runs user code: how many non-plain dict and set keys were written. A test load must find all.
         self.n_keys = 0
 
     def _hook_for_every_value(self) -> Callable[[Any], Any]:

@@ -92,7 +92,7 @@ class Pack(NamedTuple):
     sizes: Sequence[int] = ()
 
     def load(self) -> bool:
-        """Unpickle and install the instances. Return False instead if the code is not loaded or user code would run."""
+        """Unpickle and install the instances. False means split the pack: its code is not loaded, or would run."""
         first = self.records[0]
         if any(code.cls is None for code in first.group.codes):
             return False
@@ -285,8 +285,8 @@ class _PlainPickler(pickle.Pickler):
             return False
         values.sort(key=identity)  # Repeated references become neighbours. The shared empty tuple is harmless.
         repeated = filter(partial(is_not, ()), compress(values, map(is_, values, values[1:])))
-        # Only constant tuples and the roots may repeat. A part of a semaphore refers back to its root. No other object
-        # can refer to that root, since user code never sees the instance.
+        # Only constant tuples and the roots (the instances) may repeat: a built-in such as a semaphore contains a
+        # reference to itself. No other object can refer to that root, since user code never sees the instance.
         root_ids = set(map(identity, instances))
         return all(identity(value) in root_ids or (type(value) is tuple and are_plain(value)) for value in repeated)
 

@@ -7,7 +7,8 @@ state by the leader's snapshot. The reaction depends on what has diverged:
   of its object.
 - A divergent object state is stored here as a fault until a *report* in the log names that object
   (``tables.divergent_objects``). The follower is repaired then, and after each further divergence of the object.
-- Variables (class attributes and globals) and counters belong to no object, and are repaired without a report.
+- Variables (class attributes and globals) and counters (the time, the last fencing token and so on) belong to no
+  object, and are repaired without a report.
 """
 
 from __future__ import annotations
@@ -128,7 +129,7 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
         applied.events.append(ObjectDiverged(fault.slot, is_first=is_first, new_details=fault if adds_detail else None))
 
     def list_differences(self) -> tuple[FaultRecord, ...]:
-        """Return a ``STATE`` fault for each divergent object that is not yet reported, the earliest first.
+        """Return a ``STATE`` fault for each divergent object that the log has yet to report, the earliest first.
 
         An object whose replies also diverged contradicts what its callers were told, and has a ``REPLY`` fault too
         (Rule R27).

@@ -76,7 +76,7 @@ class DivergentObjects(dict[int, Difference]):
                 continue
             difference = self.setdefault(self._objects.family_or_self(object_id), Difference())
             if fault.kind is FaultKind.STATE:
-                difference.attribute = difference.attribute or fault.method
+                difference.attribute = difference.attribute or fault.method  # Here ``method`` names an attribute.
             else:
                 difference.method = difference.method or fault.method
         self._objects.effects.report_divergence()

@@ -50,14 +50,14 @@ class Rounds(msgspec.Struct, array_like=True):
     def advance(self, now_ns: int, slot: int, applied_below: int) -> bool:
         """Start the next round if it is due, and return whether it started.
 
-        The leader had executed all slots below ``applied_below`` when it proposed ``slot``. Reads bypass the log but
-        count as calls, so a round may end only once the leader has executed its start. Otherwise a key that was just
-        read could be deleted early.
+        A read bypasses the log only if its key has a logged call in the current round, as the leader knows it. So a
+        round may end only once the leader has executed its start, or a key that was just read could be deleted early.
+        The leader had executed all slots below ``applied_below`` when it proposed ``slot``.
         """
         if now_ns < self.end_ns:
             return False
         self.end_ns = now_ns + self.length_ns  # Even if the round is only extended, below.
-        if applied_below <= self.first_slot:  # The leader may still have served reads under the previous round.
+        if applied_below <= self.first_slot:  # The leader had not executed this round's start, so extend the round.
             return False
         self.number += 1
         self.first_slot = slot

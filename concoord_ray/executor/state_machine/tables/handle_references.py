@@ -1,7 +1,8 @@
 """Object lifetimes: reference counts for unnamed objects, and the creators of named objects that are not detached.
 
 An unnamed object is deleted when its last handle is gone. A *referrer* is the session of a process or object, or a Ray
-job, that holds a reference. Objects that are not counted are *permanent*.
+job, that holds a reference. Objects that are not counted are *permanent*. A process is *giving* a handle while it sends
+that handle to other processes, which have not reported their own references yet.
 """
 
 from __future__ import annotations
@@ -69,11 +70,11 @@ class ReferenceCounts:
         jobs: dict[int, str],
         left_workers: dict[int, str],
     ) -> None:
-        """Load a snapshot's counted ``objects``, and their ``references`` as (referrer, reference, is being sent)."""
+        """Load a snapshot's counted ``objects``, and their ``references`` as (referrer, reference, is giving)."""
         self._of_referrer = {}
         self._on_object = {object_id: {} for object_id in objects}
         self.jobs = jobs  # The Ray job of each session, whose end releases the session's references.
-        self.left_workers = left_workers  # The objects that were still working when their job ended, with that job.
+        self.left_workers = left_workers  # The objects that were busy when their job ended, and may have leaked.
         for session, reference, is_giving in references:
             self.add(session, (reference,), is_giving=is_giving)
 

@@ -112,7 +112,7 @@ class KeyTable:
             self.add(used)
 
     def move(self, old_ensemble: str, new_ensemble: str) -> None:
-        """Make the handles in all stored results name ``new_ensemble``, which a recovery has made of ``old_ensemble``.
+        """Repoint the handles in stored results from a lost ensemble to the new ensemble that was recovered from it.
 
         This replaces the id's bytes inside the pickles, which is safe only if the length stays the same. Ensemble ids
         all have one length; if these two differ, nothing is changed.

@@ -70,11 +70,11 @@ class KeyedObjects:
         return [member for member in self._objects.by_id.values() if member.info.family == object_id]
 
     def add(self, object_id: int, family: Record, key_text: str, group: Group | None = None) -> Record:
-        """Add a key's object, without an instance yet. ``group``, its unit of pickling, is given for a shared lock."""
+        """Add a key's object, without an instance yet. Keys that share a lock join its ``group`` (unit of pickling)."""
         if group is None:
             group = self._new_group(family, RUNNING)
         name = keyed_name(family.info.name, key_text)
-        # The key inherits the family's description, except for the list of shards, which only the family has.
+        # The key inherits the family's description, except for the family's list of its shards in other ensembles.
         info = msgspec.structs.replace(
             family.info, object_id=object_id, name=name, key_text=key_text, ensembles=(), shards=()
         )

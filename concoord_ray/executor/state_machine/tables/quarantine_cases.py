@@ -96,8 +96,9 @@ class QuarantineState(msgspec.Struct, array_like=True):
     ) -> None:
         """Append a slot's batch, and the records of faults in that slot, to each incident that covers the slot.
 
-        A fault record with ``keeps_calls`` first opens an incident, which ends at its ``answered_below``. The fault
-        records stay pending until the later slot that logs them is executed.
+        A fault record with ``keeps_calls`` has calls to retain, and first opens an incident. That incident ends at
+        ``answered_below``, the first slot whose calls cannot have been answered. The fault records stay pending until
+        the later slot that logs them is executed.
         """
         for fault in fault_records:
             if fault.keeps_calls and fault.answered_below not in self.incidents:

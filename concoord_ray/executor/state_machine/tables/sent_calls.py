@@ -56,7 +56,7 @@ class SentCalls(msgspec.Struct):
             waiting[seq] = Entry(session_of(object_id), seq, (), encode_message(command))
 
     def record_usage(self, object_id: int, class_name: str, used_bytes: int) -> None:
-        """Set the size of an object's open calls (``room`` has the usage per caller), and update the totals."""
+        """Set the size of an object's open calls in ``room``, and update the totals for the class and global limits."""
         if object_id in self.room:
             previous_class, previous_bytes = self.room.pop(object_id)
             self.open_bytes -= previous_bytes

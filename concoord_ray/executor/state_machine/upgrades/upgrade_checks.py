@@ -116,11 +116,11 @@ class Checks:
         self._constructed = constructed
         #: The attributes in ``constructed`` that are missing from some object.
         self._missing: set[str] = set()
-        #: The attributes that the old constructor of such an object assigned, and the new constructor does not.
+        #: The attributes of such an object's old constructor that the new one drops. The reason names them as a hint.
         self._removed: set[str] = set()
         #: Returns the attributes that a class's constructor assigns. Cached, since all keys have the same old class.
         self._constructed_by: Callable[[type], tuple[str, ...]] = cache(constructed_attributes)
-        #: The attributes that ``migrate`` has added to some object.
+        #: The attributes that ``migrate`` has added to some object. Each may replace a class attribute of its name.
         self._added: set[str] = set()
         self._reasons: dict[str, None] = {}  # An ordered set.
 
@@ -144,7 +144,8 @@ class Checks:
     def check_fields(self, rebuild: Rebuild, instances: Sequence[Any], pending: Sequence[Any]) -> bool:
         """Add a reason for stored values that miss a new field or attribute of their class. Return whether any do.
 
-        The values are in the objects' ``instances``, or in the ``pending`` tasks, timers and waiting calls.
+        The values are in the objects' ``instances``, or in the ``pending`` tasks, timers and waiting calls. ``rebuild``
+        has loaded these copies with the new classes, and knows the old version of each class.
         """
         changes = _with_added_fields(rebuild)  # One for each class that has gained fields.
         object_classes = set(map(type, instances))  # Their attributes are left to ``check_attributes``.
@@ -217,8 +218,9 @@ class Checks:
     def check_variables(self, old: Rebuild, old_id: bytes, new: Code) -> list[str]:
         """Add a reason for each class attribute or global that methods have changed, and that the upgrade would reset.
 
-        Return the variables of the new code that preserve such a changed value. That happens if both versions share a
-        helper class, or if ``migrate`` has assigned the value.
+        Return the variables of the new code that preserve such a changed value, so that the next upgrade checks them
+        too. A value is preserved if both versions share a helper class, or if ``migrate`` has assigned it. ``old`` has
+        loaded the objects' data, and gives access to the variables of the replaced code, whose id is ``old_id``.
         """
         # Use the stored list of changes: a replica may not have loaded the old code, and all must decide alike.
         changed = old.changed_variables(old_id)

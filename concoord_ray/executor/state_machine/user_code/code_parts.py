@@ -5,8 +5,9 @@ globals, closure variables) are its **parts**. Each part has a name, such as "sh
 objects refer to parts by these names. So a restored object still shares a value with the code, and an upgrade can load
 the data with new code, even if the old code cannot be loaded any more, as under another version of Python.
 
-A **changeable** part is one that methods can modify. An **item** is a value inside a variable, named by its path, as in
-"shop:PRICES['tea']". A path through a set is ``UNORDERED``: it may change in a restore, so it is no name.
+A **changeable** part is one that methods can modify. Replicas compare such parts, and an upgrade checks that it would
+not lose their changes. An **item** is a value inside a variable, named by its path, as in "shop:PRICES['tea']". A path
+through a set is ``UNORDERED``: it may change in a restore, so it cannot serve as a name.
 """
 
 from __future__ import annotations
@@ -85,7 +86,7 @@ class Parts:
         #: The bytecode of functions, including nested functions.
         self.bytecode: dict[str, CodeType] = {}
         self._has_items = has_items
-        #: Live views of all that was searched, by which a later check detects that something was reassigned.
+        #: Live views of all that was searched. While their items stay the same, the search need not be repeated.
         self._containers: list[Collection[Any]] = []
         self._n_repeated_items = 0  # Bounds the work on containers that several paths reach.
         self._seen: set[Any] = set()
@@ -204,7 +205,10 @@ class Parts:
                 self._add(f"{name}[{subscript!r}]", item, levels)
 
     def _add_cache(self, name: str, cache: Any) -> None:
-        """Register a ``functools`` cache's results, named with its function's version, so an edit empties the cache."""
+        """Register the results of a ``functools`` cache, which replicas replace by a ``CommandCache``, as a variable.
+
+        Its name includes a hash of the function's code, so an upgrade that edits the function starts with no results.
+        """
         if type(cache) is not CommandCache or not cache.version or not self._visit_once(identity(cache)):
             return  # It is not a cache, or a method has created it at run time, or it is already registered.
         name = self._add(f"{name}/{cache.version.hex()}", cache.entries)
@@ -232,7 +236,7 @@ class Parts:
         variables = variables_of(function)
         prefix = self._add_namespace(namespace)
         n_changeable = len(self.changeable)
-        self._containers.append(vars(function).values())  # Live views, by which a later check detects reassignment.
+        self._containers.append(vars(function).values())  # A live view: a reassignment makes this search stale.
         if function.__kwdefaults__:
             self._containers.append(function.__kwdefaults__.values())
         for key, value in variables.globals.items():
@@ -279,7 +283,10 @@ class DeepParts(Parts):
     """Also finds the functions anywhere else in a variable, such as a router's handlers, and all that they use."""
 
     def __init__(self, classes: Iterable[Any]) -> None:
-        """Extend the search to functions nested in variables, and then to the default factories of pydantic fields."""
+        """Extend the search to functions nested in variables, and then to the default factories of pydantic fields.
+
+        Such a function, as in a table of handlers, may use and modify variables that no method mentions.
+        """
         classes = list(classes)
         super().__init__(classes)
         self._search_from(0)
@@ -293,7 +300,7 @@ class DeepParts(Parts):
                 elif is_iterator(type(getattr(factory, "__self__", None))):  # As in ``itertools.count().__next__``.
                     self._record_if_changeable(self._add(name, factory.__self__))
         self._search_from(n_searched)
-        #: The parts that only default factories use, other than iterators. Older snapshots did not track their changes.
+        #: What only factories use, except iterators. Old snapshots have no digests of these parts to detect changes by.
         self.of_factories = {
             name for name, value in islice(self.values.items(), n_searched, None) if not is_iterator(type(value))
         }
@@ -308,7 +315,7 @@ class DeepParts(Parts):
                 self._add_function(name, function)
 
     def _queue_deep_functions(self, name: str) -> None:
-        """Queue the functions nested in a part, such as a router's handlers, if they have a stable path as a name."""
+        """Queue the functions nested in a part, such as a router's handlers, so that their variables are found too."""
         root = self.values[name]
         is_variable = name in self.changeable and not is_of_cache(name)
         # Skip the slow search in a table of plain data, which holds no function.
@@ -317,7 +324,7 @@ class DeepParts(Parts):
         else:
             locations = (Location(root),)
         for value, _, steps in locations:
-            if type(value) is FunctionType and UNORDERED not in steps:
+            if type(value) is FunctionType and UNORDERED not in steps:  # Only a stable path can name the function.
                 path = f"{name}[{''.join(steps)}]"
                 self._queue_functions(path, value)
                 # A ``functools.singledispatch`` function has its implementations in a registry.
@@ -374,7 +381,10 @@ class Exports(DeepParts):
         return NO_PART if dict_of is None else dict_of(holder)
 
     def _find_unnamed(self, slot: int) -> dict[str, Any]:
-        """Number the remaining shareable values inside variables, which have no stable path, for one snapshot only."""
+        """Number the values inside variables that have no stable path, so that a restored object still shares them.
+
+        The numbers are valid only in the snapshot of ``slot``, which stores this table together with the code.
+        """
         named = set(map(identity, chain(self.values.values(), self.cells.values(), self.namespaces.values())))
         roots = [self.values[variable] for variable in self.changeable]
         for namespace in self.namespaces.values():
@@ -387,7 +397,7 @@ class Exports(DeepParts):
         return {f"@{slot}.{index}": value for index, value in enumerate(others)}
 
     def _add_inner_values(self) -> None:
-        """Register the values found inside variables as parts, unless they have a name. Closure cells always count."""
+        """Register the values and closure cells inside variables as parts, so that pickled data can refer to them."""
         named = set(map(identity, self.values.values())) if self._inner else set()
         for name, value in self._inner.items():
             if type(value) is CellType:
@@ -396,7 +406,7 @@ class Exports(DeepParts):
                     self.cells[name] = value
             elif identity(value) not in named:
                 self.values[name] = value
-                if type(value) is FunctionType and goes_by_value(value):  # Its frames must find its globals again.
+                if type(value) is FunctionType and goes_by_value(value):  # Saved coroutine frames refer to its globals.
                     self._add_namespace(value.__globals__)
 
     @cached_property
@@ -406,7 +416,8 @@ class Exports(DeepParts):
         for name, namespace in self.namespaces.items():
             references[identity(namespace)] = "globals", name
         for name, value in self.shareable():  # Of several names for one value, the last assigned wins.
-            # No variable may hold an object's lock or task. If one does, the data keep it, for the repairing upgrade.
+            # If a variable wrongly holds an object's lock or task, save that value with the data, where it survives the
+            # upgrade that corrects the code.
             if not is_state(value):
                 references[identity(value)] = "part", name
         for name, cell in reversed(self.cells.items()):

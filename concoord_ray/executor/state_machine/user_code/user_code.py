@@ -118,7 +118,7 @@ class Code:
         self.classes: dict[Any, Any] = {}
         #: The ``classes`` that have a full name, by that name.
         self.names: dict[str, Any] = {}
-        #: A cache of (the flags of the methods, the class's description): as last given, and with built-ins added.
+        #: The cache of ``interface_of``: its last (method flags, description), without and with the built-in methods.
         self.interface: tuple[_Interface, _Interface] | None = None
         #: While a snapshot is being loaded: the values inside variables that data refer to but have no stable path.
         self.unnamed: dict[str, Any] = {}
@@ -134,7 +134,8 @@ class Code:
         """Return a new ``Code`` for a class that has just arrived, with digests to detect changes of its variables."""
         collector = ClassCollector()
         collector.dump(received)  # Pickling visits every class that was sent by value, and every instance.
-        # Groups share the instances in variables, so number them now, not in whichever group hashes them first.
+        # Assign hash numbers to the instances in variables now. All groups share these instances, so a number must not
+        # depend on which group hashes an instance first.
         for obj, number in zip(collector.plain_objects, series(f"{code_id.hex()}/unhashed"), strict=False):
             assign_number(obj, number)
         parts = DeepParts(collector.classes)

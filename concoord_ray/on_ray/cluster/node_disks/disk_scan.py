@@ -101,8 +101,8 @@ def scan_nodes(
 def select_usable(finds: Finds, eligible: Collection[str], data_name: str = "") -> Finds:
     """Return the scan results that a restart can use. The ``eligible`` nodes, which can host members, come first.
 
-    Ensembles that a recovery has replaced are omitted. So are data on other nodes that equal the data on an eligible
-    node, which happens when nodes share a disk. If ``data_name`` is given, only that directory's data are returned.
+    Ensembles that a recovery has replaced are omitted. So are an ineligible node's data that equal an eligible node's,
+    which happens when nodes share a disk. If ``data_name`` is given, only that directory's data are returned.
     """
     metadata_by_id = {data.ensemble: data.metadata for _, data in finds if data.metadata is not None}
     recoveries = [metadata.generation for metadata in metadata_by_id.values() if not metadata.is_first]

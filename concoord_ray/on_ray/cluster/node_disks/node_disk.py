@@ -123,10 +123,10 @@ class _DataReader:
         """Read the directories of every acceptor and replica of this ensemble, and accumulate the results."""
         members = set()
         for path in self._directory.iterdir():
-            if match := _MEMBER.fullmatch(path.name):  # "acceptor-0", or a further directory of it: "acceptor-0.2".
+            if match := _MEMBER.fullmatch(path.name):  # "acceptor-0", or "acceptor-0.2" if the first was once locked.
                 members.add((match[1], int(match[2])))
             elif path.name.startswith(Role.ACCEPTOR):
-                # A renamed acceptor directory is not read, but it may have votes.
+                # A directory that was set aside as corrupt or retired is not read, but the ensemble may have served.
                 self._may_have_begun = True
         for role, index in sorted(members):  # Acceptors first: ``_read_replica`` checks whether any has data here.
             directories = [path for _, path in directories_of(self._directory / f"{role}-{index}") if path.is_dir()]
@@ -156,7 +156,7 @@ class _DataReader:
             self._may_have_begun = True
 
     def _votes_in(self, directory: Path) -> list[Votes | None]:
-        """Return ``[votes]`` for an acceptor's directory: ``[None]`` if it is unreadable, and ``[]`` if it is empty."""
+        """Read an acceptor's directory: ``[votes]``, ``[None]`` if data exist but are unusable, or ``[]`` if empty."""
         if self._record_if_in_use(directory):  # Another process has it locked, and may be writing.
             return [None]
         try:

@@ -223,7 +223,7 @@ def choose_run(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
         plan,
         layout=Layout(restart.size, restart.nodes).sized(restart.size, plan.config),
         view=metadata.view,
-        has_ended=views_of([metadata.view], known_disks)[-1].is_last,  # Then it may only give up its archive.
+        has_ended=views_of([metadata.view], known_disks)[-1].is_last,  # If the log is closed, it serves no calls.
         release=_release_of(known_disks),
     )
     return run, missing or restart.missing
@@ -246,7 +246,7 @@ def check_formats(storage: str, name: str, finds: Finds) -> None:
 def _check_directories(storage: str, name: str, metadata_by_id: Mapping[str, EnsembleMetadata]) -> None:
     """Raise ConfigurationError if an ensemble's directory was renamed, or if there are several ensembles."""
     for directory_name, metadata in metadata_by_id.items():
-        ensemble, _, _ = directory_name.partition(".")  # The name is the ensemble's id, perhaps with a ".suffix".
+        ensemble, _, _ = directory_name.partition(".")  # Members find their data by this name: "<id>[.suffix]".
         if metadata.ensemble != ensemble:
             raise ConfigurationError(
                 f"{directory_of(storage, name, directory_name)} has the data of {metadata.ensemble}: give it that name "

@@ -66,8 +66,8 @@ class FoundState(NamedTuple):
 def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | None:
     """For a recovery, fetch the state of the replica whose snapshot and log reach furthest. None if there is none.
 
-    ``current`` is the run that has the name now, if any. If that run has a first view, only its own data count. If it
-    has none, as in a recovery that never got that far, only the data of other ensembles count.
+    ``current`` is the run that has the name now, if any. If it has a first view, it is the ensemble to recover, so only
+    its data count. Without a view it never served (as in an interrupted recovery), so only other ensembles' data count.
 
     Raises ConfigurationError if it is unclear which of several ensembles is the latest.
     """
@@ -130,7 +130,8 @@ def find_last_snapshot(plan: Plan) -> FoundState:
     if run is None or missing:  # Only a majority of the acceptors is sure to know of the last call.
         raise ConfigurationError(refusal_text(storage, plan.name, missing or "its data have just gone", scan))
     votes = all_votes(data for _, data in scan.finds)
-    # Only a later release than the data's computes ``needed_below``, the slot that the snapshot has to reach.
+    # The scanning node computes ``needed_below``, the slot that the snapshot must reach, only if its release
+    # (``reader_format``) is later than the release that wrote the data (``format``).
     if any(acceptor.reader_format <= acceptor.format for acceptor in votes):
         raise ConfigurationError(
             f"A node with data in {root} has an earlier release, and cannot tell whether {RELEASE} can start from "
@@ -175,8 +176,8 @@ def _warn_of_silent_nodes(name: str, silent: Mapping[str, str]) -> None:
 def decided_values(journals: Iterable[set[Stored]], slot: int) -> tuple[bytes, ...]:
     """Reconstruct the decided log from the acceptors' journals, from ``slot`` up to the first gap.
 
-    A value is decided if a majority of its epoch's view accepted it in one ballot. A stop-sign (a membership change)
-    ends an epoch.
+    A recovery uses this to salvage calls that no replica has saved. A value is decided if a majority of its epoch's
+    view accepted it in one ballot. A stop-sign (a membership change) ends an epoch.
     """
     counts = Counter(record for journal in journals for record in journal)  # How many acceptors have each record.
     views = {record.view.epoch: record.view for record in counts if type(record) is Joined}

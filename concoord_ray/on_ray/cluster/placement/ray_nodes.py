@@ -45,11 +45,12 @@ def find_nodes(failed: Collection[str] = ()) -> dict[str, Node]:
     nodes = alive_nodes()
     draining = draining_nodes() | gcs_entries.drained_nodes()  # Drained by Ray, or by ``concoord drain``.
     head_id = _head_of(nodes)
-    mode = head_id and gcs_entries.find_monitor_mode(head_id)  # Of Ray's monitor process, which runs the autoscaler.
+    mode = head_id and gcs_entries.find_monitor_mode(head_id)  # Whether Ray's monitor process runs an autoscaler.
     has_groups = any(GROUP_LABEL in node["Labels"] for node in nodes.values())
     # Under KubeRay the autoscaler is not in Ray's monitor, but the nodes belong to worker groups.
     is_autoscaled = mode is MonitorMode.SCALING or (mode is MonitorMode.ABSENT and has_groups)
-    ends_with_head = is_autoscaled and is_gcs_in_memory()  # Then members on workers cost money, yet die with the head.
+    # If the cluster dies with its head anyway, members on workers would only keep those nodes from scaling down.
+    ends_with_head = is_autoscaled and is_gcs_in_memory()
     return {
         node_id: Node(
             id=node_id,

@@ -258,7 +258,7 @@ def _change(record: NameRecord, run: Run | None) -> bool:
             origin = _Origin(RELEASE, run.plan.config)
             records().put(_origin_key(run.plan), msgspec.msgpack.encode(origin), overwrite=True)
     is_stored = Register(record.prefix, record.name).compare_and_set(record.number, msgspec.msgpack.encode(run))
-    if _id_of(old) != _id_of(run):  # Whether or not the write succeeded: each deletion rereads both records.
+    if _id_of(old) != _id_of(run):  # Safe even if the write failed: an origin stays while a record has its run.
         if run is None or record.prefix == _CURRENT:  # Otherwise ``old`` is a next run, about to become current.
             _delete_origin_if_gone(old)  # ``old`` may have ended.
         _delete_origin_if_gone(run)  # ``run`` may have lost the race for the name.
@@ -475,7 +475,7 @@ def change_layout(plan: Plan, old: Layout, new: Layout) -> bool:
 
 
 def add_events(plan: Plan, events: list[LoggedEvent]) -> None:
-    """Add events that members have logged, such as elections, to the run's record. Safe to repeat."""
+    """Add members' events, such as elections, to the run's record, where they outlive the members. Idempotent."""
 
     def added(run: Run) -> Run:
         kept: list[LoggedEvent] = []
@@ -513,10 +513,10 @@ def set_starved(plan: Plan, role: Role, index: int, starved: Starved | None) -> 
 
 
 def set_started(plan: Plan, report: MemberReport) -> None:
-    """Record a member's address, as a hint for new clients. It replaces any address with the same role and ordinal.
+    """Record a member's address, so that new clients can connect without first asking a registry.
 
-    An ordinal is a position, as in a StatefulSet, which a member's successor on another node inherits. A cluster may
-    have thousands of gateways, so each has a separate key instead of a place in the record.
+    It replaces any address with the same role and ordinal: a position, as in a StatefulSet, which a member's successor
+    on another node inherits. A cluster may have thousands of gateways, so each has a separate key outside the record.
     """
 
     def role_and_ordinal(member: Member) -> tuple[Role, int]:

@@ -67,7 +67,7 @@ def set_ray_failures(failures: list[str]) -> None:
 
 
 def explain_waiting_start(name: str) -> str:
-    """Return a message that says how many nodes a pending start of this ensemble waits for, or "" if there is none."""
+    """Explain, for a "no such ensemble" error, that its start is still waiting for nodes. Return "" if it is not."""
     encoded = records().get(f"waiting:{name}")
     if encoded is None:
         return ""

@@ -76,7 +76,7 @@ async def report_start(boot: Boot, report: MemberReport) -> None:
 async def report_starvation(boot: Boot, node_id: str) -> None:
     """Periodically check whether this member's event loop is starved of CPU, and record each change in the GCS.
 
-    The member's status report cannot carry this, because a starved member does not reply in time.
+    The ensemble's status warns of it. The member's own report cannot carry this, as a starved member replies too late.
     """
     before = CpuWaits.measure()
     was_starved = None
@@ -87,7 +87,7 @@ async def report_starvation(boot: Boot, node_id: str) -> None:
         before = waits
         # The first result is always recorded, to overwrite whatever an earlier process left.
         if is_starved is was_starved:
-            continue  # With its niceness.
+            continue
         starved = Starved(node_id, os.getpriority(os.PRIO_PROCESS, 0)) if is_starved else None
         try:
             await asyncio.to_thread(gcs.set_starved, Plan.of(boot), boot.role, boot.index, starved)

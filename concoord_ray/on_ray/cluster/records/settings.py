@@ -179,7 +179,8 @@ def _directory(storage: Any) -> str:
 def check_agreement(run: Run, given: Mapping[str, Any]) -> None:
     """Raise ConfigurationError if the ``given`` settings differ from the settings of an existing ensemble.
 
-    ``run`` is the ensemble's record in the GCS. After a resize, both its original and its new size are accepted.
+    A caller that joins a running ensemble would otherwise have its settings silently ignored. ``run`` is the ensemble's
+    record in the GCS. After a resize, both its original and its new size are accepted.
     """
     name = run.plan.name
     differences = []
@@ -187,7 +188,7 @@ def check_agreement(run: Run, given: Mapping[str, Any]) -> None:
     for setting, value in given.items():
         original = getattr(run.plan.config, setting)
         current = size.get(setting, original)
-        # A cluster may have inherited a longer retention from the archive's previous owner, so that is no conflict.
+        # An ensemble with an archive may inherit a longer retention from the cluster that ran it before: no conflict.
         if setting == "archive_retention_s" and run.ownership is not None and value < original:
             logger.warning("%r keeps old states for %g s, and not only for the %g s given here", name, original, value)
         elif value not in (original, current):

@@ -1,4 +1,7 @@
-"""Name a class by its module and qualified name, so that the original and Ray's copies of it have the same name."""
+"""Name a class by its module and qualified name, so that the original and Ray's copies of it have the same name.
+
+Ray copies a class when it sends it to a worker. The name goes into hashes, which must be equal in all processes.
+"""
 
 from __future__ import annotations
 

@@ -249,7 +249,8 @@ class _Graph:
 
         ``is_task`` says that ``root`` is a Ray task's function. A task gets a separate graph, whose tokens count for
         the version, because replicas do not run it. ``follows_annotations`` adds the classes that annotations name.
-        Versions need those, but the checks of user code must not reject a class that replicas may never run.
+        Versions need those, but a graph that lists the code to check omits them, since replicas may never run them.
+        ``hashes_hints=False`` ignores the type hints that beartype checks, to reproduce the ids of release 1.0.0rc3.
         """
         self._is_task = is_task
         self.vertices = [root]
@@ -367,8 +368,9 @@ def function_version(function: FunctionType) -> bytes:
 def behaviour_of(root: Any) -> frozenset[bytes]:
     """Return a set of hashes for a value and all functions that it reaches, to detect whether an upgrade changes them.
 
-    Unlike a version, this covers the current values of variables. Classes and Ray tasks are hashed by name only, since
-    an upgrade replaces them everywhere, even in the old functions that suspended calls still run.
+    Suspended calls keep the old version of a helper only if these hashes differ. Unlike a version, they cover the
+    current values of variables. Classes and Ray tasks are hashed by name only, since an upgrade replaces them
+    everywhere, even in the old functions that suspended calls still run.
     """
     todo = [[root]]
     seen = set()

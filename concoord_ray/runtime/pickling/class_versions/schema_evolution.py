@@ -1,5 +1,7 @@
 """Convert values between two versions of a class that have different fields (see ``code_versions.fields_of``).
 
+This lets a caller and a replicated object exchange arguments and results while they run different releases.
+
 Say that release 2 of a program adds ``region: str = "eu"`` to ``Key``. The new ``Key("tea")`` then converts to the old
 class, and back. The new ``Key("tea", "us")`` does not convert, because the result would equal ``Key("tea")``.
 """

@@ -1,9 +1,9 @@
 """Decompose the arrays, tables and tensors of NumPy, pandas, pyarrow, polars and PyTorch into parts for hashing.
 
-Their pickles expose their memory layout: strides, blocks, chunks, padding, the bytes under a missing item, and caches.
-All of that can differ between equal values, and can be changed by a snapshot or even a read. ``repr`` and ``tolist``
-lose information. So each *reader* here returns a list of parts: a value's item type, its shape or labels, and its
-items.
+Equal values must hash equally, or replicas would seem to diverge and a retry would seem to have other arguments. But
+pickles expose memory layout: strides, blocks, chunks, padding, the bytes under a missing item, and caches. That can
+differ between equal values, and can be changed by a snapshot or even a read. ``repr`` and ``tolist`` lose information.
+So each *reader* here returns a list of parts: a value's item type, its shape or labels, and its items.
 
 A reader's cost does not depend on the value's size, since it returns the items lazily, as
 ``Items(count, cut, items per unit of budget)``. A hasher calls ``cut`` for the slice that its work *budget* allows, and

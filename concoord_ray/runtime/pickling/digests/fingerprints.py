@@ -4,6 +4,9 @@ Idempotency keys store these hashes, and so do objects for their constructors (`
 different releases compare them, so they must never change. An object is hashed as a list of *tokens* (byte strings) for
 its class, its *parts* (what its pickle would contain) and its items. A class's ``TypeInfo`` has its token, and its
 builtin ``container`` base, if any. A *plain* value is a number, string, bytes or None.
+
+A retry may have rebuilt its arguments from JSON, as when a request was stored and parsed again. ``ignores_json_trip``
+gives such a retry the same hash, by ignoring what that round trip changes in pydantic models, times and the like.
 """
 
 from __future__ import annotations
@@ -102,7 +105,7 @@ class ExactHasher:
         """Prepare to hash one value. ``name_class`` returns the name that represents a class.
 
         ``normalize`` may replace each value, at any depth. ``substitute`` may replace the parts of an object, whose
-        class still counts. With ``ignores_json_trip``, a request that is retried via JSON keeps its hash.
+        class still counts. With ``ignores_json_trip``, a value keeps its hash after a round trip through JSON.
         """
         self._name_class = name_class
         self._substitute = substitute
@@ -176,7 +179,9 @@ class ExactHasher:
         return value_hash
 
     def _tokens(self, value: Any) -> list[bytes]:
-        """Return the bytes for an object's class, its parts and its items."""
+        """Return the tokens to hash for an object: those of its class, its parts and its items."""
+        # The ``_substitute`` hook may supply other parts, such as only the target's id for a handle, whose remaining
+        # contents differ between processes.
         info = self._types.of(type(value))
         if self._substitute is not None and not isinstance(value, type):
             replacement = self._substitute(value)
@@ -260,7 +265,7 @@ def _joined(tokens: list[bytes]) -> bytes:
 
 
 def _as_in_json(value: Any, known: _JsonForms) -> Any:
-    """Normalize a model's fields (1.0 to 1, ``Kind.A`` to "a"), so that a JSON round trip does not change their hash.
+    """Normalize a pydantic model's fields (1.0 to 1, ``Kind.A`` to "a"), so that a JSON round trip keeps their hash.
 
     pydantic coerces values parsed from JSON, but not defaults. ``known`` memoizes the converted containers.
     """

@@ -248,7 +248,7 @@ class ResultHasher:
         if self._work > _MAX_WORK:
             return None
         names = dict.fromkeys(set().union(*rows))
-        counted = self._select_attributes(column[0], self._types.of(type(column[0])), names)  # All rows are alike.
+        counted = self._select_attributes(column[0], self._types.of(type(column[0])), names)  # All rows have one class.
         if len(counted) < len(names):
             rows = [{name: row[name] for name in row if name in counted} for row in rows]
         return _split_dicts(rows, capacity)
@@ -334,7 +334,10 @@ def _split_sets(rows: Sequence[Any], capacity: int) -> _Split | None:
 
 
 def _split_dicts(rows: Sequence[Any], capacity: int) -> _Split | None:
-    """Split dicts into a column per key if all have the same keys, or else into a key column and a value column."""
+    """Split dicts into a column per key if all have the same keys, or else into a key column and a value column.
+
+    The ``_Split`` starts with the number of rows, or with their lengths. None means that the dicts cannot be split.
+    """
     lengths = list(map(len, rows))
     if sum(lengths) > capacity:
         return None

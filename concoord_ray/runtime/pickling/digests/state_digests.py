@@ -7,6 +7,9 @@ as a graph node. Both decompose objects into *parts* (``value_parts``), and defi
 ``Items`` is an array's lazy sequence: ``cut`` reads a slice, and ``per_unit`` items cost one unit, like a plain value.
 Only replicas of the same release compare these digests, so a new release may change them.
 
+A ``Sampler`` walks a large state twice: for a random sample, and then in a *tail pass* for the newest items of its
+containers, which recent calls have probably added, and which a random sample would miss.
+
 **The costs in this module determine replicated state.** ``Sampler.work`` sets the time of the next comparison, which
 every replica stores (``tables.comparison_schedule``), and the budget determines what a logged digest covers. So costs
 are counted, never timed. They may change only together with ``RULES_VERSION``, and thus not in a patch release.
@@ -138,10 +141,7 @@ class Sampler(SampledWalk):
         self._texts = LongTexts(checksum_of)
 
     def digest_of_state(self, instance: Any, budget: int) -> bytes:
-        """Return a sampled digest of an object. For a large object, add a second pass over its containers' tails.
-
-        Calls usually add items at the tail, and a random sample of a large container would miss them.
-        """
+        """Return a sampled digest of an object: a random sample and, if the object is large, a tail pass."""
         self.work = 0
         self._top_parts = []  # The walk adds a checksum per attribute, to identify one that diverges.
         used = self._walk(instance, budget)
@@ -210,7 +210,7 @@ class Sampler(SampledWalk):
         count = min(items.size, math.ceil(budget * items.per_unit))
         self.work += _LIBRARY_WORK + int(2 * count / items.per_unit)  # Doubled, as strided items must be copied first.
         last_start = items.size - count
-        if self._is_tail_pass:  # The second pass over a large state covers the newest items.
+        if self._is_tail_pass:
             start = last_start
         else:
             # The random window may overhang either end, and is then clamped. This way the first and last items are
@@ -222,7 +222,7 @@ class Sampler(SampledWalk):
 
     @override
     def _add_items(self, container: Any, value: Any, budget: int) -> int:
-        """Add a container's items: its newest items during the second pass, and otherwise a random sample."""
+        """Add a container's items: the newest in the tail pass, if their order is reliable, or else a random sample."""
         last_items = _last_items(container, value) if self._is_tail_pass else None
         if last_items is None:
             return super()._add_items(container, value, budget)

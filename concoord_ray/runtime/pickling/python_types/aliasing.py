@@ -404,7 +404,7 @@ def _owning_array(kind: Any, dtype: Any, shape: tuple[int, ...], order: tuple[in
 
 @stored("fill_array")
 def _fill_array(made: Any, state: tuple[Any, bool, dict[str, Any] | None]) -> None:
-    """Fill an ``_owning_array``. That is a second step, since an array of objects may contain itself."""
+    """Unpickle a base array's contents. The array was created empty, since an array of objects may contain itself."""
     contents, may_write, attributes = state
     if isinstance(contents, list):
         memory = _flat_memory(made)
@@ -428,7 +428,7 @@ def _array_view(
     strides: tuple[int, ...],
     may_write: bool,  # noqa: FBT001
 ) -> Any:
-    """Create an array on the memory of ``owner``, which is an array or a buffer, beginning ``offset`` bytes into it."""
+    """Unpickle an array view: create it on the memory of its base ``owner``, beginning ``offset`` bytes into it."""
     numpy = sys.modules["numpy"]
     if not isinstance(owner, numpy.ndarray):
         view = numpy.ndarray.__new__(kind, shape, dtype, owner, offset, strides)

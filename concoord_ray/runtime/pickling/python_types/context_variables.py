@@ -49,8 +49,8 @@ class VariableReducer:
             self._has_searched = True  # The search is slow, so it runs at most once, and only for an unknown origin.
             search_libraries(_SEARCHED_LEVELS if self._is_state else 0)  # It fills ``_paths``.
         path = _paths.get(variable, ())
-        # A caller's pickler (not ``_is_state``) uses a path only if it is just (module, global). There, a longer path
-        # through a library may reach the user's variables, as IPython does for a notebook.
+        # A snapshot (``_is_state``) uses any path. Sent code and values use only a path of the form (module, global),
+        # because in a caller a longer path may reach the user's variables, as through IPython in a notebook.
         if path and (self._is_state or len(path) == 2):
             return _library_variable, (path, variable.name, *default_of(variable))
         is_sent = not self._is_state or type(variable.name) is SentName

@@ -87,9 +87,9 @@ class Corrections:
             n_references = Counter(filter(held.__contains__, map(identity, seen)))
             for obj, attributes in self._with_held_dicts:
                 if n_references[identity(attributes)] > 1 or identity(attributes) in elsewhere:
-                    corrections.append((_join_attributes, obj, attributes))  # Merge: the object's copy may be partial.
-                # The object is complete, so its attributes replace the dict's.
-                elif n_references[identity(attributes)]:
+                    # Loading may reach the dict before the object, which may then copy it half-filled. So merge them.
+                    corrections.append((_join_attributes, obj, attributes))
+                elif n_references[identity(attributes)]:  # The object loads completely: its attributes take precedence.
                     corrections.append((_move_attributes, obj, attributes))  # ``__setstate__`` may have dropped some.
         return corrections
 
@@ -157,7 +157,7 @@ def _join_attributes(obj: Any, shared: dict[str, Any]) -> None:
     try:
         dict_of.__self__.__set__(obj, shared)  # An assignment, without the class's ``__setattr__``.
     except AttributeError:  # ``SimpleNamespace`` refuses it.
-        # Unsafe for ordinary objects: from Python 3.13 on, they store attributes inline, and would keep using those.
+        # ``_set_dict`` is only a fallback: from Python 3.13 on, ordinary objects would keep their inline attributes.
         _self_test()
         _set_dict(ctypes.py_object(obj), ctypes.py_object(shared), None)  # The C API's ``PyObject_GenericSetDict``.
 
@@ -303,6 +303,7 @@ def check_keys(loaded: Collection[Any], n_written: int) -> None:
 
     Both happen if a key in a reference cycle was hashed while half-loaded. Such a hash usually raises, but not if the
     class has defaults. ``loaded`` are all unpickled values; ``n_written`` is ``count_keys`` of them at pickling time.
+    This checks the test load of a new snapshot. After an error, the writer pickles the data again in another order.
     """
     are_found = all(
         all(map(base.__contains__.__get__(table), base.__iter__(table)))

@@ -111,7 +111,7 @@ def reduce_member(member: Any, names: tuple[str, ...]) -> tuple[Any, ...]:
 
 @stored("member_of")
 def member_of(cls: Any, parts: dict[str, Any], data: tuple[Any, ...], names: tuple[str, ...]) -> Any:
-    """Return the enum member of ``cls`` that corresponds to a pickled member of another version of the enum.
+    """Unpickle a member of another version of the enum ``cls``: return the matching member, or else a hidden new one.
 
     ``parts`` has the name and value of the pickled member, or of each single flag in it. ``data`` are the arguments for
     a mixed-in type, such as int. ``names`` are the names of all members in the version that was pickled. Members are

@@ -129,7 +129,7 @@ def task_parts(task: Any) -> tuple[Any, dict[str, Any]]:
 
 def reduce_task(task: Any) -> Any:
     """Reduce a Ray actor class to a ``RemoteClass``, or a remote function to a ``RemoteTask``."""
-    assert of_ray is not None
+    assert of_ray is not None  # These helpers need Ray, so they are injected in a process that is connected to it.
     function, options = of_ray.parts_of(task)
     if isinstance(function, type):  # Replicas cannot read the bytes, so copy out the options that they must check.
         sharing = {name: options[name] for name in ("lifetime", "get_if_exists") if name in options}

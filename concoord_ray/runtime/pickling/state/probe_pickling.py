@@ -3,8 +3,9 @@
 Creating an object fails if a snapshot could not hold it (``check_picklable``). If a method later adds something
 unpicklable, the snapshot fails with an error that names the object and the attribute (``snapshot_failure``).
 
-A probe skips the other replicated objects (``others``, by identity), and unless ``includes_ours`` is set, instances of
-this package's classes. A *group* is the set of objects that a snapshot pickles together.
+A probe skips classes sent by value and the other replicated objects (``others``, by identity), since neither is this
+object's data. Unless ``includes_ours`` is set, it also skips instances of this package's classes, which are rarely at
+fault. A *group* is the set of objects that a snapshot pickles together.
 """
 
 from __future__ import annotations
@@ -309,14 +310,14 @@ class SingleObjectPickler(StatePickler):
 
     @override
     def reducer_override(self, obj: Any) -> Any:
-        """Replace each object that the probe skips with an index into ``left_out``, and pickle the others normally."""
+        """Pickle a skipped object as an index into ``left_out``, so that a test load can put the original back."""
         kind = type(obj)
         if identity(obj) in self._others:
             is_elsewhere = obj is not self._instance  # ``others`` may include the probed object itself.
         elif kind in self._ordinary:  # A cache of the types that were already found to need no special handling.
             is_elsewhere = False
         elif issubclass(kind, type):
-            is_elsewhere = came_by_value(obj)  # Such a class arrived in a pickle, and is saved apart from the data.
+            is_elsewhere = came_by_value(obj)  # A snapshot saves a class that was sent by value apart from the data.
         else:
             is_elsewhere = not self._includes_ours and type_name(kind).startswith(_OURS)
         if is_elsewhere:

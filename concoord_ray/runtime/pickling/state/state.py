@@ -79,7 +79,8 @@ class StatePickler(CodePickler):
 
     def _reduce_with_number(self, obj: Any) -> Any:
         """Wrap an object's reduction so that unpickling restores its hash number, if it has one."""
-        reduced = type(self).reducer_override(self, obj)  # On the instance, ``dump`` has put this method in its place.
+        # ``dump`` has set ``self.reducer_override`` to ``_reduce_with_number``, so get the real method from the class.
+        reduced = type(self).reducer_override(self, obj)
         number = number_of(obj)
         if number is None:
             return reduced
@@ -161,7 +162,11 @@ class DroppingPickler(StatePickler):
 
     @override
     def reducer_override(self, obj: Any) -> Any:
-        """Salvage state: reduce an object, but to None if its type is inherently unpicklable, like a file's."""
+        """Reduce an object, but to None if its type is inherently unpicklable, like a file's.
+
+        This is the last resort for a replicated object whose state has failed to pickle, so that a snapshot can still
+        be written. Losing values is acceptable because only an upgrade, which can repair the state, loads such data.
+        """
         kind = type(obj)
         try:
             reduced = super().reducer_override(obj)

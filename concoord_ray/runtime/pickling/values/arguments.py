@@ -30,7 +30,7 @@ def encode_arguments(
     referred: list[Reference] | None = None,
     objects: Callable[[], Any] = dict,
 ) -> bytes:
-    """Encode a call's arguments, and append the handles in them to ``referred``.
+    """Encode a call's arguments. Append their handles and refs to ``referred``, for the sender to check and retain.
 
     A call without arguments takes no bytes. Pickled arguments are a tuple if they are all positional, and else the list
     [args, kwargs]. ``objects`` returns the replicated objects that they may contain, which are sent as handles.

@@ -83,7 +83,7 @@ class LocalTypes:
             pickled_name(make_empty_enum): self._new_enum,
             pickled_name(make_typevar): self._new_typevar,
             pickled_name(fill_class): self._fill,
-            **self._more_factories(),  # Those that were passed to the constructor, as for opaque values.
+            **self._more_factories(),  # Any further replacements that were passed to the constructor.
         }
 
     def _known(self, version: Version) -> Any:
@@ -219,7 +219,7 @@ def _local_class(version: Version, module: object, qualname: str, bases: Any, pr
         # A class defined in a function is not the one that the module defines under the same name.
         is_another = "<locals>" in qualname and cls.__qualname__ == name and found_at(module, name) is cls
         if version_of(cls).id in (version.id, version.id[:ID_BYTES]) and not is_another:
-            return cls  # The first ``ID_BYTES`` are the id without the build suffix that an upgrade may add.
+            return cls  # An upgrade may append a suffix to an id, so its first ``ID_BYTES`` also count as a match.
     if named is not None or not version.full_name:
         return named
     return next((cls for cls in same_named if name_of(cls) == version.full_name), None)

@@ -188,7 +188,7 @@ class ClassTable:
         """
         full_name = f"{module}:{name}"
         if is_of_library(module) or package_of(module) == "cloudpickle":  # It rebuilds functions sent by value.
-            unpickling_user_code()  # From here on, the call counts as running user code.
+            unpickling_user_code()  # Mark the call as running user code, whose random draws need a deterministic seed.
         for names in self._names:  # The object's classes by full name, in order of preference.
             if full_name in names:
                 self.replacements.append(names[full_name])
@@ -211,7 +211,7 @@ class ClassTable:
         Prefer the object's same-named class with the same fields, and then any loaded class of this version. If the
         most preferred class has different fields, record that in ``_edited`` so that instances are converted later.
         """
-        unpickling_user_code()  # A user's class has arrived, so from here on the call counts as running user code.
+        unpickling_user_code()  # The class's code may now run in this call, so its random draws need a defined seed.
         named = self._named(version.full_name)
         # In an upgrade (``_replaces``), the preferred class is used whatever its fields are.
         known = next((cls for cls in named if self._replaces or version.fields == known_fields(cls)), None)

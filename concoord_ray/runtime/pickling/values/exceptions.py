@@ -115,7 +115,7 @@ def unwrapped(error: BaseException) -> BaseException:
 def _encoded(error: BaseException) -> _SentException:
     """Build the wire record for an exception, falling back to lossier forms if its parts cannot be pickled."""
     text = _traceback_of(error).encode("utf-8", "backslashreplace").decode()  # A message may hold a lone surrogate.
-    error = unwrapped(error)  # As in a Ray actor, the task's original exception propagates.
+    error = unwrapped(error)  # If the method let a Ray task's RayTaskError escape, send its cause, as an actor does.
     custom_pickle = None
     if _pickles_itself(error):  # A custom ``__reduce__`` usually omits the notes, so they are sent beside it.
         custom_pickle = _attempt(lambda: encode((error, _DICT.__get__(error).get("__notes__"))))
@@ -285,7 +285,7 @@ def as_cause(error: BaseException, reduced: tuple[Any, ...]) -> BaseException:
 
     Ray subclasses the cause's class, instantiates the subclass with the cause as its only argument, and pickles the
     cause. If ``error`` supports that, return it. Otherwise, as for pydantic's ValidationError, return a stand-in.
-    ``reduced`` is the ``__reduce__`` tuple that recreates the stand-in.
+    ``reduced`` is the ``__reduce__`` tuple that the stand-in uses, as ``error`` itself may not be picklable.
     """
     cls = type(error)
     try:
@@ -316,8 +316,9 @@ class _DifficultCause(Exception):
 def _combined(error: BaseException, ray_class: type) -> BaseException:
     """Return a copy of ``error`` that is also a RayTaskError, or ``error`` itself if its class does not allow that.
 
-    ``ray_class`` is the class that Ray derived from RayTaskError and our stand-in. The copy's class has the same bases,
-    with the real exception class replacing the stand-in, so that ``except`` catches it as either type.
+    If Ray cannot subclass or pickle an error, it is given a ``_DifficultCause`` wrapper instead. ``ray.get`` derives
+    ``ray_class`` from RayTaskError and that wrapper, and instantiating it calls this function. The copy's class has the
+    same bases, with the error's class replacing the wrapper, so that ``except`` catches it as either type.
     """
     cls = type(error)
     bases = tuple(cls if base is _DifficultCause else base for base in ray_class.__bases__)

@@ -92,7 +92,7 @@ class OpaqueValue(Closed):
         def resolve(index: int, _: None) -> Any:
             part = self.parts[index]
             if type(part) is _OpaqueClass:
-                return part.pickled  # A method, which the reader calls for the pickle only if it lacks the class.
+                return part.pickled  # A getter for the class's pickle. The reader calls it only if it lacks the class.
             return bytearray(part) if copies and type(part) is bytearray else part
 
         assert self.data is not None

@@ -220,7 +220,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         """
         if (stand_in := ray_tasks.stand_in_for(function)) is not None:
             return reduce_tagged(stand_in)  # Our version of ``ray.cancel`` or ``ray.kill``, which works on replicas.
-        if (task := ray_tasks.task_behind(function)) is not None:  # Use the ``remote`` of the task's stand-in.
+        if (task := ray_tasks.task_behind(function)) is not None:  # ``task.remote``. The task goes as a ``RemoteTask``.
             # After ``.options()``, ``remote`` is a method: give the unbound function, which pickle then rebinds.
             is_method = function.__code__.co_argcount > 0
             return getattr, (ray_tasks.RemoteTask if is_method else task, "remote")
@@ -393,13 +393,13 @@ class _ClassPickler(CodePickler):
 
     @override
     def reducer_override(self, obj: Any) -> Any:
-        """Reduce an object for sending: a handle becomes its id, and an allowed lock becomes a new, unheld lock."""
+        """Reduce an object for sending. A handle becomes its id, and a class's ``threading`` lock a new lock."""
         self.last = obj  # If pickling fails, this is the culprit.
         if identity(obj) in self._objects:  # A replicated object itself, such as ``self`` in a result.
             ensemble, info = self._objects[identity(obj)]
             # A reader outside the ensemble needs the object's methods too. Inside, the id (``target``) suffices.
             sent = info if type(self._objects) is DescribedObjects else info.target
-            return _handle_of, (ensemble, sent, mark_of(info.target))  # The mark can be found without unpickling.
+            return _handle_of, (ensemble, sent, mark_of(info.target))  # Reference counting scans pickles for the mark.
         if issubclass(type(obj), Reference):
             return self._reduce_handle(obj)
         if issubclass(type(obj), Closed):  # A stored value that is still pickled. Its bytes are forwarded.
@@ -491,7 +491,7 @@ class ValuePickler(_ClassPickler):
             if cached is not None or goes_by_value(obj):
                 version = version_of(obj)
                 encoded = cached.pickled if cached is not None and cached.version is version else encode_class(obj)
-                stand_in = self._class_stand_in(version, encoded)
+                stand_in = self._class_stand_in(version, encoded)  # What to write for the class: normally ``encoded``.
                 if stand_in is not None:  # None for a large class, which is pickled inline to share its helpers.
                     return _class_of, (tuple(version), stand_in)
         return super()._reduce_code(obj)
@@ -522,9 +522,10 @@ SENT_WITH_CLASS = (
 
 
 def encode_class(cls: type) -> bytes:
-    """Pickle the current state of a class, with all classes that it uses, and cache the pickle.
+    """Pickle the current state of a class, with all classes that it uses, to send it to another process.
 
-    Raises TypeError if the class uses something that cannot be pickled. The error names that attribute or global.
+    Pickling a class is slow, so the pickle is cached for ``ValuePickler``, which embeds it in each argument or result
+    that uses the class. Raises TypeError, naming the attribute or global, if the class uses something unpicklable.
     """
     buffer = io.BytesIO()
     pickler = _ClassPickler(buffer)
@@ -665,7 +666,7 @@ def encode(
     objects: Callable[[], Objects] = dict,
     pickler_class: type[ValuePickler] = ValuePickler,
 ) -> bytes:
-    """Pickle a value, and append the handles in it to ``referred``. Raises whatever pickling the value raises.
+    """Pickle a value, and append its handles and refs to ``referred``. Raises whatever pickling the value raises.
 
     ``objects`` returns the replicated objects that the value may contain. The reader gets handles to them. Picklers are
     tried from fastest to most general, and each bails out on a value that it cannot handle.
