@@ -79,8 +79,12 @@ def drivers() -> Iterator[tuple[Driver, Driver]]:
     The main module must be a package's ``__main__``: a spawned process imports any other, and with it this release.
     """
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
-        Path(folder, "tests").symlink_to(_ROOT / "tests")
-        both = Driver("now", str(_ROOT)), Driver(LAST_RELEASE, unpack_release(LAST_RELEASE, Path(folder)))
+        # The state machine's test helpers use private names, so the last release brings its own.
+        unpack_release(LAST_RELEASE, Path(folder), "tests/executor")
+        for part in Path(_ROOT, "tests").iterdir():
+            if part.name != "executor":
+                Path(folder, "tests", part.name).symlink_to(part)
+        both = Driver("now", str(_ROOT)), Driver(LAST_RELEASE, folder)
         try:
             yield both
         finally:

@@ -41,7 +41,10 @@ def unpack_release(release: str, folder: Path, *paths: str) -> str:
 
 
 def run_in_release(release: str, module: str, **variables: str) -> None:
-    """Run a module of the present tests as a program, with the package of an earlier release."""
+    """Run a module of the present tests as a program, with the package of an earlier release.
+
+    The module may use only private names that both releases have. 1.0.0rc4 has renamed many of them.
+    """
     with tempfile.TemporaryDirectory() as folder:
         unpack_release(release, Path(folder))
         Path(folder, "tests").symlink_to(ROOT / "tests")
