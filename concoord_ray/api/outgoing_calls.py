@@ -92,9 +92,10 @@ def _prepare_claim(connection: EnsembleConnection, object_id: int, reason: Groun
 def moving_calls(shards: Sequence[Handle[Any]], *, may_call_ray: bool, force: bool) -> Iterator[ClaimCalls | None]:
     """Wrap an upgrade so that it moves the object's outgoing calls to this job. Yield the ``Upgrade.claim`` to send.
 
-    On exit, start the dispatchers, and warn if the calls still run in another environment. ``shards`` holds one
-    object's handle, or one handle per ensemble for a sharded family (one object per key). ``may_call_ray`` describes
-    the new class. ``force`` moves the calls even if they lose their files, or return to an earlier environment.
+    The new class's tasks may need this job's modules, so they should run in its environment (``runtime_env``). Only
+    ``force`` moves the calls if they would lose their files, or return to an environment that an upgrade has replaced.
+    On exit, start the dispatchers, and warn if the calls still run in another environment. ``shards`` has one handle
+    per ensemble that holds a part of the object. ``may_call_ray`` describes the new class.
     """
     environment = local_environment()
     # An upgrade from the command line has only a throwaway job, which claims the calls only if it brings files.

@@ -191,7 +191,8 @@ class CallTracker(LeaderConnection):
 
     def begin(self, call: PendingCall) -> None:
         """Start a ``NEW`` call, or hold it until its dependencies are ready. The fast path may have sent it already."""
-        if call.state is not NEW:  # ``cancel`` may have begun or finished it already.
+        # ``cancel`` may have run first: it finishes an unsent call, but starts a release, which must always execute.
+        if call.state is not NEW:
             return
         if call.deadline_s is not None:
             self.timeouts.watch_deadline(call)

@@ -193,7 +193,9 @@ def prepare_extension(expiries: Expiries | None, grants: list[UnreleasedGrant], 
     seconds = extension_s(seconds)
     if not grants:
         raise too_late("extension", NO_GRANT)
-    if grants[0].has_expired:  # ``grants`` has the newest first, and that grant decides whether the call is late.
+    # ``grants`` has the newest first, which is the acquisition that the caller is working under. Older grants are from
+    # enclosing ``with`` blocks or from before a reacquisition, so their expiry does not make this call late.
+    if grants[0].has_expired:
         raise too_late("extension", grants[0].why)
     numbers = sorted(grant.number for grant in grants)
     if expiries is None or expiries.first_due(numbers) is None:

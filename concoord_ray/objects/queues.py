@@ -370,7 +370,9 @@ class Queue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
                 self._remove(item)
             raise
         self._unfinished += len(items)
-        if isinstance(call, Waiter) or call.may_wait:  # A put that cannot block is never undone.
+        # Record the items only if the put has waited, or the client called a blocking method, such as ``put`` itself.
+        # Otherwise the put is one step of an ordinary or async method, whose effects a cancellation does not roll back.
+        if isinstance(call, Waiter) or call.may_wait:
             current().effects.record_grant(call.session, call.seq, self, _PutItems(tuple(items)))
 
     def _take(self, call: CallContext | Waiter, max_items: int | None) -> Any:

@@ -92,9 +92,9 @@ def start_and_await_leader(
     if is_start:
         refuse_untested_python()
     plan = _await_serving_run(name, config, given, desired, until_s, needs_state=needs_state)
-    # State from disks may hold references of earlier Ray clusters' jobs, so report that those jobs have ended. Every
-    # process does so until the start is marked complete (``has_starter``), since the process that began it may have
-    # died.
+    # In state from disks, jobs of earlier Ray clusters may still hold handles that keep unnamed objects alive, so
+    # report that those jobs have ended. With an archive that is unsafe, since another cluster may be alive as a guest.
+    # Every process reports until the start is marked complete (``has_starter``), as the first process may have died.
     if plan.config.storage and not plan.config.archive and not has_starter(name):
         report_previous_clusters(plan)
     if desired is DesiredState.OWN and (run := gcs.find_run(plan)) is not None and run.way_back:

@@ -234,7 +234,8 @@ class ReplicatedClass(Generic[P, H_co]):
         # Watch for the end of the calling Ray task, since the constructor may acquire a lock on that task's behalf.
         connection.client.tracker.tasks.watch_caller(creation.owner)
         try:
-            with advising_take_over(connection):  # Explains an ImportError from another cluster's replicas.
+            # The replicas may run in another Ray cluster. If they lack a library, advise moving the ensemble here.
+            with advising_take_over(connection):
                 info: ObjectInfo = connection.client.call(_prepare_for(connection, creation))
         except RecursionError as error:
             # Unpickling a wrapper with a delegating ``__getattr__``, such as a tqdm bar, recurses forever. If the class

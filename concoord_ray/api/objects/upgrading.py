@@ -355,16 +355,16 @@ def _warnings(info: ObjectInfo, cancelled: dict[str, int], report: UpgradeReport
 
 
 def _dry_run_shards(handle: Handle[Any], dry_run: Upgrade) -> UpgradeReport:
-    """Dry-run an upgrade on an object, or on each shard of a family, and return the combined report."""
+    """Implement ``upgrade(dry_run=True)``: combine all shards' reports of what it would do, and change nothing."""
     reports = [_send_upgrade(shard, dry_run).report for shard in _shards_of(handle)]
     return UpgradeReport(  # Versions may differ if an earlier upgrade reached only some shards.
         old_version=min(report.old_version for report in reports),
         new_version=max(report.new_version for report in reports),
         n_migrated=sum(report.n_migrated for report in reports),
         skips_migrate=any(report.skips_migrate for report in reports),
-        older=tuple(tasks for report in reports for tasks in report.older),
+        older=tuple(tasks for report in reports for tasks in report.older),  # Suspended tasks that keep their old code.
         n_cancelled=sum(report.n_cancelled for report in reports),
-        keeps_later=any(report.keeps_later for report in reports),
+        keeps_later=any(report.keeps_later for report in reports),  # Whether it would be skipped as a downgrade.
     )
 
 

@@ -183,11 +183,13 @@ def _recover_from(
     await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
     if config.storage and old is None and has_source:  # Another cluster may still be writing there.
         await_release(config.storage, name, until_s)  # Wait until no process has these directories locked.
+    # ``replaced`` has the ids of earlier ensembles with data on the disks, which a later restart must ignore.
     disks_generation, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
     if config.archive and not has_source:
         generation = disks_generation if old is None else old.generation
         state = archive_if_further(name, config.archive, state, generation, progress)
-    # Raise if an older release saved the state with calls that a quarantined object must replay: only that release can.
+    # A quarantined (disabled) object may have retained calls, to replay when it resumes. Only the version of this
+    # package that saved those calls can replay them, so raise if that was an older version.
     check_retained_calls(state.saved, state.origin)
     loss = _describe_loss(old, state.saved) if old is not None and has_source else ""
 

@@ -72,10 +72,11 @@ class ExchangeBuffer:
                 self._completions[object_id].results.append((call_id, index, result))
                 size_bytes += len(result.payload) + len(result.text)
                 n_results += 1
-            # The completions also hold acknowledgements. ``_code`` lists the cached tasks, which the reply may omit.
+            # The completions also hold acknowledgements. ``_code`` caches pickled task functions by digest: send the
+            # digests, so that the reply can omit those functions.
             self._in_flight = Exchange(self.job, self.term, dict(self._completions), tuple(self._code))
             self._completions.clear()
-            self._is_requested = False  # This exchange fetches the requests that were known to be pending.
+            self._is_requested = False  # The flag asks for an exchange even without results. This one satisfies it.
         return self._in_flight
 
     def apply_reply(self, reply: bytes) -> Orders:

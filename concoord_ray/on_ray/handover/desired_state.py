@@ -94,8 +94,9 @@ def _start_first_run(plan: Plan, until_s: float) -> None:
 
 
 def _await_settled(plan: Plan, desired: DesiredState | None, until_s: float, *, is_ours: bool) -> Plan | None:
-    """Poll until the cluster has reached ``desired``, and return its run's plan, or None if the run is stopped.
+    """Poll until the cluster has the ``desired`` role, such as owner or guest, and return its run's plan.
 
+    Return None if the run is gone or stopping, or if a user's ``shutdown()`` is in progress (``is_leaving``).
     This wakes the controller, or finishes an unattended start itself if possible. Raises ConfigurationError on timeout.
     If this process has created the run (``is_ours``), it also waits for an owner's first write to the archive, so that
     the user learns at once if the leader's node cannot reach the object store.
@@ -104,7 +105,8 @@ def _await_settled(plan: Plan, desired: DesiredState | None, until_s: float, *, 
     while (run := gcs.find_current(plan)) is not None and run.phase is not Phase.ENDING and not run.is_leaving:
         assert run.ownership is not None
         if _is_unattended(run):
-            # This process has no state to give the members, so it can help only if they have theirs, or start empty.
+            # A claiming run's members need the objects' saved data (from disks, the archive or a recovery), which this
+            # process lacks. So it can finish the start only if the members already have those data, or start empty.
             if ownership.may_finish_claim(run.ownership, has_view=run.view is not None):
                 controller.Controller(run.plan).step(run, until_s)
         elif not is_woken:  # Wake it once. That also starts a missing controller.

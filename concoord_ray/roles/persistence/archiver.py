@@ -373,7 +373,7 @@ class Archiver:
         )
 
     def _fenced_text(self) -> str:
-        """Return the message that another cluster has claimed the archive without a release; empty if none has."""
+        """Return the message for users that another cluster has fenced this run; empty if none has."""
         other = self.writer.successor
         if other is None or self.writer.is_released:
             return ""
@@ -381,6 +381,8 @@ class Archiver:
             f"Another cluster has taken over {self._chain} (run {other.owner.run_id}), so this one has stopped serving "
             f"for good. The archive may lack this one's last calls."
         )
+        # "Its state" is this run's final state, which is saved separately since the archive may lack its last calls.
+        # ``restore`` copies one object from that state, and ``recover`` replaces the whole ensemble with it.
         if not self._saved_to:
             return f"{text} Its state is being saved."
         name = self._messenger.boot.name

@@ -163,7 +163,9 @@ class _DataReader:
             votes = read_votes(directory)
         except OtherFormat:  # Not damage: another release wrote the data. This ends the scan of the whole ensemble.
             raise
-        except StaleCopy:  # An outdated copy of another directory. The acceptor will not open it, so it is no fault.
+        # An operator has copied this acceptor's directory, and the original is in use or has later votes. The acceptor
+        # will use the original, so ignore this copy, and do not report it as damage in ``_faults``.
+        except StaleCopy:
             return [None]
         except StorageError as error:
             if not self._record_if_in_use(directory):  # If a process has just opened it, the error proves no damage.

@@ -75,11 +75,12 @@ class Corrections:
             self._with_held_dicts.append((obj, attributes))
 
     def for_pickle(self, seen: Iterable[Any], elsewhere: Container[int]) -> list[Correction]:
-        """Return the corrections for a finished pickle. They refer only to values that the pickle contains.
+        """Return the corrections for a finished pickle. They refer only to values that the pickle contains or names.
 
-        ``seen`` lists the pickle's values, once per reference. ``elsewhere`` contains the identities of values that it
-        refers to by name, as they are saved with the code. ``_with_held_dicts`` lists the objects whose ``__dict__``
-        had other references. Such a dict is made the object's ``__dict__`` again only if the pickle contains that dict.
+        ``seen`` lists the pickle's values, once per reference. ``elsewhere`` has the identities of values that the
+        pickle only names, such as globals, since a snapshot saves them separately with the user's class.
+        ``_with_held_dicts`` lists the objects whose ``__dict__`` had other references. Such a dict is made the object's
+        ``__dict__`` again only if the pickle contains the dict, or the dict is saved ``elsewhere``.
         """
         corrections = self._of_iterators.copy()
         if self._with_held_dicts:
@@ -87,7 +88,8 @@ class Corrections:
             n_references = Counter(filter(held.__contains__, map(identity, seen)))
             for obj, attributes in self._with_held_dicts:
                 if n_references[identity(attributes)] > 1 or identity(attributes) in elsewhere:
-                    # Loading may reach the dict before the object, which may then copy it half-filled. So merge them.
+                    # Loading may reach the dict before the object, which may then copy it half-filled. So merge them. A
+                    # dict from ``elsewhere`` is loaded separately, and also keeps its entries.
                     corrections.append((_join_attributes, obj, attributes))
                 elif n_references[identity(attributes)]:  # The object loads completely: its attributes take precedence.
                     corrections.append((_move_attributes, obj, attributes))  # ``__setstate__`` may have dropped some.
