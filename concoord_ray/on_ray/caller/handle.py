@@ -508,8 +508,11 @@ class Method(Generic[P, R]):
         )
 
 
-class _ReleaseMethod(Method[P, R]):
-    """A method that releases a grant, such as ``release``. The call is sent even if its caller is interrupted."""
+class _GivingBack(Method[P, R]):
+    """A method that releases a grant, such as ``release``. The call is sent even if its caller is interrupted.
+
+    The name of this class is saved: it enters the hash of an argument or a global that is such a method.
+    """
 
     __slots__ = ()
     __doc__ = _Doc(__doc__)
@@ -576,7 +579,7 @@ def _class_of_method(name: str, flags: int) -> type[Method[Any, Any]]:
     if flags >= FURTHER_REF:
         return _WithSeveralRefs
     if flags & RELEASES:
-        return _ReleaseMethod
+        return _GivingBack
     return _Iter if name == "__iter__" else Method
 
 

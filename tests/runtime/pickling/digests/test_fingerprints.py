@@ -20,6 +20,7 @@ import pandas as pd
 import pydantic
 import pytest
 
+from concoord_ray.on_ray.caller import handle
 from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.runtime.pickling.digests.constructor_arguments import argument_texts, default_texts, texts_differ
 from tests.client.test_idempotency_keys import MAP, PAYMENT, Item, Payment, fingerprint, nested
@@ -123,6 +124,12 @@ def test_different_arguments_have_different_fingerprints(case: str) -> None:
 
 def test_a_shared_part_is_hashed_once() -> None:
     assert fingerprint(nested(60, 1, width=2)) != fingerprint(nested(60, 2, width=2))
+
+
+def test_the_classes_of_methods_keep_the_names_that_stored_hashes_contain() -> None:
+    """A handle's method may be an argument of a call with an idempotency key, or a global of a replicated class."""
+    names = {cls.__name__ for cls in vars(handle).values() if isinstance(cls, type) and issubclass(cls, handle.Method)}
+    assert names >= {"Method", "_GivingBack", "_Iter", "_WithSeveralRefs"}
 
 
 def test_a_fingerprint_is_the_one_that_the_last_release_has_stored() -> None:
