@@ -69,7 +69,7 @@ def test_migrate_does_not_run_for_the_unedited_class_of_an_object_of_rc3(tmp_pat
     with mock.patch.dict(code_versions._Graph.__init__.__kwdefaults__, hashes_hints=False):
         account = _account(tmp_path / "old.py", "int").remote()
     unedited = _account(tmp_path / "new.py", "int")
-    with pytest.raises(concoord.UpgradeRefused, match="Upgrade once without migrate"):
+    with pytest.raises(concoord.UpgradeRefused, match="Remove migrate if it has run already"):
         concoord.upgrade(account, unedited, lambda _: 1 / 0)
     concoord.upgrade(account, unedited)
     with pytest.raises(ZeroDivisionError):

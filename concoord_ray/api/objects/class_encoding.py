@@ -13,7 +13,13 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from concoord_ray.api.class_checks.library_classes import LIBRARY, authors_module, library_modules, with_package_hash
+from concoord_ray.api.class_checks.library_classes import (
+    LIBRARY,
+    authors_module,
+    empty_subclass,
+    library_modules,
+    with_package_hash,
+)
 from concoord_ray.api.class_checks.timed_reads import timed_reads
 from concoord_ray.api.objects.class_warnings import warn_of_settings
 from concoord_ray.errors import NotDeterministic
@@ -188,7 +194,9 @@ def imports_unchanged(about: About, cls: type) -> bool:
     """Return whether an object imports an unedited user class as a library, as 1.0.0rc3 did under ``python -m``."""
     if about.module != LIBRARY or authors_module(cls) == LIBRARY:
         return False
-    return about.source == _digest_of(map(_source_text, map(sys.modules.get, library_modules(cls))))
+    modules = _digest_of(map(_source_text, map(sys.modules.get, library_modules(cls))))
+    # If the package also had a decorated class, it was sent by value, and the digest covered the classes in use too.
+    return about.source in (modules, _source_digest(empty_subclass(cls)))
 
 
 def _digest_of(sources: Iterable[str]) -> bytes:

@@ -283,7 +283,7 @@ def _refuse_repeated_migration(cls: type, new: About, info: ObjectInfo) -> None:
         raise UpgradeRefused(
             f"migrate might convert the data of {named(info)} a second time. The methods of {cls.__name__} are "
             f"unchanged, and it is a new version only because it uses beartype, or was imported as a library so far. "
-            f"Nothing was changed. Upgrade once without migrate. If migrate has yet to run, pass force=True (--force)."
+            f"Nothing was changed. Remove migrate if it has run already. If it has not, pass force=True (--force)."
         )
 
 

@@ -345,10 +345,16 @@ def test_rays_copy_of_a_function_under_python_m_knows_its_package(shop: Path) ->
     assert cloudpickle.loads(cloudpickle.dumps(main["task"]))() is main["models"].Till
 
 
-def test_python_m_takes_over_an_object_that_imports_its_class(shop: Path, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("has_decorated_class", [False, True])
+def test_python_m_takes_over_an_object_that_imports_its_class(
+    shop: Path, caplog: pytest.LogCaptureFixture, *, has_decorated_class: bool
+) -> None:
+    if has_decorated_class:
+        (shop / "other.py").write_text(_TILL.format(decorator="@concoord.replicated", release="other"))
+        importlib.import_module(f"{shop.name}.other")
     till = _deploy(importlib.import_module(f"{shop.name}.models"))  # As 1.0.0rc3 created it under ``python -m``.
     main = _run_main(shop, "concoord.replicated(models.Till).options(name='till', get_if_exists=True).remote()")
-    with pytest.raises(concoord.UpgradeRefused, match="Upgrade once without migrate"):
+    with pytest.raises(concoord.UpgradeRefused, match="Remove migrate if it has run already"):
         concoord.upgrade(till, main["models"].Till, _count_migration)
     assert concoord.upgrade(till, main["models"].Till).concoord_info().about.module == f"{shop.name}.models"
     assert concoord.upgrade(till, main["models"].Till).release() == "first"
