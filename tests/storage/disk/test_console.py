@@ -18,7 +18,7 @@ def child(program):
             thread.join()
 
 logging.basicConfig(format="%(message)s")
-CONSOLE.take_over()
+CONSOLE.install()
 """
 END = "logging.shutdown(); os._exit(0)"
 
