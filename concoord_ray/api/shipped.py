@@ -103,7 +103,6 @@ class MultiLock(ContextManager):
     """
 
     def __init__(self, locks: Iterable[Handle[Any] | objects.Lock | str], *, ensemble: str | None = None) -> None:
-        """Combine ``locks``, given as handles or names, into one lock that acquires all of them atomically."""
         super().__init__()
         if isinstance(locks, str):  # A string would be iterated as one name per character.
             raise TypeError(f"MultiLock({locks!r}): give a list of locks or names")
