@@ -83,7 +83,8 @@ def test_linked_files_and_sections_exist(page: Path) -> None:
 def test_files_named_in_the_architecture_exist() -> None:
     named = set(re.findall(r"`(\w+/?[\w/]*\.py|\w+/)`", TEXTS[ROOT / "ARCHITECTURE.md"]))
     assert "paxos/leader.py" in named
-    assert [name for name in sorted(named) if not (ROOT / "concoord_ray" / name).exists()] == []
+    paths = [ROOT / name if name.startswith("tests/") else ROOT / "concoord_ray" / name for name in sorted(named)]
+    assert [path for path in paths if not path.exists()] == []
 
 
 def test_every_public_error_is_documented() -> None:
