@@ -861,7 +861,7 @@ class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def target(self) -> int | FamilyKey:
-        """What a handle refers to: the object's id, or its family key, since a key's object can be replaced."""
+        """The target of a handle: the object's id, or its family key, since a key's object can be replaced."""
         return (self.family, self.key_text) if self.key_text else self.object_id
 
     @classmethod

@@ -13,7 +13,7 @@ from concoord_ray.roles.replication.reply_routes import ClientOutbox
 
 
 class LeaderAnnouncement(msgspec.Struct, frozen=True, gc=False):
-    """What one replica announces to its clients about the leadership."""
+    """The leadership status that one replica sends to its clients."""
 
     #: Whether this replica leads and accepts calls. The leader of a run that is shutting down accepts none.
     is_serving: bool = False
