@@ -45,12 +45,12 @@ def test_a_handle_claims_only_the_protocols_that_work() -> None:
 
 
 def class_with_wrapt(factor: int) -> Any:
-    @pytest.importorskip("wrapt").decorator  # type: ignore[untyped-decorator]
+    @pytest.importorskip("wrapt").decorator
     def scaled(wrapped: Any, _instance: Any, args: Any, _kwargs: Any) -> Any:
         return wrapped(factor * args[0])
 
     class Echo:
-        @scaled  # type: ignore[untyped-decorator]
+        @scaled
         async def echo(self, number: int) -> int:
             return await asyncio.sleep(0.01, number)
 

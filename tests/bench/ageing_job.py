@@ -3,7 +3,6 @@
 The jobs take the kinds of work in turn. With a second argument, a job kills itself at ``perhaps_die``.
 """
 
-# mypy: ignore-errors
 import asyncio
 import contextlib
 import os

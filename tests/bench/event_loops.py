@@ -88,7 +88,7 @@ def _lags(lags_s: list[float]) -> Times:
 
 @functools.cache
 def _caller(_number: int) -> Any:
-    return _Caller.options(label_selector={"members": "!yes"}).remote()  # type: ignore[attr-defined]
+    return _Caller.options(label_selector={"members": "!yes"}).remote()
 
 
 @functools.cache

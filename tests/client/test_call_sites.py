@@ -138,7 +138,7 @@ class Gate:
 
 
 def test_a_waiting_method_of_a_users_class_keeps_its_line() -> None:
-    gate: Any = Gate.remote()  # type: ignore[attr-defined]
+    gate: Any = Gate.remote()
     ref = gate.enter.remote()
     called_at = line_above()
     assert place(waiter()) == called_at

@@ -96,7 +96,7 @@ KINDS = {
     "permits": Kind(lambda: concoord.Semaphore.remote(2, holders_only=True)),
     "write": Kind(concoord.RWLock.remote, "write", "_write"),
     "read": Kind(concoord.RWLock.remote, "read", "_read"),
-    "a user's": Kind(Printer.remote, "none"),  # type: ignore[attr-defined]
+    "a user's": Kind(Printer.remote, "none"),
 }
 SHIPPED = [name for name in KINDS if name != "a user's"]
 
@@ -231,12 +231,12 @@ def test_a_value_names_one_grant() -> None:
     with pytest.raises(RuntimeError, match="Acquire this grant first"):
         grant.release()
     with pytest.raises(TypeError, match=r"write holding\(timeout=5\)"):
-        grant.acquire(timeout=5)  # type: ignore[call-arg]
+        grant.acquire(timeout=5)
     with grant as token:
         assert grant.token == passed_on(grant).token == token
         assert waiting.acquire() is awaited(waiting.acquire) is hasattr(waiting, "token") is False
         with pytest.raises(TypeError, match="no arguments"):
-            grant.release(token)  # type: ignore[call-arg]
+            grant.release(token)
     with pytest.raises(GrantLost, match="again for each"):
         grant.acquire()
     with grant, pytest.raises(RuntimeError, match="entered twice"):
@@ -344,7 +344,7 @@ def test_the_callbacks_of_a_bounded_executor_release_its_permits_and_spare_a_gra
 
 
 def test_anybody_may_release_what_a_users_unmarked_method_has_acquired(thread: Callable[..., Any]) -> None:
-    car_park = CarPark.remote()  # type: ignore[attr-defined]
+    car_park = CarPark.remote()
     assert [car_park.enter(), car_park.enter(), thread(car_park.leave), thread(car_park.leave)] == [True, True, 1, 2]
 
 
@@ -539,7 +539,7 @@ def test_the_end_of_a_block_releases_its_own_permit() -> None:
 
 
 def test_a_block_leaves_the_other_primitives_of_a_users_class_alone() -> None:
-    with (printer := Printer.remote()):  # type: ignore[attr-defined]
+    with (printer := Printer.remote()):
         assert [printer.signal(), printer.signal()] == [1, 2]
 
 

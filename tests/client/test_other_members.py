@@ -22,7 +22,7 @@ def test_a_client_of_another_version_is_told_just_that(
     version: dict[str, object], text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with members(quorum_timeout_s=600.0) as ensemble:
-        monkeypatch.setattr(messenger, "PeerIdentity", functools.partial(PeerIdentity, **version))  # type: ignore[arg-type]
+        monkeypatch.setattr(messenger, "PeerIdentity", functools.partial(PeerIdentity, **version))
         client = Client(ensemble.boot(Role.CLIENT, 0), ensemble, "of another version")
         client.start()
         try:

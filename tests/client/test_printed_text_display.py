@@ -67,6 +67,6 @@ def test_a_method_of_a_local_ensemble_prints_directly(
         def say(self) -> None:
             print("once")  # noqa: T201
 
-    Talker.remote().say()  # type: ignore[attr-defined]
+    Talker.remote().say()
     concoord_local.restart()
     assert capsys.readouterr().out == "once\n"

@@ -80,7 +80,7 @@ def test_another_list_is_refused_before_any_call(other: Any, is_first: bool) -> 
         with racing, pytest.raises(concoord.ConfigurationError, match="cannot be changed"):
             counters(second)
         with pytest.raises(concoord.ConfigurationError, match="not complete"):
-            concoord.get("all", ensemble=left_in)[1]  # type: ignore[index]
+            concoord.get("all", ensemble=left_in)[1]
         concoord.delete("all", ensemble=left_in)
     assert counters(first)[1].increment() == 1
 
@@ -92,7 +92,7 @@ def test_the_loss_of_an_ensemble_stops_only_its_keys() -> None:
     with down("b"), down("c"):
         assert counters()[7].increment() == 2
     with down("a"):
-        assert counters()[5].increment() == concoord.get("all", ensemble=[*KEYS])[6].increment() == 1  # type: ignore[call-overload]
+        assert counters()[5].increment() == concoord.get("all", ensemble=[*KEYS])[6].increment() == 1
     concoord.shutdown("c")
     concoord.init("c")
     assert [counters()[key].increment() for key in (0, 7)] == [1, 3]

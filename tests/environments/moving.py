@@ -1,7 +1,6 @@
 """A user's script that follows "Another version of Python": ``python moving.py old``, and then ``new``."""
 
 # ruff: noqa: T201
-# mypy: ignore-errors
 
 import asyncio
 import dataclasses

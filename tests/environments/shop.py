@@ -5,7 +5,6 @@ needed, and how many right items it then has.
 """
 
 # ruff: noqa: T201
-# mypy: ignore-errors
 
 import functools
 import json

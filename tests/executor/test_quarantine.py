@@ -268,7 +268,7 @@ def test_objects_that_have_the_handle_of_a_bad_one_go_on(here: Members) -> None:
 class Sticky(Lock):
     """Crashes when it is released, and when a waiting call leaves."""
 
-    def release(self, token: int | None = None) -> None:  # type: ignore[override]
+    def release(self, token: int | None = None) -> None:
         strike("exit")
 
     def _gone(self, waiter: Any) -> None:

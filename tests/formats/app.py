@@ -200,7 +200,7 @@ class Clerk:
 
 class Office:
     def __init__(self) -> None:
-        self.clerk: Any = Clerk.remote()  # type: ignore[attr-defined]
+        self.clerk: Any = Clerk.remote()
 
     async def file(self, paper: str) -> str:
         return str(await self.clerk.file.remote(paper))

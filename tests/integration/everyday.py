@@ -5,7 +5,6 @@ it has stayed the same.
 """
 
 # ruff: noqa: B006, B019, DTZ005, ICN001
-# mypy: ignore-errors
 
 import collections
 import dataclasses

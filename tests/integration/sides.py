@@ -58,7 +58,7 @@ class Side:
         assert self._pipe.poll(PATIENCE_S), f"{function.__name__} does not return"
         failure, result = self._pipe.recv()
         assert not failure, failure
-        return result  # type: ignore[no-any-return]
+        return result
 
     def close(self) -> None:
         """Let the driver end normally."""
@@ -321,7 +321,7 @@ class NeedsLibrary:
     """Its constructor imports what no cluster has."""
 
     def __init__(self) -> None:
-        import a_library_of_green  # type: ignore[import-not-found]  # noqa: F401
+        import a_library_of_green  # noqa: F401
 
     def use(self) -> None: ...
 

@@ -4,8 +4,6 @@
 ``shape``, which leaves that out; and ``holds`` says whether the object still agrees with all that it has answered.
 """
 
-# mypy: ignore-errors
-
 import collections
 import graphlib
 import json

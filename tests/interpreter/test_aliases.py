@@ -52,21 +52,21 @@ def test_the_module_of_a_class_can_be_imported_first(module: str, tmp_path: Path
 
 def test_an_unknown_module_of_concoord_is_not_found() -> None:
     with pytest.raises(ModuleNotFoundError, match=r"concoord\.nothing"):
-        import concoord.nothing  # type: ignore[import-not-found]
+        import concoord.nothing
     with pytest.raises(ModuleNotFoundError, match=r"concoord\.object\.nothing"):
-        import concoord.object.nothing  # type: ignore[import-not-found]  # noqa: F401
+        import concoord.object.nothing  # noqa: F401
 
 
 class ImportsInside:
     """An object whose methods import by the original's names, on whichever replica they run."""
 
     def __init__(self) -> None:
-        from concoord.threadingobject.dsemaphore import DSemaphore  # type: ignore[import-not-found]
+        from concoord.threadingobject.dsemaphore import DSemaphore
 
         self.semaphore = DSemaphore(1)
 
     def acquire(self, _concoord_command: CallContext) -> bool:
-        import concoord.threadingobject  # type: ignore[import-not-found]
+        import concoord.threadingobject
 
         assert isinstance(self.semaphore, concoord.threadingobject.DSemaphore)
         taken: bool = self.semaphore.acquire(_concoord_command)

@@ -21,7 +21,7 @@ InMemoryStorage = optuna.storages.InMemoryStorage
 
 
 @pytest.mark.filterwarnings("ignore::optuna.exceptions.ExperimentalWarning")
-class TestStorage(StorageTestCase):  # type: ignore[misc]
+class TestStorage(StorageTestCase):
     @pytest.fixture(params=["library", "example"])
     def storage(self, request: pytest.FixtureRequest) -> Iterator[Any]:
         is_example = request.param == "example"

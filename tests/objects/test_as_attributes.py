@@ -151,7 +151,7 @@ class LoggedLock(DLock):
         super().__init__()
         self.queue: list[int] = []
 
-    def acquire(self, _concoord_command: Any) -> bool:  # type: ignore[override]
+    def acquire(self, _concoord_command: Any) -> bool:
         self.queue.append(_concoord_command.seq)
         return super().acquire(_concoord_command)
 
@@ -182,7 +182,7 @@ def test_an_empty_queue_is_true_in_a_method_as_its_handle_is() -> None:
 class BarrierWithoutAbort(DBarrier):
     """Does not let its callers break it."""
 
-    def abort(self) -> None:  # type: ignore[override]
+    def abort(self) -> None:
         raise PermissionError
 
 

@@ -174,7 +174,7 @@ def test_the_object_of_a_key_stays_as_long_as_its_ephemeral_item() -> None:
 
 
 class Checked(values.Map[str, int]):
-    def update(self, items: Any, ttl: float | None = None) -> None:  # type: ignore[override]
+    def update(self, items: Any, ttl: float | None = None) -> None:
         super().update(items, ttl)
 
 

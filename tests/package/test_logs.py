@@ -99,7 +99,7 @@ def test_a_record_arrives_with_its_level_time_source_and_traceback(
     until(lambda: received.records)
     (record,) = received.records
     assert (record.name, record.levelname) == ("concoord_ray.test", "ERROR")
-    assert record.source.startswith("replica 1 of here, pid ")  # type: ignore[attr-defined]
+    assert record.source.startswith("replica 1 of here, pid ")
     assert record.getMessage().startswith("it failed\n    Traceback")
     assert record.getMessage().endswith(": 'missing'")
     assert abs(record.created - time.time()) < 60
@@ -211,7 +211,7 @@ def test_control_characters_and_line_breaks_are_escaped(received: Received) -> N
     with send(received, line("a\x1b[2Jb\x9bc\rd\n2026-01-01 CRITICAL forged", source="me\nyou")):
         until(lambda: received.records)
     assert received.texts == ["a\\x1b[2Jb\\x9bc\\rd\n    2026-01-01 CRITICAL forged"]
-    assert received.records[0].source == "me\\nyou"  # type: ignore[attr-defined]
+    assert received.records[0].source == "me\\nyou"
 
 
 def test_idle_connections_do_not_keep_senders_out(received: Received, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -48,9 +48,9 @@ def test_dir_lists_public_names_before_they_are_used() -> None:
 
 def test_an_unknown_name_raises_attribute_error_or_import_error() -> None:
     with pytest.raises(AttributeError, match="module 'concoord_ray' has no attribute 'lock'"):
-        concoord.lock  # type: ignore[attr-defined]  # noqa: B018
+        concoord.lock  # noqa: B018
     with pytest.raises(ImportError, match="cannot import name 'lock'"):
-        from concoord_ray import lock  # type: ignore[attr-defined]  # noqa: F401
+        from concoord_ray import lock  # noqa: F401
 
 
 @pytest.mark.parametrize(("old", "new"), [("takes", "acquires"), ("gives_back", "releases")])

@@ -121,7 +121,7 @@ def next_view_is_proposed(one: Replica, now_s: float) -> bool:
 
 
 def following(other: object) -> View:
-    return View(2, (acceptor(0), acceptor(1), other), SECOND.replicas, 6)  # type: ignore[arg-type]
+    return View(2, (acceptor(0), acceptor(1), other), SECOND.replicas, 6)
 
 
 def test_the_next_view_waits_for_replicas_in_the_previous_epoch() -> None:

@@ -221,7 +221,7 @@ class Nemesis:
     def start(self, plan: Plan, storm_s: float) -> None:
         """Schedule the plan from now on, and the healing of everything after ``storm_s``."""
         for fault in plan:
-            self._network.scheduler.after(fault.at_s, lambda fault=fault: self._strike(fault))  # type: ignore[misc]
+            self._network.scheduler.after(fault.at_s, lambda fault=fault: self._strike(fault))
         self._network.scheduler.after(storm_s, self.heal_all)
 
     def heal_all(self) -> None:

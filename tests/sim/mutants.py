@@ -285,7 +285,7 @@ def _no_change(self: ViewPlanner, view: View, *_: Any) -> Any:
 def _keeps_quorum(original: Any, self: Replica, view: View) -> Leader:
     """A larger view keeps the majority of the first."""
     first = getattr(self, "first_view", view)
-    self.first_view = first  # type: ignore[attr-defined]
+    self.first_view = first
     leader: Leader = original(self, view)
     leader.view = msgspec.structs.replace(view, acceptors=view.acceptors[: len(first.acceptors)])
     leader.quorum = leader.view.quorum

@@ -398,7 +398,7 @@ class RealDisk:
             self._synced_position = self._acknowledged()
 
         self._synced_position = self._acknowledged()
-        storage._watermark.sync = synced  # type: ignore[method-assign]
+        storage._watermark.sync = synced
 
     def _acknowledged(self) -> int:
         mark = read_watermark(self._directory)

@@ -324,7 +324,7 @@ class Tcp:
             since_ns = self.routes.cut_since_ns(end.process.host.name, end.peer.process.host.name)
             for each in (end, end.peer):
                 if since_ns == self.scheduler.now_ns:
-                    self._give_up_later(each, lambda end=end, since=since_ns: self._is_cut_since(end, since))  # type: ignore[misc]
+                    self._give_up_later(each, lambda end=end, since=since_ns: self._is_cut_since(end, since))
                 each.pump()
 
     def _is_cut_since(self, end: End, since_ns: int) -> bool:

@@ -13,7 +13,7 @@ def test_events_run_in_time_order_and_ties_in_order_of_scheduling() -> None:
     scheduler = Scheduler(1)
     ran: list[str] = []
     for name, delay_s in (("late", 2.0), ("first", 1.0), ("second", 1.0)):
-        scheduler.after(delay_s, lambda name=name: ran.append(name))  # type: ignore[misc]
+        scheduler.after(delay_s, lambda name=name: ran.append(name))
     scheduler.after(1.5, lambda: ran.append("cancelled")).cancel()
     assert not scheduler.run(10.0)
     assert ran == ["first", "second", "late"]
@@ -46,7 +46,7 @@ def test_a_clock_jump_fires_the_passed_timers_in_order_of_their_deadlines() -> N
     clock = LocalClock(scheduler)
     fired: list[tuple[str, float]] = []
     for name, delay_s in (("later", 9.0), ("sooner", 5.0), ("far", 30.0)):
-        clock.after(delay_s, lambda name=name: fired.append((name, scheduler.now_s)))  # type: ignore[misc]
+        clock.after(delay_s, lambda name=name: fired.append((name, scheduler.now_s)))
     clock.after(1.5, lambda: fired.append(("cancelled", 0.0))).cancel()
     scheduler.after(1.0, lambda: clock.jump(10.0))
     scheduler.run(100.0)

@@ -92,7 +92,7 @@ def test_syncs_report_in_the_order_in_which_they_began() -> None:
         durable_at_report: list[int] = []
         for number in range(10):
             store.append(bytes([number]))
-            store.sync(lambda error, store=store, seen=durable_at_report: seen.append(len(store.durable)))  # type: ignore[misc]
+            store.sync(lambda error, store=store, seen=durable_at_report: seen.append(len(store.durable)))
         world.run(60.0)
         assert durable_at_report == list(range(1, 11))
 

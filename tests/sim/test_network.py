@@ -196,7 +196,7 @@ def test_a_crash_closes_connections_with_or_without_delivering_sent_messages(flu
 def test_messages_are_copies() -> None:
     net = Net(NetworkProfile(flavour=Flavour.CONNECTION))
     buffer = bytearray(b"before")
-    net.network.send(A, B, memoryview(buffer))  # type: ignore[arg-type]
+    net.network.send(A, B, memoryview(buffer))
     buffer[:] = b"after!"
     net.world.run(1.0)
     assert net.recorders[B].data() == [b"before"]

@@ -24,7 +24,7 @@ def test_the_trace_hash_covers_the_time() -> None:
     for delay_s in (1.0, 1.000000001):
         scheduler = Scheduler(1)
         trace = Trace(scheduler)
-        scheduler.after(delay_s, lambda trace=trace: trace.log("a", "event"))  # type: ignore[misc]
+        scheduler.after(delay_s, lambda trace=trace: trace.log("a", "event"))
         scheduler.run(5.0)
         digests.add(trace.digest())
     assert len(digests) == 2

@@ -47,7 +47,7 @@ class WrongClocksStack(ArchivedStack):
         self._moments: list[tuple[int, int]] = []
         for host in self.world.hosts.values():
             host.clock.step_wall(_BEGAN_S)
-            host.clock.wall = partial(self._read, host.clock.wall)  # type: ignore[method-assign]
+            host.clock.wall = partial(self._read, host.clock.wall)
         self.scheduler.after(_MOMENT_INTERVAL_S, self._note_moment)
 
     def _right_now_ns(self) -> int:

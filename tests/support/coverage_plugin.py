@@ -39,4 +39,4 @@ def save_before_each_request() -> None:
         measuring.save()
         return receive(self)
 
-    _ReplicaConnection.receive = save_and_receive  # type: ignore[method-assign]
+    _ReplicaConnection.receive = save_and_receive

@@ -109,7 +109,7 @@ def autoscaling_head(directory: Path, port: int, idle_s: float) -> tuple[list[st
         "type": "external",
         "module": f"{fake.__name__}.FakeMultiNodeProvider",
         "head_node_id": fake.FAKE_HEAD_NODE_ID,
-        "gcs_address": f"{ray.util.get_node_ip_address()}:{port}",  # type: ignore[no-untyped-call]
+        "gcs_address": f"{ray.util.get_node_ip_address()}:{port}",
     }
     flags = ("use_node_id_as_ip", "disable_node_updaters", "disable_launch_config_check", "launch_multiple")
     worker = {"CPU": 1, "GPU": 1, "object_store_memory": 100 << 20}

@@ -11,7 +11,7 @@ class TunedConfig(Config, frozen=True, kw_only=True):
     """The fixed and derived limits as fields. They are lost where a ``Config`` is decoded."""
 
     retransmit_interval_s: float = _DEFAULTS.retransmit_interval_s
-    max_queued_bytes: int = _DEFAULTS.max_queued_bytes  # type: ignore[misc]
-    max_slots_in_flight: int = _DEFAULTS.max_slots_in_flight  # type: ignore[misc]
+    max_queued_bytes: int = _DEFAULTS.max_queued_bytes
+    max_slots_in_flight: int = _DEFAULTS.max_slots_in_flight
     catch_up_page_bytes: int = _DEFAULTS.catch_up_page_bytes
     max_kept_bytes: int = _DEFAULTS.max_kept_bytes

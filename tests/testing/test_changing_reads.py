@@ -120,7 +120,7 @@ class Catalogue:
 def test_a_local_ensemble_names_the_attribute_that_a_read_has_changed(
     method: str, attribute: str, *, is_key: bool
 ) -> None:
-    options: Any = Catalogue.options(name="catalogue")  # type: ignore[attr-defined]
+    options: Any = Catalogue.options(name="catalogue")
     catalogue = options.keyed()[1] if is_key else options.remote()
     assert catalogue.largest() == 3  # A cached property is no change.
     with pytest.raises(
@@ -130,7 +130,7 @@ def test_a_local_ensemble_names_the_attribute_that_a_read_has_changed(
 
 
 def test_the_lookup_of_a_missing_key_only_warns() -> None:
-    catalogue = Catalogue.remote()  # type: ignore[attr-defined]
+    catalogue = Catalogue.remote()
     with pytest.warns(concoord.NondeterminismWarning, match=r"defaultdict in self\.tags and self\.nested"):
         assert catalogue.look_up() == ([], 0, ["at"])
 
@@ -149,4 +149,4 @@ def test_a_cache_that_is_not_pickled_may_be_filled() -> None:
             self.table = self.table or list(itertools.accumulate(range(9)))
             return self.table[n]
 
-    assert Model.remote().score(3) == 6  # type: ignore[attr-defined]
+    assert Model.remote().score(3) == 6

@@ -340,7 +340,7 @@ FINE: list[Callable[..., Any]] = [
     lambda self: logging.getLogger("x").name,
     lambda self: self.remote(),
     lambda self, x: (getattr(self, x), getattr(math, x)(1), vars(x), self.__dict__, type(self).__dict__),
-    lambda self: undefined_name.time(),  # type: ignore[name-defined]  # noqa: F821
+    lambda self: undefined_name.time(),  # noqa: F821
 ]
 
 
@@ -451,7 +451,7 @@ def test_a_setting_that_only_the_caller_has_is_warned_of_if_the_class_uses_that_
 
     settings = decimal.localcontext(decimal.Context(prec=5))
     with concoord.testing.local(), settings, np.errstate(all="raise"), pytest.warns(concoord.LibraryMismatch) as caught:
-        Third.remote()  # type: ignore[attr-defined]
+        Third.remote()
     assert [("decimal.getcontext()" in str(warning.message), warning.filename) for warning in caught] == [
         (True, __file__)
     ]
@@ -580,7 +580,7 @@ class Adjustable:
 
     def __init__(self, clock: Any) -> None:
         self.clock = clock
-        self.environ = {}  # type: ignore[assignment]
+        self.environ = {}
 
     def act(self) -> Any:
         return self.clock(), self.environ["x"]
@@ -614,13 +614,13 @@ class Meta(type):
     def __eq__(cls, other: object) -> bool:
         raise AssertionError("compared")
 
-    __hash__ = None  # type: ignore[assignment]
+    __hash__ = None
 
 
 class OfMeta(metaclass=Meta):
     def act(self) -> int:
         self.thing = 1
-        return self.missing.more  # type: ignore[attr-defined,no-any-return]
+        return self.missing.more
 
     def tell(self) -> float:
         return time.process_time()

@@ -122,7 +122,7 @@ def test_a_slow_init_keeps_its_run_if_another_finished_the_start(cluster: Cluste
         cluster.reach("put")
         return existed
 
-    cluster.store.put = slowly  # type: ignore[method-assign]
+    cluster.store.put = slowly
     cluster.at("put", lambda: finished.append(ensemble.init("here")))
     mine = ensemble.init("here")
     assert finished[0].id == mine.id

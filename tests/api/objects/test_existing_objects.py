@@ -88,7 +88,7 @@ def test_any_argument_that_differs_is_warned_of(way: str, first: Any, equal: Any
         def __init__(self, plan: Any = (), *more: Any, **named: Any) -> None: ...
 
     def creator(name: str) -> Any:
-        return getattr(concoord.replicated(Quota, name=name, get_if_exists=True), way)  # type: ignore[call-overload]
+        return getattr(concoord.replicated(Quota, name=name, get_if_exists=True), way)
 
     ways: dict[str, Callable[[Any], Any]] = {
         "plan": creator("plan"),

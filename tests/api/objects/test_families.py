@@ -233,7 +233,7 @@ def test_an_object_knows_its_key_even_if_another_calls_it(accounts: Any, concoor
             return super()._is_as_new(new)
 
     assert Labelled.options(name="labelled").keyed()["a"].acquire()
-    named: Any = Named.options(name="named").keyed(accounts["a"])  # type: ignore[attr-defined]
+    named: Any = Named.options(name="named").keyed(accounts["a"])
     assert named[7].keys() == [7]
     concoord.upgrade(named, Named, lambda it: setattr(it, "_key", -int(concoord.key())), force=True)
     assert named[7].keys() == [-7]

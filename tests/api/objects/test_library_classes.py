@@ -413,7 +413,7 @@ def test_an_inherited_generator_is_read_to_its_end(library: Any) -> None:
 
 
 def test_a_users_generator_raises_and_keeps_its_items(library: Any) -> None:
-    class Inbox(library.Store):  # type: ignore[misc]
+    class Inbox(library.Store):
         def _drain(self) -> Iterator[int]:
             while self.items:
                 yield self.items.pop()

@@ -91,7 +91,7 @@ def test_the_limit_keeps_a_wallet_from_being_overdrawn(prices: Any, limit: int |
 
 
 @replicated(max_concurrency=1)
-class SafeWallet(AnyWallet):  # type: ignore[misc]
+class SafeWallet(AnyWallet):
     pass
 
 

@@ -119,7 +119,7 @@ def test_the_plain_shipped_classes_can_be_called() -> None:
 
 
 def test_a_subclass_is_plain_until_it_is_decorated() -> None:
-    class Leaf(NODE):  # type: ignore[misc]
+    class Leaf(NODE):
         pass
 
     assert Leaf(2).value == 2
@@ -185,7 +185,7 @@ LOCK: Any = concoord.Lock
 
 
 @concoord.replicated
-class Counted(LOCK):  # type: ignore[misc]
+class Counted(LOCK):
     """Counts how often it was acquired."""
 
     def __init__(self) -> None:
@@ -206,7 +206,7 @@ PARENT: Any = Counted
 
 
 @concoord.replicated
-class Twice(PARENT):  # type: ignore[misc]
+class Twice(PARENT):
     def count(self) -> int:
         counted: int = super().count()
         return 2 * counted
@@ -229,7 +229,7 @@ def test_objects_of_a_subclass_work_after_a_restore() -> None:
 
 
 def test_an_undecorated_subclass_is_an_ordinary_class() -> None:
-    class Local(LOCK):  # type: ignore[misc]
+    class Local(LOCK):
         pass
 
     assert isinstance(Local(), PlainLock)

@@ -382,7 +382,7 @@ class Zone(socketserver.ThreadingTCPServer):
             if rrset.deleting == dns.rdataclass.ANY:
                 self.zone.delete_rdataset(rrset.name, rrset.rdtype)
             else:
-                self.zone.find_rdataset(rrset.name, rrset.rdtype, create=True).update(rrset)  # type: ignore[no-untyped-call]
+                self.zone.find_rdataset(rrset.name, rrset.rdtype, create=True).update(rrset)
 
 
 class _Updates(socketserver.BaseRequestHandler):

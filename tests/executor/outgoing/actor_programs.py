@@ -1,6 +1,5 @@
 """Methods that create actors. Each runs in a local ensemble, in a real one, and in a plain actor, with one result."""
 
-# mypy: disable-error-code="untyped-decorator"
 from __future__ import annotations
 
 import asyncio

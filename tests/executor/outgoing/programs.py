@@ -1,6 +1,5 @@
 """Methods that call Ray. Each runs in a local ensemble, in a real one, and in a plain actor, with the same result."""
 
-# mypy: disable-error-code="untyped-decorator"
 from __future__ import annotations
 
 import asyncio

@@ -276,7 +276,7 @@ class Clerk:
 def test_a_cancellation_reaches_an_actor() -> None:
     class Office:
         def __init__(self) -> None:
-            self.clerk: Any = Clerk.remote()  # type: ignore[attr-defined]
+            self.clerk: Any = Clerk.remote()
 
         async def book(self) -> None:
             await self.clerk.book.remote()

@@ -123,7 +123,7 @@ class Term:
 
     def versions(self) -> list[bytes]:
         """Return the code of each task in the next orders."""
-        return [self.code[spec_of(order).target] for order in self.exchange()]  # type: ignore[index]
+        return [self.code[spec_of(order).target] for order in self.exchange()]
 
 
 class Jobs:
@@ -288,7 +288,7 @@ def test_a_lost_call_has_the_present_task_and_job_unless_its_task_was_an_argumen
     (own,) = jobs.first.exchange()
     jobs.call("start", "given", RemoteTask("embed", b"namesake", 1))
     jobs.upgrade("b", SECOND, b"v2")
-    assert (jobs.first.code[spec_of(own).target], jobs.first.versions()) == (b"v1", [b"namesake"])  # type: ignore[index]
+    assert (jobs.first.code[spec_of(own).target], jobs.first.versions()) == (b"v1", [b"namesake"])
     jobs.upgrade("b", SECOND, b"v3")
     second = jobs.attach("b", SECOND)
     assert second.exchange() == []
@@ -460,7 +460,7 @@ def test_self_is_a_handle_in_the_constructor_of_an_object_and_of_a_key(jobs: Job
 
 
 def test_a_finished_map_gets_a_dispatcher_again_only_for_new_work() -> None:
-    class LikeMap(ingest(b"v1")):  # type: ignore[misc]
+    class LikeMap(ingest(b"v1")):
         progress = SimpleNamespace(n_waiting=0)
 
     def reported() -> list[tuple[str, ...]]:

@@ -1,6 +1,5 @@
 """Methods that call Ray tasks, in a local ensemble."""
 
-# mypy: disable-error-code="untyped-decorator"
 from __future__ import annotations
 
 import asyncio
@@ -55,7 +54,7 @@ def test_a_timer_calls_a_task_which_has_the_tests_variables_and_the_real_clock(e
         def __init__(self) -> None:
             concoord.call_later(1e6, note.remote)
 
-    Ticking.options(name="ticking").remote()  # type: ignore[attr-defined]
+    Ticking.options(name="ticking").remote()
     ensemble.advance(1e6)
     assert until(lambda: times)[0] < ensemble.now - 1e5
 
@@ -89,7 +88,7 @@ def test_a_ref_that_has_come_back_cancels_its_call(ensemble: LocalEnsemble, tmp_
         def cancel(self, refs: list[Any]) -> None:
             ray.cancel(*refs)
 
-    runner, other = (Cancelling.remote() for _ in range(2))  # type: ignore[attr-defined]
+    runner, other = (Cancelling.remote() for _ in range(2))
     ref = runner.start(await_file, str(tmp_path / "open"))
     with pytest.raises(TypeError, match="only its own calls"):
         other.cancel([ref])
@@ -287,7 +286,7 @@ def test_what_the_decorator_cannot_see_is_refused_at_the_call(ensemble: LocalEns
         def read(self) -> None:
             echo.remote(1)
 
-    hidden = Hidden.remote()  # type: ignore[attr-defined]
+    hidden = Hidden.remote()
     with pytest.raises(TypeError, match="await ref"):
         hidden.use_ray("get")
     with pytest.raises(TypeError, match="in a task"):

@@ -117,7 +117,7 @@ def test_scaling_down_reports_no_error(ensemble: LocalEnsemble, monkeypatch: pyt
             refuse.remote(1)  # This error is reported, and not before the others would be.
 
     monkeypatch.setattr(ref_store, "GRACE_S", 0.0)
-    Scaling.options(name="scaling").remote().run()  # type: ignore[attr-defined]
+    Scaling.options(name="scaling").remote().run()
     failure = until(lambda: concoord.inspect("scaling").timer_failure)
     assert (failure.count, "Refused" in failure.traceback) == (1, True)
 
@@ -183,9 +183,9 @@ def test_a_read_can_neither_create_nor_kill(ensemble: LocalEnsemble) -> None:
             ray.kill(self.actors[0]) if kills else Tally.remote()
 
         def kill_self(self) -> None:
-            ray.kill(self)  # type: ignore[arg-type]
+            ray.kill(self)
 
-    keeper = Reading.remote()  # type: ignore[attr-defined]
+    keeper = Reading.remote()
     keeper.create(Tally)
     for kills in (False, True):
         with pytest.raises(TypeError, match="readonly"):

@@ -19,7 +19,7 @@ ARRAYS: dict[str, Callable[[], Any]] = {
     "records": lambda: np.empty(8, dtype=[("a", "i1"), ("b", "f8")]),
     "empty_like": lambda: np.empty_like(LIKE),
     "another shape": lambda: np.empty_like(LIKE[::2], dtype="f4", shape=(2, 4, 4)),
-    "masked": lambda: np.ma.masked_all(16).data,  # type: ignore[no-untyped-call, unused-ignore]
+    "masked": lambda: np.ma.masked_all(16).data,
 }
 
 

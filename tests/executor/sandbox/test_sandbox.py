@@ -334,7 +334,7 @@ class Fickle:
         self.pages.append(drawn())
         return False
 
-    __hash__ = None  # type: ignore[assignment]
+    __hash__ = None
 
     def __repr__(self) -> str:
         return repr(self.pages)

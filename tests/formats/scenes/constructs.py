@@ -56,9 +56,9 @@ async def comprehensions(stop: Any, note: Any) -> None:
     n = "outer"
     note([(n, await stop(m)) for n in (1, 2) if await stop(n) for m in range(n)], n)
     note({await stop(n) for n in (1, 2)}, {n: await stop(-n) for n in (1, 2)}, sum(n for n in await stop([1, 2])))
-    note([call() for call, _ in [(lambda: k, await stop(k)) for k in (1, 2)]])  # type: ignore[no-untyped-call]  # noqa: B023
+    note([call() for call, _ in [(lambda: k, await stop(k)) for k in (1, 2)]])  # noqa: B023
     calls = [lambda: j for j in (3, 4)]  # noqa: B023
-    note([n async for n in _async_numbers(stop)], [call() for call in calls])  # type: ignore[no-untyped-call]
+    note([n async for n in _async_numbers(stop)], [call() for call in calls])
 
 
 async def loops(stop: Any, note: Any) -> None:

@@ -99,7 +99,7 @@ def report(name: str) -> dict[str, Any]:
 def declarations(handle: Any) -> dict[str, Any]:
     """Return the stored flags and the signature of each method of a user's class."""
     methods = handle.concoord_info().methods
-    named = {name: sorted(flag.name for flag in MethodFlag if flags & flag) for name, flags in methods.items()}  # type: ignore[type-var]
+    named = {name: sorted(flag.name for flag in MethodFlag if flags & flag) for name, flags in methods.items()}
     return {name: (flags, str(inspect.signature(getattr(handle, name)))) for name, flags in named.items()}
 
 
@@ -746,7 +746,7 @@ class Foreman(WithTasks):
         return await self.actor.predict.remote(7)
 
     async def dismiss(self) -> list[Any]:
-        results = [await self.finished, await self.actor.predict.remote(2), self.error.cause]  # type: ignore[attr-defined]
+        results = [await self.finished, await self.actor.predict.remote(2), self.error.cause]
         cancel_task(self.unwanted)
         kill_actor(self.actor)
         return results

@@ -1,6 +1,5 @@
 """The branches of the coroutine compiler that ``scenes.constructs`` does not take. Change none of these."""
 
-# mypy: disable-error-code="redundant-expr,assignment"
 from __future__ import annotations
 
 import asyncio

@@ -96,12 +96,12 @@ def test_a_ref_inside_of_an_argument_stays_a_ref(call: Call, where: str) -> None
 
 
 def test_a_constructor_takes_refs_too() -> None:
-    assert Tally.remote(ray.put(5)).get() == 5  # type: ignore[arg-type]  # As for Ray, a ref is as good.
+    assert Tally.remote(ray.put(5)).get() == 5  # As for Ray, a ref is as good.
     assert Journal.remote(slowly.remote("first")).all() == ["first"]
-    assert Tally.remote(value=ray.put(6)).get() == 6  # type: ignore[arg-type]
+    assert Tally.remote(value=ray.put(6)).get() == 6
 
     async def main() -> Any:
-        return await (await Tally.aio(ray.put(7))).get.aio()  # type: ignore[arg-type]
+        return await (await Tally.aio(ray.put(7))).get.aio()
 
     assert asyncio.run(main()) == 7
 

@@ -37,7 +37,7 @@ class NoText(Exception):
 
 class NoArgs(Exception):
     @property
-    def args(self) -> Any:  # type: ignore[override]
+    def args(self) -> Any:
         raise LookupError("no args")
 
 

@@ -32,7 +32,7 @@ def start(caller: str, drivers: Drivers, ensemble: str, seeds: range, times: int
     actor: Any = {"actor": programs.InActor, "async actor": programs.InAsyncActor}.get(caller)
     function = programs.in_task if actor is None else (actor := actor.remote()).run
     ref = function.remote(ensemble, seeds, times)
-    return lambda _kept=actor: list(ray.get(ref, timeout=_PATIENCE_S))  # type: ignore[misc]
+    return lambda _kept=actor: list(ray.get(ref, timeout=_PATIENCE_S))
 
 
 def seeds_for(caller: str, count: int) -> range:

@@ -74,7 +74,7 @@ def test_an_exception_class_of_an_ended_script_still_reaches_callers(drivers: Dr
         with pytest.raises(Exception, match="strange: no reason") as caught:
             call(stranger.act)
         assert "Strange" in type(caught.value).__name__
-        assert caught.value.why == "no reason"  # type: ignore[attr-defined]
+        assert caught.value.why == "no reason"
 
 
 def test_a_forked_child_can_make_direct_calls(drivers: Drivers) -> None:

@@ -85,7 +85,7 @@ def test_a_ref_resolves_if_it_is_cancelled_before_its_task_has_begun() -> None:
 
     @ray.remote(num_cpus=0)
     class LikeGateway:
-        async def __init__(self) -> None:  # type: ignore[misc]
+        async def __init__(self) -> None:
             start_ray_tasks_eagerly()
 
         async def stall(self) -> None:
@@ -94,7 +94,7 @@ def test_a_ref_resolves_if_it_is_cancelled_before_its_task_has_begun() -> None:
         async def collect(self) -> None:
             await asyncio.sleep(5)
 
-    gateway: Any = LikeGateway.remote()  # type: ignore[attr-defined]
+    gateway: Any = LikeGateway.remote()
     ray.get(gateway.stall.remote(), timeout=120)
     time.sleep(0.3)
     ref = gateway.collect.remote()
@@ -109,7 +109,7 @@ def test_a_cancelled_release_still_releases(ensemble: concoord.Ensemble) -> None
     lock = concoord.Lock.remote()
     for round_ in range(6):
         token = lock.acquire_fenced.remote()
-        ref = lock.release.remote() if round_ % 2 else lock.release.remote(token=token)  # type: ignore[call-overload]
+        ref = lock.release.remote() if round_ % 2 else lock.release.remote(token=token)
         ray.cancel(ref)
         assert ray.get(token, timeout=60)  # Else the lock might be free because it has not been acquired yet.
         until(lambda: not lock.locked())

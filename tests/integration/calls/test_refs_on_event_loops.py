@@ -46,7 +46,7 @@ class Taker:
     """Runs this module's coroutines, which take items and list them in ``seen``."""
 
     def __init__(self) -> None:
-        LoopBudget.may_wait = lambda *_: True  # type: ignore[method-assign]
+        LoopBudget.may_wait = lambda *_: True
         self.seen: list[Any] = []
         self.kinds: Counter[str] = Counter()
 
@@ -68,7 +68,7 @@ class Taker:
 
 @pytest.fixture
 def taker() -> Any:
-    return Taker.remote()  # type: ignore[attr-defined]
+    return Taker.remote()
 
 
 def open_fast_path(items: Any) -> None:
@@ -358,7 +358,7 @@ async def acquire_and_exit(self: Any, permits: Any, items: Any, jobs: Any, count
     if jobs is not None:
         cancel_grants(jobs)
         await asyncio.sleep(0)
-    ray.actor.exit_actor()  # type: ignore[no-untyped-call]
+    ray.actor.exit_actor()
 
 
 @pytest.mark.weekly
@@ -368,7 +368,7 @@ def test_no_permit_or_item_is_lost_to_a_workers_exit() -> None:
     permits, items, jobs = concoord.Semaphore.remote(count), concoord.Queue.remote(), concoord.Queue.remote()
     for number in range(ROUNDS // count):
         is_abrupt, has_jobs = number % 2 == 1, number % 4 != 0
-        taker = Taker.remote()  # type: ignore[attr-defined]
+        taker = Taker.remote()
         ref = taker.run.remote(acquire_and_exit, permits, items, jobs if has_jobs else None, count, is_abrupt)
         with pytest.raises(ray.exceptions.RayActorError):
             ray.get(ref, timeout=2 * WAIT_S)

@@ -92,7 +92,7 @@ def test_a_killed_actor_loses_its_lock_and_its_place_in_the_queue(name: str) -> 
 
     held, wanted = lock_in(name), lock_in(name)
     wanted.acquire()
-    worker = Worker.remote()  # type: ignore[attr-defined]
+    worker = Worker.remote()
     pid = ray.get(worker.hold.remote(held), timeout=WAIT_S)
     worker.wait.remote(wanted)
     until(lambda: len(wanted.inspect().waiting) == 1)
@@ -140,7 +140,7 @@ def test_an_actor_keeps_its_lock_between_its_tasks(name: str) -> None:
             lock.release()
 
     lock = concoord.RLock.options(ensemble=name).remote()
-    worker = Worker.remote()  # type: ignore[attr-defined]
+    worker = Worker.remote()
     assert ray.get(worker.take.remote(lock), timeout=WAIT_S)
     assert lock.acquire(timeout=2) is False
     ray.get(worker.give.remote(lock), timeout=WAIT_S)

@@ -121,7 +121,7 @@ def test_a_live_process_keeps_its_lease_through_leader_changes_and_while_it_hold
     for _ in range(2):
         leader = until(lambda: concoord.status(name).leader)
         kill(leader)
-        until(lambda pid=leader.pid: all(r.alive and r.pid != pid for r in concoord.status(name).replicas))  # type: ignore[misc]
+        until(lambda pid=leader.pid: all(r.alive and r.pid != pid for r in concoord.status(name).replicas))
     assert holder.line() == "released"
     holder.finish()
 

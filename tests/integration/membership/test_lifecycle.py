@@ -116,7 +116,7 @@ def test_invalid_settings_are_refused_before_anything_starts() -> None:
         ({"name": "white space"}, "ensemble='white space'"),
     ):
         with pytest.raises(concoord.ConfigurationError, match=complaint):
-            concoord.init(**{"name": "refused", **settings})  # type: ignore[arg-type]
+            concoord.init(**{"name": "refused", **settings})
     assert "refused" not in gcs.plan_names()
 
 

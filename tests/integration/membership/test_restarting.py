@@ -93,7 +93,7 @@ def test_settings_the_environment_and_the_secret_change(own_ensemble: MakeEnsemb
 def test_a_library_comes_and_cannot_go(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
     class User:
         def use(self) -> int:
-            import one_more_library  # type: ignore[import-not-found]
+            import one_more_library
 
             self.thing = one_more_library.Thing()
             return 1

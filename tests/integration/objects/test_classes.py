@@ -192,7 +192,7 @@ class Money:
         return "a method of the user's"
 
 
-Money.ZERO = Money.__wrapped__(0)  # type: ignore[attr-defined]
+Money.ZERO = Money.__wrapped__(0)
 MONEY: Any = Money
 
 
@@ -200,7 +200,7 @@ MONEY: Any = Money
 def test_a_method_can_use_its_replicated_class_by_name(call: Call) -> None:
     money = MONEY.remote()
     assert call(money.is_zero) is True
-    five = call(money.add, Money.__wrapped__(5))  # type: ignore[attr-defined]
+    five = call(money.add, Money.__wrapped__(5))
     assert type(five) is Money
     assert five == call(money.add, 0)
     assert five.add(2).cents == 7  # It is an ordinary object here, and its methods make others.

@@ -50,7 +50,7 @@ def test_keys_outlast_the_leader_a_crash_and_a_deletion(concoord_faults: Faults,
     ensemble = concoord_faults.ensemble
     locks = concoord.Lock.options(name="locks", ensemble=ensemble.name).keyed()
     limits = concoord.RateLimiter.options(name="limits", ensemble=ensemble.name).keyed(rate=5, burst=10)
-    cells = Cell.options(name="cells", ensemble=ensemble.name).keyed(0)  # type: ignore[attr-defined]
+    cells = Cell.options(name="cells", ensemble=ensemble.name).keyed(0)
     counting = [count.remote(locks, cells, 150) for _ in range(2)]
     with locks["held"]:
         until(lambda: cells[0].get() > 2)
@@ -59,7 +59,7 @@ def test_keys_outlast_the_leader_a_crash_and_a_deletion(concoord_faults: Faults,
     ray.get(counting)
     assert (asyncio.run(limits["a"].acquire.aio()), ray.get(locks["new"].locked.remote())) == (True, False)
     names = ["locks", "limits", "cells", "cells[0]", "cells[1]", "cells[2]"]
-    brief = Cell.options(name="brief", ensemble=ensemble.name, idle_ttl=0.5).keyed(0)  # type: ignore[attr-defined]
+    brief = Cell.options(name="brief", ensemble=ensemble.name, idle_ttl=0.5).keyed(0)
     ray.get(brief.configure.remote(5))
     assert brief["a"].get() == 5
     until(lambda: concoord.list_objects(ensemble=ensemble.name) == [*names, "brief"])
@@ -75,7 +75,7 @@ def test_keys_outlast_the_leader_a_crash_and_a_deletion(concoord_faults: Faults,
     concoord.restore("cells[2]", source=tmp_path / "backup", ensemble=ensemble.name)
     assert cells[2].get() == 100
     copy = concoord.restore("cells", to="copy", source=tmp_path / "backup", ensemble=ensemble.name)
-    assert [copy[key].get() for key in (0, 1, 9)] == [100, 100, 0]  # type: ignore[index]
+    assert [copy[key].get() for key in (0, 1, 9)] == [100, 100, 0]
 
 
 def test_a_family_in_two_ensembles_needs_only_that_of_a_key(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
@@ -116,4 +116,4 @@ def test_a_family_in_two_ensembles_needs_only_that_of_a_key(own_ensemble: MakeEn
         concoord.Counter.options(name="all", ensemble="two").keyed()
     own_ensemble("one", acceptors=1, replicas=1, storage=tmp_path / "one")
     concoord.restore("all", source=tmp_path / "backup", ensemble="two")
-    assert concoord.get("all", ensemble="one")[0].getvalue() == 2  # type: ignore[index]
+    assert concoord.get("all", ensemble="one")[0].getvalue() == 2

@@ -1,6 +1,5 @@
 """Methods call tasks and actors of a real cluster, and the state keeps refs."""
 
-# mypy: disable-error-code="untyped-decorator"
 from __future__ import annotations
 
 import asyncio

@@ -1,6 +1,5 @@
 """Methods create actors in a real cluster, and ``durable_map`` runs on it."""
 
-# mypy: disable-error-code="untyped-decorator"
 from __future__ import annotations
 
 import asyncio

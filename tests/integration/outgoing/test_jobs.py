@@ -1,6 +1,5 @@
 """An object's calls follow its jobs' files, and outlast lost dispatchers, on a real cluster."""
 
-# mypy: disable-error-code="untyped-decorator"
 from __future__ import annotations
 
 import asyncio

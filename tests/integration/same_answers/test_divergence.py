@@ -43,7 +43,7 @@ def test_the_status_tells_of_a_difference_and_a_backup_has_the_leaders_state(
     own_ensemble: MakeEnsemble, tmp_path: Path
 ) -> None:
     ensemble = own_ensemble(acceptors=1, election_timeout_s=4.0)  # A leader that stalls must stay the leader.
-    books: Any = Books.options(name="books", ensemble=ensemble.name).remote()  # type: ignore[attr-defined]
+    books: Any = Books.options(name="books", ensemble=ensemble.name).remote()
     add = books.add.options(idempotency_key="first")
     rows = pd.DataFrame({"kind": pd.Categorical(["tea"]), "price": 2.0})
     assert add(rows) == add(rows.copy()) == 2

@@ -70,7 +70,7 @@ def test_sets_repeat_through_a_failover_the_death_of_all_members_a_backup_and_a_
     storage = tmp_path / "storage"
     ensemble = own_ensemble("sets", storage=str(storage), archive=f"file://{tmp_path}/archive", quorum_timeout_s=120.0)
     name = ensemble.name
-    pools: Any = Pools.options(name="pools", ensemble=name).remote()  # type: ignore[attr-defined]
+    pools: Any = Pools.options(name="pools", ensemble=name).remote()
     tags = concoord.Map.options(name="tags", ensemble=name).remote()
     tags.set("all", [])
     taken = []

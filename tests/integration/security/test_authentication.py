@@ -99,7 +99,7 @@ def test_only_the_right_secret_is_accepted() -> None:
     for member in members():
         assert asyncio.run(dial(member)) is None
         assert isinstance(asyncio.run(dial(member, secrets.token_bytes(32))), Unauthorized)
-        until(lambda member=member: "unauthorized" in logged(member))  # type: ignore[misc]
+        until(lambda member=member: "unauthorized" in logged(member))
 
 
 def test_members_survive_invalid_messages_after_a_valid_handshake() -> None:

@@ -1,6 +1,5 @@
 """A cancellation and the end of an owner travel along a chain of calls as they do with Ray's actors."""
 
-# mypy: disable-error-code="untyped-decorator"
 from __future__ import annotations
 
 import asyncio

@@ -12,7 +12,7 @@ from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.drivers import ROOT, Driver, Drivers
 from tests.package.test_documents import TEXTS, blocks
 
-import psutil  # type: ignore[import-untyped]  # isort: skip  # It comes with Ray.
+import psutil  # isort: skip  # It comes with Ray.
 
 pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(900)]
 

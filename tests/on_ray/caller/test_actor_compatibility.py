@@ -82,7 +82,7 @@ async def fetch(self: Any, loop: Any) -> Any:
         ({"fetch": fetch}, "await task.remote"),
         ({"__ray_shutdown__": lambda self: None}, "concoord.delete"),
         ({"__init__": lambda self: threading.Semaphore(2)}, r"DSemaphore.*\.acquire\(\).*concoord.Semaphore.remote"),
-        ({"quit": lambda self: ray.actor.exit_actor()}, "concoord.delete"),  # type: ignore[no-untyped-call]
+        ({"quit": lambda self: ray.actor.exit_actor()}, "concoord.delete"),
     ],
 )
 def test_methods_that_cannot_work_are_refused_at_the_decorator(members: dict[str, Any], instead: str) -> None:

@@ -42,7 +42,7 @@ def test_handles_have_the_operators_of_their_class(monkeypatch: pytest.MonkeyPat
     assert prices["bread"] == ("__getitem__", ("bread",))
     assert bool(a_handle()) is True
     with pytest.raises(TypeError, match="not subscriptable"):
-        a_handle()["bread"]  # type: ignore[index]
+        a_handle()["bread"]
 
 
 def test_a_with_block_names_the_method_that_the_object_lacks() -> None:
@@ -74,7 +74,7 @@ def test_replicated_refuses_methods_with_names_of_handle_attributes(name: str) -
 def test_init_refuses_a_name_that_is_no_string() -> None:
     """It does so before it starts Ray."""
     with pytest.raises(concoord.ConfigurationError, match="ensemble=5: use 1 to 64 letters"):
-        concoord.init(5)  # type: ignore[arg-type]
+        concoord.init(5)
 
 
 def test_an_object_that_a_method_returns_is_a_handle() -> None:

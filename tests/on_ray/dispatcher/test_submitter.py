@@ -82,7 +82,7 @@ def submit_lost(crashes: CrashCounts, max_retries: int = 1, **losses: int) -> Ri
     rig = Rig()
     rig.backend.crashes = crashes
     code, arguments = pickled_call(echo.options(max_retries=max_retries), 1)
-    call = CallSpec("task", b"task", arguments, [], [True], is_repeat=True, **losses)  # type: ignore[arg-type]
+    call = CallSpec("task", b"task", arguments, [], [True], is_repeat=True, **losses)
     rig.submitter.execute(Orders([Order(1, "call", 1, call, {}, None)], {b"task": code}))
     return rig
 

@@ -107,7 +107,7 @@ def test_no_call_is_lost_whichever_cluster_ends(drivers: Drivers, tmp_path: Path
     scripts.start("heir", "client")
     scripts.end("owner")
     for role in ("client", "heir"):
-        until(lambda role=role: scripts.counts(role)[-1] > scripts.counts("owner")[-1] + 50)  # type: ignore[misc]
+        until(lambda role=role: scripts.counts(role)[-1] > scripts.counts("owner")[-1] + 50)
     scripts.end("client")
     scripts.end("heir")
     assert scripts.chain.end().manifest.kind is ManifestKind.RELEASE

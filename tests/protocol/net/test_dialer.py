@@ -66,7 +66,7 @@ async def test_a_lost_connection_is_dialed_again() -> None:
             # The dialer's end opens first, since the listener has yet to check its proof.
             await until(lambda: len(pair.server.connections) == len(pair.client.connections))
             pair.server.connections[-1].close()
-            await until(lambda lives=lives: len(pair.client.connections) == lives)  # type: ignore[misc]
+            await until(lambda lives=lives: len(pair.client.connections) == lives)
         assert len(pair.client.ended) == 3
         assert pair.dialer.connection is pair.client.connections[-1]
 

@@ -132,7 +132,7 @@ async def test_refusals_are_logged_at_most_once_a_second_with_counts(caplog: pyt
             stranger = await Stranger.to(address)
             stranger.say(b"\xff" * 4)
             await stranger.hear_end()
-            await until(lambda number=number: listener.refused.total() == number + 1)  # type: ignore[misc]
+            await until(lambda number=number: listener.refused.total() == number + 1)
     lines = [record.getMessage() for record in caplog.records if "refused" in record.getMessage()]
     assert sum(int(line.split()[1]) for line in lines) == 20
     assert "1 x malformed; the latest from 127.0.0.1:" in lines[0]

@@ -214,9 +214,9 @@ async def test_commits_run_on_the_event_loop_while_the_disk_is_quick(monkeypatch
 
     group = GroupCommit(append, asyncio.get_running_loop(), failures.append)
     for slot in range(10):
-        group.submit([accepted(slot)], lambda slot=slot: released.append(slot))  # type: ignore[misc]
-        group.submit([], lambda slot=slot: released.append(-slot))  # type: ignore[misc]
-        await until_async(lambda slot=slot: -slot in released[1:] or bool(failures))  # type: ignore[misc]
+        group.submit([accepted(slot)], lambda slot=slot: released.append(slot))
+        group.submit([], lambda slot=slot: released.append(-slot))
+        await until_async(lambda slot=slot: -slot in released[1:] or bool(failures))
     await asyncio.wait_for(group.close(), PATIENCE_S)
     here = threading.get_ident()
     assert [thread == here for thread in threads] == [False] * 2 + [True] * 3 + [False] * 2 + [True] * 3
@@ -252,7 +252,7 @@ async def test_released_records_are_in_durable_storage(tmp_path: Path) -> None:
         group = GroupCommit(storage.append, asyncio.get_running_loop(), failures.append)
         group.submit(START, lambda: None)
         for slot in range(500):
-            group.submit([accepted(slot)], lambda slot=slot: released.append(slot))  # type: ignore[misc]
+            group.submit([accepted(slot)], lambda slot=slot: released.append(slot))
             if slot % 7 == 0:
                 await asyncio.sleep(0)
         await asyncio.wait_for(group.close(), PATIENCE_S)

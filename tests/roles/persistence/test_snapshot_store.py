@@ -32,7 +32,7 @@ class Disk:
         files = self.store._files
         assert isinstance(files, SnapshotFiles)
         self._write = files.write
-        files.write = self.write  # type: ignore[method-assign]
+        files.write = self.write
 
     def write(self, slot: int, data: bytes | ChunkedBytes) -> Path:
         assert threading.current_thread() is not threading.main_thread(), "the loop waits for the disk"

@@ -37,7 +37,7 @@ class Monitored(Cluster):
             original(applied, now_s)
             monitor.sent(node.core.outbox.messages)
 
-        node.core.executed = executed  # type: ignore[method-assign]
+        node.core.executed = executed
         return monitor
 
     def meter(self) -> Meter:

@@ -165,7 +165,7 @@ class Model:
         self.shop.missing = module.MISSING
         self.shop.__class__ = module.Shop
         for task in self.calls.values():
-            frame: Any = task.get_coro().cr_frame  # type: ignore[union-attr]
+            frame: Any = task.get_coro().cr_frame
             if frame is not None:
                 frame.f_locals["order"].__class__ = module.Order
         if migrate is not None:

@@ -44,12 +44,12 @@ class Rendezvous:
 class EditedRendezvous:
     async def meet(self, name: str, parties: int) -> list[str]:
         """Only a docstring and the layout are new."""
-        async with self.changed:  # type: ignore[attr-defined]
-            self.arrived.append(name)  # type: ignore[attr-defined]
-            self.changed.notify_all()  # type: ignore[attr-defined]
+        async with self.changed:
+            self.arrived.append(name)
+            self.changed.notify_all()
 
-            await self.changed.wait_for(lambda: len(self.arrived) >= parties)  # type: ignore[attr-defined]
-            return list(self.arrived)  # type: ignore[attr-defined]
+            await self.changed.wait_for(lambda: len(self.arrived) >= parties)
+            return list(self.arrived)
 
     async def hold(self, seconds: float) -> str:
         await asyncio.sleep(seconds)
@@ -64,7 +64,7 @@ def ensemble() -> Iterator[LocalEnsemble]:
 
 @pytest.fixture
 def meeting(ensemble: LocalEnsemble) -> Any:
-    return Rendezvous.options(name="meeting").remote()  # type: ignore[attr-defined]
+    return Rendezvous.options(name="meeting").remote()
 
 
 def line_of(statement: str) -> int:
@@ -115,7 +115,7 @@ def test_an_upgrade_leaves_only_the_changed_functions_in_older_code(ensemble: Lo
 
 
 def test_keys_of_a_family_stay_while_a_call_is_suspended(ensemble: LocalEnsemble) -> None:
-    rooms = Rendezvous.options(name="rooms", idle_ttl=10).keyed()  # type: ignore[attr-defined]
+    rooms = Rendezvous.options(name="rooms", idle_ttl=10).keyed()
     first = rooms["busy"].meet.options(idempotency_key="a").remote("a", 2)
     assert rooms["idle"].meet("a", 1) == ["a"]
     ensemble.wait_for_waiters()
@@ -155,7 +155,7 @@ def test_a_key_stays_while_its_task_waits_for_an_event(ensemble: LocalEnsemble) 
 
 
 def test_the_actor_of_rays_queue_runs_as_it_is(ensemble: LocalEnsemble, rays_queue: Any) -> None:
-    queue: Any = concoord.replicated(type("Queue", (rays_queue._QueueActor,), {})).remote(1)  # type: ignore[attr-defined]
+    queue: Any = concoord.replicated(type("Queue", (rays_queue._QueueActor,), {})).remote(1)
     late = queue.get.remote(timeout=5)
     got = queue.get.remote()
     ensemble.wait_for_waiters(2)
@@ -183,7 +183,7 @@ class Inverter:
 def test_a_task_that_fails_when_a_call_wakes_it_is_logged(
     ensemble: LocalEnsemble, caplog: pytest.LogCaptureFixture
 ) -> None:
-    Inverter.remote().put(0)  # type: ignore[attr-defined]
+    Inverter.remote().put(0)
     assert "the task _invert of Inverter" in caplog.text
     assert "ZeroDivisionError" in caplog.text
 

@@ -524,7 +524,7 @@ def routed(request: pytest.FixtureRequest, load: Load, tmp_path: Path) -> Callab
         table, handler = request.param
         (folder := tmp_path / str(step)).mkdir()
         (folder / "routed.py").write_text(source := ROUTED.format(step=step, table=table, handler=handler))
-        return load(source, "routed", str(folder)).Routed  # type: ignore[no-any-return]
+        return load(source, "routed", str(folder)).Routed
 
     return routed
 

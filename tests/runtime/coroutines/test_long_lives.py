@@ -35,7 +35,7 @@ class Base:
         await asyncio.wait_for(self._work(), 1000)
 
     async def _groups(self) -> None:
-        async with asyncio.TaskGroup() as group:  # type: ignore[attr-defined,unused-ignore]
+        async with asyncio.TaskGroup() as group:
             group.create_task(self._work())
 
     def _stopped(self) -> None:

@@ -168,7 +168,7 @@ def tensors() -> Iterator[Any]:
 def order_class() -> Any:
     pydantic = pytest.importorskip("pydantic")
 
-    class Order(pydantic.BaseModel, extra="allow"):  # type: ignore[name-defined,misc,call-arg]
+    class Order(pydantic.BaseModel, extra="allow"):
         tags: set[str]
         note: str | None = None
         _secret: int = 0

@@ -45,7 +45,7 @@ REGISTRY = (Contact(Member(Role.REGISTRY, 0, 1), "host", 1),)
 class Run(RunInfo, frozen=True):
     """A ``RunInfo`` that can be hashed."""
 
-    settings: tuple[()] = ()  # type: ignore[assignment]
+    settings: tuple[()] = ()
     keeps_s: float = 0.0
 
     @property
@@ -87,7 +87,7 @@ class World(NamedTuple):
     has_failed: bool = False
 
     def having(self, index: int, **fields: object) -> World:
-        changed = self.clusters[index]._replace(**fields)  # type: ignore[arg-type]
+        changed = self.clusters[index]._replace(**fields)
         return self._replace(clusters=(*self.clusters[:index], changed, *self.clusters[index + 1 :]))
 
     def written(self, kind: ManifestKind, run: RunInfo, successor: Successor | None = None) -> World:
@@ -357,7 +357,7 @@ def check_settles(world: World, settled: set[World]) -> None:
             world = members_step(world, index) or world
             chosen, world = world.clusters[index].chosen, world.having(index, chosen=None)
             if chosen or (step := seen(world, index)):
-                *_, world = world, *act(world, index, *(chosen or (step, world.last)))  # type: ignore[arg-type]
+                *_, world = world, *act(world, index, *(chosen or (step, world.last)))
         if world == before and (world := time_passes(world) or world) == before:
             check_is_settled(world)
             break

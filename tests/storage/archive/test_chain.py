@@ -135,7 +135,7 @@ def test_a_search_passes_over_missing_manifests(chain: Chain) -> None:
     gone = {*range(1, 21), 25, 26, 27}
     chain.bucket.delete([key_of(number) for number in gone])
     for most in range(21, 31):
-        found = chain.search(1, 30, lambda each, most=most: each.number <= most)  # type: ignore[misc]
+        found = chain.search(1, 30, lambda each, most=most: each.number <= most)
         assert found == chain.read(24 if most in gone else most)
 
 

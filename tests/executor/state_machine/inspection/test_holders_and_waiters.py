@@ -43,7 +43,7 @@ class Shelf:
         return self.books.pop()
 
     def spoil(self) -> None:
-        self.books = (each for each in "ab")  # type: ignore[assignment]
+        self.books = (each for each in "ab")
 
     def fill(self, n: int) -> None:
         self.books.extend("x" * n)

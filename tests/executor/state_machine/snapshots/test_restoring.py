@@ -166,7 +166,7 @@ def test_snapshots_of_installed_containers_that_cannot_be_restored_fail(
     place.mkdir()
     (place / "concoord_test_bags.py").write_text(_INSTALLED)
     monkeypatch.syspath_prepend(place)
-    import concoord_test_bags  # type: ignore[import-not-found]
+    import concoord_test_bags
 
     client.call(holder, "make", concoord_test_bags.Bag, 3)
     with pytest.raises(SnapshotFailed, match="called 'held'"):

@@ -556,7 +556,7 @@ def size(value: Any) -> int:
 
 
 @size.register
-def _(value: list) -> int:  # type: ignore[type-arg]
+def _(value: list) -> int:
     return sum(map(size, value))
 
 

@@ -217,6 +217,6 @@ def test_an_upgrade_is_refused_for_a_variable_with_countless_paths() -> None:
 
     client = Log().open()
     client.call(planner := client.create(Planner), "swap", layers())
-    Planner.added = lambda _: None  # type: ignore[attr-defined]
+    Planner.added = lambda _: None
     assert "would start anew" in str(error(client.ask(upgrading(planner, Planner))))
     assert client.call(planner, "swap", None) == 8

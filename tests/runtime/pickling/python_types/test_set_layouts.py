@@ -58,7 +58,7 @@ class Named:
 class Recording(pickle.Pickler):
     def __init__(self, file: io.BytesIO) -> None:
         self.sets = SetRecorder()
-        self.persistent_id = self.sets.record  # type: ignore[method-assign]
+        self.persistent_id = self.sets.record
         super().__init__(file, 5)
 
 

@@ -188,7 +188,7 @@ class Unwrapping(Map[str, Any]):
     def _write(self, key: str, value: Any, ttl: float | None, writer: Any) -> None:
         super()._write(key, Job(value.payload + 1), ttl, writer)
 
-    def get(self, key: str) -> Any:  # type: ignore[override]
+    def get(self, key: str) -> Any:
         return self[key].payload
 
 
@@ -397,7 +397,7 @@ def test_a_read_that_changes_an_array_changes_only_its_copy() -> None:
             array.fill(0)
             return False
 
-        __hash__ = None  # type: ignore[assignment]
+        __hash__ = None
         __array_ufunc__ = None  # So NumPy leaves the comparison to this class.
 
     arrays = concoord.Map.remote({"a": np.ones(3)})

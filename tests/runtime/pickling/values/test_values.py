@@ -68,7 +68,7 @@ def failure(code: Callable[[], Any]) -> BaseException:
 
 
 def _import_nothing() -> None:
-    import a_module_that_is_not_there  # type: ignore[import-not-found]  # noqa: F401
+    import a_module_that_is_not_there  # noqa: F401
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def _import_nothing() -> None:
         failure(lambda: open("/no/such/file")),  # noqa: SIM115
         failure(lambda: int("x")),
         failure(_import_nothing),
-        failure(lambda: [].nope),  # type: ignore[attr-defined]
+        failure(lambda: [].nope),
         failure(lambda: 1 / 0),
         failure(lambda: compile("1 +", "f.py", "exec")),
         OSError(28, "no space", "a", None, "b"),
@@ -136,7 +136,7 @@ def test_exceptions_inside_values_keep_type_and_attributes() -> None:
 def test_unpicklable_arguments_of_exceptions_are_sent_as_their_repr() -> None:
     generator = (letter for letter in "abc")
     error = Plain("kept", generator)
-    error.lock = generator  # type: ignore[attr-defined]
+    error.lock = generator
     arrived = round_trip(error)
     assert type(arrived) is Plain
     shown = repr(generator).partition(" at 0x")[0] + ">"  # Addresses differ between replicas.
