@@ -16,7 +16,7 @@ from concoord_ray.protocol.user_code_faults import FaultRecord, may_follow_from_
 
 #: The version of the rules by which commands are executed. Each release increments it, and executes no slot of another
 #: version (``protocol.older_saved_state``). It is also the format number of everything that a release stores.
-RULES_VERSION = 13
+RULES_VERSION = 14
 #: The size of ``Batch.entropy``.
 ENTROPY_BYTES = 32
 

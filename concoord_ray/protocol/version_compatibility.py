@@ -24,13 +24,13 @@ from concoord_ray.errors import OtherVersion
 from concoord_ray.protocol.commands import Create, ObjectInfo
 
 #: The release of this package.
-RELEASE = "1.0.0rc4"
+RELEASE = "1.0.0rc5"
 #: The previous release. This release serves its callers, calls its ensembles, and updates them while they run.
-LAST_RELEASE = "1.0.0rc3"
+LAST_RELEASE = "1.0.0rc4"
 #: The oldest release whose backups and final snapshots this one reads. It stays the same in every 1.x.
 OLDEST_RELEASE = "0.9.0"
 #: The release that writes each format that this one reads. Only that release can replay a log of its format.
-RELEASE_OF_FORMAT = {9: "0.9.0", 10: "1.0.0rc1", 11: "1.0.0rc2", 12: "1.0.0rc3", 13: RELEASE}
+RELEASE_OF_FORMAT = {9: "0.9.0", 10: "1.0.0rc1", 11: "1.0.0rc2", 12: "1.0.0rc3", 13: "1.0.0rc4", 14: RELEASE}
 
 
 class Addition(NamedTuple):

@@ -112,7 +112,7 @@ class Saved(NamedTuple):
 
 def _create(client: Client, cls: Any, *arguments: Any, **options: Any) -> int:
     creator = concoord.ReplicatedClass[..., Any](cls, **options)
-    creation: Command = getattr(creator, "_creation" if RELEASE == "1.0.0rc3" else "_build_command")(arguments, {})
+    creation: Command = creator._build_command(arguments, {})
     return int(result(client.ask(creation)).object_id)
 
 

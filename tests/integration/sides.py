@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
 import io
 import itertools
 import logging
@@ -26,7 +25,7 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.api.operations import draining
 from concoord_ray.on_ray.cluster import named_actors
-from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records import gcs, gcs_entries
 from concoord_ray.on_ray.ray_private.worker import log_file_stem
 from tests.integration.waiting import until
 
@@ -363,8 +362,7 @@ def shut_down_patiently() -> None:
 
 
 def undo_drain() -> None:
-    module = "gcs_notes" if concoord.__version__ == "1.0.0rc3" else "gcs_entries"  # The last release runs this too.
-    importlib.import_module(f"{gcs.__package__}.{module}").mark_drained(draining.find_node(None), is_drained=False)
+    gcs_entries.mark_drained(draining.find_node(None), is_drained=False)
 
 
 def join_as_client() -> None:

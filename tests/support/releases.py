@@ -19,6 +19,7 @@ COMMITS = {
     "1.0.0rc1": "eec229d6bd58f1cc2f96fde80bdb77e099786f6e",
     "1.0.0rc2": "d621a8e215a768f2f78bded930d280f9838a3148",
     "1.0.0rc3": "49e846b152b956a167395fcea7e9adbd52213977",
+    "1.0.0rc4": "5c9ce0b51a0fc5430135627d5515a6f704a9a84d",
 }
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -43,7 +44,7 @@ def unpack_release(release: str, folder: Path, *paths: str) -> str:
 def run_in_release(release: str, module: str, **variables: str) -> None:
     """Run a module of the present tests as a program, with the package of an earlier release.
 
-    The module may use only private names that both releases have. 1.0.0rc4 has renamed many of them.
+    The module may use only private names that both releases have.
     """
     with tempfile.TemporaryDirectory() as folder:
         unpack_release(release, Path(folder))

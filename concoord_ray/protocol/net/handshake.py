@@ -41,7 +41,7 @@ from concoord_ray.paxos.messages import Member, Role
 #: (``protocol.version_compatibility``).
 PROTOCOL_VERSION = 4
 #: The protocol between members. Each release has a new version, so members of two releases never mix.
-MEMBER_PROTOCOL = 13
+MEMBER_PROTOCOL = 14
 #: Part of every proof, so that no other use of the secret can yield one.
 _PROOF_DOMAIN = "concoord_ray release"
 
