@@ -14,9 +14,18 @@ import msgspec
 from concoord_ray.protocol.commands import Entry, encode_message
 from concoord_ray.protocol.user_code_faults import FaultRecord, may_follow_from_divergence
 
-#: The version of the rules by which commands are executed. Each release increments it, and executes no slot of another
-#: version (``protocol.older_saved_state``). It is also the format number of everything that a release stores.
+#: The version of the rules by which commands are executed. Each release increments it. It is also the format number of
+#: everything that a release stores.
+#:
+#: A later release replays this one's log, and must give the same replies and reach the same state. So a changed rule
+#: keeps its old meaning for old slots. The ways to change one are, in order of preference:
+#:
+#: 1. Check in the caller, before a command is sent. The log then never has the refused call.
+#: 2. Add a field to the command or to the object, whose absence means the old rule.
+#: 3. Compare ``Effects.rules_version``, which is that of the executing slot, with the version that changed the rule.
 RULES_VERSION = 14
+#: The oldest version whose slots this release executes. It stays the same in every later release.
+OLDEST_RULES_VERSION = 13
 #: The size of ``Batch.entropy``.
 ENTROPY_BYTES = 32
 

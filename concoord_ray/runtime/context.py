@@ -588,6 +588,10 @@ class Effects(Protocol):
     def wall_ns(self) -> int:
         """The Unix time, which is the same on every replica. It may jump either way, so it measures no duration."""
 
+    @property
+    def rules_version(self) -> int:
+        """The rules of the executing slot, which are older than this release's in a replay (``protocol.batches``)."""
+
     #: Whether the current code runs from the log, and so on every replica.
     is_in_log: bool = True
     #: Whether the current call has an idempotency key.

@@ -77,6 +77,11 @@ class ReadOnlyEffects(Effects):
         #: Whether the code has asked for the time.
         self.saw_time = False
 
+    @property
+    @override
+    def rules_version(self) -> int:
+        return self._effects.rules_version
+
     @override
     def may_store(self) -> bool:
         return self.is_in_log and self._effects.may_store()

@@ -25,7 +25,7 @@ from concoord_ray.on_ray.cluster.node_disks.state_on_disks import find_replaced,
 from concoord_ray.on_ray.cluster.progress import ignore_progress
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.paxos.messages import stop_sign
-from concoord_ray.protocol.batches import RULES_VERSION, Batch
+from concoord_ray.protocol.batches import OLDEST_RULES_VERSION, RULES_VERSION, Batch
 from concoord_ray.protocol.commands import (
     Acknowledge,
     CloseSession,
@@ -191,9 +191,9 @@ def test_the_log_in_an_archive_follows_a_snapshot_of_its_own_release(snapshot: b
 # The state machine.
 
 
-@pytest.mark.parametrize("rules_version", [RULES_VERSION - 1, RULES_VERSION + 1])
-def test_no_slot_of_another_release_is_executed(rules_version: int) -> None:
-    with pytest.raises(Diverged, match="another release"):
+@pytest.mark.parametrize("rules_version", [OLDEST_RULES_VERSION - 1, RULES_VERSION + 1])
+def test_no_slot_of_unknown_rules_is_executed(rules_version: int) -> None:
+    with pytest.raises(Diverged, match="whose rules this one lacks"):
         StateMachine("here").apply_batch(0, Batch(1, 1, (), rules_version=rules_version))
 
 
@@ -215,7 +215,7 @@ def test_calls_that_the_last_release_has_kept_for_a_quarantined_object_are_not_r
     # A hand-over takes such a state all the same.
     for incident in machine.state.quarantines.incidents.values():
         incident.batches = [replace(batch, rules_version=OLDEST_FORMAT) for batch in incident.batches]
-    with pytest.raises(CannotExecute, match="another release"):
+    with pytest.raises(CannotExecute, match="whose rules this one lacks"):
         machine.apply_batch(machine.next_slot, Batch(0, 0, (client.entry(Resume(worker)),)))
 
 
