@@ -4,6 +4,9 @@ The server is read-only. It serves one page without external assets, and the pag
 viewers share the same queries to the ensemble. While nobody views the page, the ensemble is not queried.
 ``/objects`` returns one page of the list of all objects, and ``/object`` the details of one object.
 
+Every request needs the token that the command prints in its URL. The page repeats it in the query of its own requests.
+A cookie would be sent to the servers of other users too, since browsers do not separate cookies by port.
+
 Only ``/object`` contains values, which may be secret. Another site in the same browser cannot read them: no response
 allows other origins, and a site that points its domain at this server (DNS rebinding) is detected by its Host header.
 """
@@ -17,7 +20,9 @@ import hashlib
 import ipaddress
 import json
 import logging
+import os
 import re
+import secrets
 import socket
 import socketserver
 import sys
@@ -28,7 +33,7 @@ from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, urlencode
 
 import msgspec
 from typing_extensions import override
@@ -58,6 +63,9 @@ _HEADERS = {
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
 }
+#: The environment variable for a token that stays the same, as for a bookmark or a script.
+_TOKEN_VARIABLE = "CONCOORD_WEB_TOKEN"
+_NO_TOKEN = b"The token is missing or outdated. Open the whole URL that 'concoord web' has printed.\n"
 #: The pause between two queries to the ensemble.
 _PAUSE_S = 1.0
 #: Timeout of a browser's request.
@@ -73,7 +81,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         parents=[anywhere],
         help="serve a page that shows an ensemble live",
         description="Serve a page that shows live what 'concoord status', 'ps' and 'inspect' do, until Ctrl-C. "
-        "Nothing can be changed there. Whoever reaches the address can read it: there is no password.",
+        f"Nothing can be changed there. The printed URL has a token, which is random, or else ${_TOKEN_VARIABLE}.",
     )
     add_ensemble(parser, or_default())
     parser.add_argument(
@@ -101,7 +109,7 @@ def run(options: argparse.Namespace) -> int:
         if not server.is_local:  # It listens on an address that other machines can reach.
             names = "the names of objects, hosts and processes"
             readable = f"{names}, and the state of objects" if options.show_values else names
-            print(f"There is no password: whoever reaches it can read {readable}.", file=sys.stderr)
+            print(f"The page is not encrypted: whoever sees its traffic can read {readable}.", file=sys.stderr)
         server.serve_forever()
     return 0
 
@@ -174,6 +182,7 @@ class Server(ThreadingHTTPServer):
         """Start listening. Raises ConfigurationError if the address is not an IP address, or cannot be bound."""
         self.state = state  # The source of ``/state``.
         self.objects = objects  # The source of ``/objects`` and ``/object``.
+        self.token = os.environ.get(_TOKEN_VARIABLE, "").strip() or secrets.token_hex(24)
         self._show_values = show_values  # Whether to show objects' state even if other machines can connect.
         self._connections: list[socket.socket] = []  # The open connections; the oldest is closed if there are too many.
         try:
@@ -204,9 +213,14 @@ class Server(ThreadingHTTPServer):
 
     @property
     def url(self) -> str:
-        """The URL at which a browser finds the web page."""
+        """The URL at which a browser finds the web page, with the token."""
         is_everywhere = self.server_name in ("0.0.0.0", "::")
-        return f"http://{socket.gethostname() if is_everywhere else self._host(self.server_name)}:{self.server_port}/"
+        host = socket.gethostname() if is_everywhere else self._host(self.server_name)
+        return f"http://{host}:{self.server_port}/?{urlencode({'token': self.token})}"
+
+    def is_token(self, text: str) -> bool:
+        """Return whether ``text`` is the token, in a time that does not reveal where they differ."""
+        return secrets.compare_digest(text.encode(), os.fsencode(self.token))
 
     def accepts(self, host: str) -> bool:
         """Return whether to answer a request with this Host header. A loopback server accepts only loopback names.
@@ -258,9 +272,12 @@ class PageHandler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         """Send the web page for ``/``, or a part of its data as JSON."""
-        path, _, query = self.path.partition("?")
+        path, _, query_text = self.path.partition("?")
+        query = dict(parse_qsl(query_text))
         if not self.server.accepts(self.headers.get("Host", "")):  # The check against DNS rebinding.
             self._answer(403, "text/plain", b"This page is for this machine alone.\n")
+        elif not self.server.is_token(query.get("token", "")):
+            self._answer(403, "text/plain", _NO_TOKEN)
         elif path == "/":
             self._answer(200, "text/html", _PAGE.encode())
         # Refuse requests from other sites. They cannot read the reply, but could cause load, or guess names by timing.
@@ -282,10 +299,10 @@ class PageHandler(BaseHTTPRequestHandler):
         note = self.server.why_no_values(self.headers.get("Host", ""))
         return {"text": self.server.objects.text_of(_id_in(query, "id"), with_values=not note), "note": note}
 
-    def _answer_query(self, fetch: Callable[[dict[str, str]], dict[str, Any]], query: str) -> None:
+    def _answer_query(self, fetch: Callable[[dict[str, str]], dict[str, Any]], query: dict[str, str]) -> None:
         """Send the result of ``fetch`` as JSON, or its error with status 404 or 503."""
         try:
-            code, result = 200, fetch(dict(parse_qsl(query)))
+            code, result = 200, fetch(query)
         except ConcoordError as error:
             code = 404 if isinstance(error, (ConfigurationError, NoSuchObject)) else 503
             result = {"error": str(error)}

@@ -10,6 +10,7 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from typing import Any
+from urllib.parse import urljoin
 
 import pytest
 
@@ -67,7 +68,9 @@ def serving(ensemble: Ensemble, *, show_values: bool = False) -> Iterator[Server
 
 def get(server: Server, path: str, **headers: str) -> tuple[int, str, str]:
     """Return the status code, the Content-Security-Policy and the body."""
-    request = urllib.request.Request(f"{server.url}{path}", headers=headers)
+    if "token=" not in path:
+        path += f"{'&' if '?' in path else '?'}token={server.token}"
+    request = urllib.request.Request(urljoin(server.url, path), headers=headers)
     try:
         with urllib.request.urlopen(request, timeout=PATIENCE_S) as answer:
             return answer.status, answer.headers["Content-Security-Policy"], answer.read().decode()
@@ -119,6 +122,24 @@ def test_requests_for_another_host_name_are_refused(server: Server) -> None:
     assert get(server, "state", Host="evil.example")[0] == 403
     assert get(server, "state", Host="localhost:1")[0] == 200
     assert get(server, "elsewhere")[0] == 404
+
+
+@pytest.mark.parametrize("path", ["", "state", "objects", "object"])
+def test_every_request_needs_the_token(server: Server, ensemble: Ensemble, path: str) -> None:
+    for token in ("", "wrong", "%C3%A9%FF", server.token[:-1]):
+        assert get(server, f"{path}?token={token}")[0] == 403
+    assert ensemble.asked == 0
+
+
+def test_the_token_is_random_unless_the_environment_has_one(
+    server: Server, ensemble: Ensemble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with serving(ensemble) as other:
+        assert get(other, f"?token={server.token}")[0] == 403
+    monkeypatch.setenv("CONCOORD_WEB_TOKEN", "a+b/c=\n")
+    with serving(ensemble) as fixed:
+        assert fixed.url.endswith("/?token=a%2Bb%2Fc%3D")
+        assert get(fixed, fixed.url)[0] == 200
 
 
 def test_other_sites_get_no_data(server: Server) -> None:

@@ -152,7 +152,7 @@ def test_the_web_page_lists_a_held_lock(cluster: str) -> None:
         url = next(word for word in process.stdout.readline().split() if word.startswith("http"))
 
         def names() -> list[str]:
-            with urllib.request.urlopen(f"{url}state", timeout=TIMEOUT_S) as answer:
+            with urllib.request.urlopen(url.replace("/?", "/state?"), timeout=TIMEOUT_S) as answer:
                 state = json.load(answer)
             return [use["name"] for use in (state["uses"]["seen"] or {"used": ()})["used"]]
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from urllib.parse import urlsplit
+from urllib.parse import urljoin, urlsplit
 
 import pytest
 import ray
@@ -127,7 +127,7 @@ def test_a_call_that_awaits_is_shown_by_its_caller_and_the_name_of_the_file(brow
 
 def test_another_site_cannot_read_values(browser: Browser, url: str, tmp_path: Path) -> None:
     secrets = concoord.Map.options(name="page secrets").remote({"password": "swordfish"})
-    path = f"object?id={concoord.inspect(str(secrets.name)).info.object_id}"
+    path = f"object?id={concoord.inspect(str(secrets.name)).info.object_id}&{urlsplit(url).query}"
     read = "return fetch(arguments[0]).then(answer => answer.text(), error => error.name)"
     browser.open(url)
     assert "swordfish" in browser.run(read, path)
@@ -140,6 +140,6 @@ def test_another_site_cannot_read_values(browser: Browser, url: str, tmp_path: P
         try:
             for host in (OTHER_SITE, "127.0.0.1"):
                 browser.open(f"http://{host}:{site.server_port}/")
-                assert browser.run(read, url + path) == "TypeError"
+                assert browser.run(read, urljoin(url, path)) == "TypeError"
         finally:
             site.shutdown()
