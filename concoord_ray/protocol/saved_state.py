@@ -99,7 +99,7 @@ class SavedState(msgspec.Struct, frozen=True):
 
     def check_python(self) -> None:
         """Raise ConfigurationError if a replay would run the compiled code of another version of Python."""
-        if self.python != sys.version_info.minor and any(_COMPILED_CODE in value for value in self.values):
+        if self.python != sys.version_info.minor and any(map(has_compiled_code, self.values)):
             raise ConfigurationError(
                 f"The saved state ends with a log that has code for Python 3.{self.python}, and this is "
                 f"3.{sys.version_info.minor}. Nothing was changed. Restore it with Python 3.{self.python}, and shut "
@@ -133,6 +133,11 @@ class SavedState(msgspec.Struct, frozen=True):
         if fault_records or digests or differences:
             values += (encode_slot_of_records(tuple(fault_records), tuple(digests), tuple(differences)),)
         return replace(self, values=values)
+
+
+def has_compiled_code(value: bytes) -> bool:
+    """Return whether a slot's value may contain bytecode, which only one version of Python can run."""
+    return _COMPILED_CODE in value
 
 
 def encode_slot_of_records(

@@ -7,18 +7,16 @@ latest snapshot. Only one run (an ensemble from one start to its stop) owns it, 
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import time
 from collections.abc import Iterable
 from typing import Any
 
-from concoord_ray.errors import ArchiveUnavailable, ConcoordError, QuorumLost
+from concoord_ray.errors import ArchiveUnavailable, QuorumLost
 from concoord_ray.on_ray.cluster import member_requests, named_actors
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.older_saved_state import OlderLog
 from concoord_ray.roles.messaging.member_directory import ArchiveReport, MemberReport
 from concoord_ray.storage.archive.chain import Chain
 from concoord_ray.storage.archive.manifest import Successor
@@ -28,8 +26,8 @@ logger = logging.getLogger(__name__)
 _POLL_S = 0.05
 #: How long to wait for a leader that can write to the archive, before the reason is reported.
 _WRITER_TIMEOUT_S = 15.0
-#: A snapshot that is followed by this many manifests counts as stale, so that a long log is never downloaded.
-_MAX_MANIFESTS = 16
+#: A driver that exits waits for a snapshot only if the last one was no larger than this.
+_MAX_SNAPSHOT_BYTES = 64 << 20
 
 
 def chain_of(plan: Plan) -> Chain:
@@ -89,12 +87,11 @@ def await_writer(plan: Plan, until_s: float, outcome: str) -> ArchiveReport:
         time.sleep(_POLL_S)
 
 
-def checkpoint(plan: Plan, until_s: float, max_bytes: int) -> None:
-    """Wait until the archive has every slot that has been executed so far, and a snapshot that covers those slots.
+def await_executed_slots(plan: Plan, until_s: float) -> None:
+    """Wait until the archive has every slot that has been executed so far. Raises at ``until_s``.
 
-    This runs when a driver exits, since its cluster may be deleted next, and a later version of this package can start
-    only from a snapshot, not from the log. No new snapshot is requested if the previous one is larger than
-    ``max_bytes``, or if a replica's last snapshot has failed (``unsaved``). Raises at ``until_s``.
+    This runs when a driver exits, since its cluster may be deleted next. The next cluster may have another version of
+    Python, so this also waits for a snapshot if the log has compiled code, unless the state is large or unsavable.
     """
     slot = None
     while gcs.is_running(plan):
@@ -102,34 +99,15 @@ def checkpoint(plan: Plan, until_s: float, max_bytes: int) -> None:
         if (report := best_report(reports)) is not None:  # The leader's report on the archive.
             if slot is None:  # Fix the target once, so that later calls cannot prolong the wait.
                 slot = max(replica.applied_slot for replica in reports)
-            can_save = report.snapshot_bytes <= max_bytes and not any(replica.unsaved for replica in reports)
-            needs_snapshot = can_save and report.snapshot_slot < slot
+            can_save = report.snapshot_bytes <= _MAX_SNAPSHOT_BYTES and not any(replica.unsaved for replica in reports)
+            needs_snapshot = can_save and report.snapshot_slot < min(slot, report.code_slot)
             if report.is_over or (report.next_slot >= slot and not needs_snapshot):  # ``is_over``: released or fenced.
                 return
-            if can_save:
-                notify_replicas(plan, "archive_snapshot", slot)
+            if needs_snapshot:
+                notify_replicas(plan, "archive_snapshot", min(slot, report.code_slot))
         if time.monotonic() > until_s:
             raise lag_error(plan, report, "If the cluster is deleted before that is repaired, those calls are lost.")
         time.sleep(_POLL_S)
-
-
-def has_current_snapshot(plan: Plan) -> bool:
-    """Return whether the archive's snapshot is known to cover all archived calls. False if in doubt.
-
-    A later version of this package cannot replay this version's log, so it can start only from such a snapshot. An
-    exiting driver asks this to learn whether it must request another snapshot.
-    """
-    chain = chain_of(plan)
-    with contextlib.suppress(ConcoordError):
-        last = chain.last()  # The log after its snapshot starts in ``first_manifest``. A long log is not downloaded.
-        if last and last.snapshot and last.number < last.first_manifest + _MAX_MANIFESTS:
-            log = OlderLog()  # Its ``needed_below`` is the slot that a snapshot must reach to make the log redundant.
-            for number in range(last.first_manifest, last.number + 1):
-                for segment in chain.read(number).segments(str(chain)):
-                    for slot, value in enumerate(segment.values, segment.first_slot):
-                        log.add(slot, value)
-            return log.needed_below <= last.snapshot.slot
-    return False
 
 
 def end_run(plan: Plan, successor: Successor | None = None) -> bool:

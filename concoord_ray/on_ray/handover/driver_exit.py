@@ -2,8 +2,8 @@
 
 An ensemble may save its state on the nodes' disks (``storage=``), or asynchronously in an **archive** in object
 storage. A driver whose one-node Ray ends with it stops such ensembles, as ``shutdown`` does. That gives up ownership of
-the archives, and leaves a final snapshot, which a later version of this package needs to start. Any other driver waits
-until the archives have a snapshot that includes its calls, and leaves the ensembles running.
+the archives, and leaves a final snapshot. Any other driver waits until the archives have its calls, and leaves the
+ensembles running.
 
 ``on_ray.exit_hook`` runs ``leave`` in ``ray.shutdown``, and at exit after the program's hooks, which may make calls.
 Those hooks may also stop the cluster, so ``save_archives`` runs before them. At exit Python may refuse new threads, so
@@ -45,8 +45,6 @@ _FLUSH_TIMEOUT_S = 30.0
 #: The timeout of a liveness probe.
 _PROBE_S = 0.5
 _ADVICE = "Call concoord.flush() or concoord.shutdown() before you stop the cluster."
-#: A driver that does not end the run waits for a snapshot only if the state is no larger than this.
-_SNAPSHOT_BYTES = 64 << 20
 #: Ray aborts a driver this long after SIGTERM. A step that saves state gets the longer time.
 _ABORT_AFTER_S = 3
 _SAVE_WITHIN_S = 30
@@ -86,7 +84,7 @@ def _has_used_archive() -> bool:
 
 
 def save_archives() -> None:
-    """Before the program's exit hooks, flush and snapshot the archives, but stop nothing.
+    """Before the program's exit hooks, bring the archives up to date, but stop nothing.
 
     Failures are only logged at debug level, since ``leave`` retries and reports them.
     """
@@ -97,19 +95,19 @@ def save_archives() -> None:
     if context.namespace == run_plan.NAMESPACE:  # This is the ``concoord`` command, which only observes ensembles.
         return
     are_flushed = _flush_archives(context.gcs_address, logging.DEBUG)
-    # A driver that has started Ray takes its snapshots when it stops the ensembles.
+    # A driver that has started Ray saves everything when it stops the ensembles.
     if not are_flushed or has_started_gcs(context.get_session_name()) or _is_gcs_gone(context.gcs_address):
         return
     with _logged("cannot save its archives before the program's exit hooks", logging.DEBUG):
         for plan in gcs.find_plans():
             if plan.config.archive:
                 with time_to_save():  # Postpone Ray's abort after a SIGTERM.
-                    _checkpoint(plan)
-        _saved_id = connection_id()  # This lets ``leave`` skip a snapshot that is still current.
+                    _await_executed_slots(plan)
+        _saved_id = connection_id()
 
 
 def leave() -> None:
-    """Flush the archives, and stop or snapshot the ensembles, once per connection to Ray. Failures are only logged."""
+    """Flush the archives, and stop the ensembles that end with this driver. Runs once, and only logs failures."""
     global _left_id  # noqa: PLW0603
     if not _may_leave():  # This is no connected driver, or ``leave`` has run already.
         return
@@ -132,7 +130,7 @@ def leave() -> None:
     with _logged("cannot find the cluster's ensembles, so an archive may lack the last calls"):
         is_last = has_started_ray and len(ray_nodes.alive_nodes()) == 1  # The whole cluster ends with this driver.
         if is_last or not is_observer:
-            _leave_runs(is_last=is_last)  # Stop the ensembles if ``is_last``, and otherwise snapshot them.
+            _leave_runs(is_last=is_last)
 
 
 def _flush_archives(gcs_address: str, level: int) -> bool:
@@ -197,7 +195,7 @@ def _leave_runs(*, is_last: bool) -> None:
 
 
 def _leave_run(plan: Plan, *, is_last: bool) -> None:
-    """Stop an archived ensemble if ``is_last``, or else have it save a snapshot. Each step runs even if one failed."""
+    """Stop an archived ensemble if ``is_last``, or else wait for its archive. Each step runs even if one failed."""
     with _logged(f"cannot close its session in {plan.name!r}, which ends with its lease"):
         detach(plan.name)
     if is_last:
@@ -205,21 +203,13 @@ def _leave_run(plan: Plan, *, is_last: bool) -> None:
             stop(plan, time.monotonic() + _RELEASE_TIMEOUT_S)
         if (run := gcs.find_current(plan)) is not None:
             archive_requests.release(run.plan, time.monotonic() + _FLUSH_TIMEOUT_S)
-    elif not _is_still_saved(plan):
-        _checkpoint(plan)
+    else:
+        _await_executed_slots(plan)  # Those of this driver's tasks, and of ensembles that only they have used.
 
 
-def _is_still_saved(plan: Plan) -> bool:
-    """Return whether the snapshot of ``save_archives`` still covers all calls, even those that exit hooks caused."""
-    if _saved_id != connection_id() or not archive_requests.has_current_snapshot(plan):
-        return False
-    _checkpoint(plan, max_bytes=-1)  # Wait for the remainder of the log, and take no snapshot.
-    return archive_requests.has_current_snapshot(plan)
-
-
-def _checkpoint(plan: Plan, max_bytes: int = _SNAPSHOT_BYTES) -> None:
+def _await_executed_slots(plan: Plan) -> None:
     if gcs.find_view(plan) is not None:
-        archive_requests.checkpoint(plan, time.monotonic() + _FLUSH_TIMEOUT_S, max_bytes)
+        archive_requests.await_executed_slots(plan, time.monotonic() + _FLUSH_TIMEOUT_S)
 
 
 @contextlib.contextmanager

@@ -140,6 +140,8 @@ class ArchiveReport(msgspec.Struct, frozen=True, array_like=True):
     checked_slot: int = -1
     #: The last ``Manifest``, encoded, without its members. The next leader continues from it if all are deleted.
     last_manifest: bytes = b""
+    #: The last manifest's ``code_slot``.
+    code_slot: int = 0
 
     @property
     def is_late(self) -> bool:

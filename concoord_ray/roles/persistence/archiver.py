@@ -370,6 +370,7 @@ class Archiver:
             is_saved=bool(self._saved_to),
             checked_slot=writer.checked_slot,
             last_manifest=self._reported_manifest,
+            code_slot=0 if writer.last is None else writer.last.code_slot,
         )
 
     def _fenced_text(self) -> str:

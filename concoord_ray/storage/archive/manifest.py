@@ -161,6 +161,8 @@ class Manifest(msgspec.Struct, frozen=True):
     founder: str = ""
     #: In a release: the cluster that is to claim next. Other clusters leave the archive to it for a time.
     successor: Successor | None = None
+    #: No later slot has compiled code. Another version of Python can restore the state if the snapshot has reached it.
+    code_slot: int = 0
 
     @property
     def first_manifest(self) -> int:

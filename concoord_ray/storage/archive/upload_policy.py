@@ -6,8 +6,9 @@ uploads its final state, and writes a **release** manifest, after which another 
 **over** once its run has released the archive, or another run (the **successor**) has claimed it.
 
 Manifests are also heartbeats, without which another cluster takes over. Each records the chain's **age** (the total
-time that it has been owned) and **effort** (the estimated bytes that replaying it costs), which make snapshots due. A
-driver that exits may **request** a snapshot, and waits until the archive has that and the driver's last few slots.
+time that it has been owned) and **effort** (the estimated bytes that replaying it costs), which make snapshots due. So
+does a slot with compiled code, which no other version of Python could replay. A driver that exits **requests** that
+snapshot at once.
 
 The writer has no separate log. It reads the replica's log, and tells the replica which slots not to drop yet
 (``needed_slot``). So the writer adds no work to a call, and the next leader can continue from its own copy of the log.
@@ -26,6 +27,7 @@ from concoord_ray.paxos.log import NEVER, Learner
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.log_segments import Segment
+from concoord_ray.protocol.saved_state import has_compiled_code
 from concoord_ray.storage.archive.manifest import (
     NO_STATE,
     Contact,
@@ -39,15 +41,14 @@ from concoord_ray.storage.archive.timeline import ClockReading, readings_in
 
 #: The time between manifests while the log grows, and before a failed request is retried.
 _INTERVAL_S = 1.0
-#: After a requested snapshot, this many manifests do not wait for that interval. A driver that exits still logs an
-#: acknowledgement, a flush and the end of its session, and waits until the archive contains them.
-_PROMPT_MANIFESTS = 3
 _UPLOAD_RETRY_S = 3.0
 #: The waits after consecutive failed uploads, as multiples of ``_UPLOAD_RETRY_S``. They grow because the leader takes a
 #: new snapshot for each attempt.
 _UPLOAD_BACKOFF = (1, 1, 1, 2, 4, 8, 20)
 #: The minimum time between two snapshots, if the second is due only because the log has grown.
 _SNAPSHOT_INTERVAL_S = 10.0
+#: The snapshots that are due because of code upload at most this much. Every call with a lambda carries code.
+_CODE_SNAPSHOT_BYTES_PER_S = 16 << 10
 #: A manifest holds about this much of the log at most. If more is waiting, the next manifest follows at once.
 _MANIFEST_BYTES = 16 << 20
 #: Replaces ``_MANIFEST_BYTES`` after a failure, since building a full manifest for each retry would delay calls.
@@ -199,8 +200,6 @@ class ChainWriter:
         self._has_failed = False
         #: Whether executed slots were left over because the last manifest was full.
         self._has_more = False
-        #: If positive, how many more manifests may skip the usual interval, because a requested snapshot was archived.
-        self._n_prompt = 0
         self._written_at_s = -math.inf  # When the last write began, or a request last failed.
         self._unarchived_log = _LogSize()  # Measures the log that is retained for the archive.
         #: The moment of this process's monotonic clock at which the chain had the age 0. None until it is needed.
@@ -289,8 +288,7 @@ class ChainWriter:
             return True
         # New slots count only if the replica's log continues the chain. Otherwise a snapshot has to come first.
         has_slots = self._continues(replica.learner) and applied_slot > self.last.next_slot
-        # Batch for an interval, unless slots were left over, or an exiting driver may be waiting (``_n_prompt``).
-        return (has_slots or has_snapshot) and (since_s >= _INTERVAL_S or self._has_more or self._n_prompt > 0)
+        return (has_slots or has_snapshot) and (since_s >= _INTERVAL_S or self._has_more)  # Batch for an interval.
 
     def _is_due_for_end(self, replica: Replica, now_s: float) -> bool:
         """Return whether a manifest is due because the run is about to stop serving, has stopped, or can be released.
@@ -337,6 +335,7 @@ class ChainWriter:
             manifest.with_readings(readings, may_have_stopped=self.may_have_stopped),
             next_slot=segment.next_slot,
             members=members,
+            code_slot=segment.next_slot if any(map(has_compiled_code, values)) else last.code_slot,
             effort_bytes=last.effort_bytes + self._effort_bytes(values),
             age_s=self._age_s(last, now_s),
         )
@@ -347,9 +346,6 @@ class ChainWriter:
         if _has_final_state(replica, manifest) and (self.is_intact or manifest.snapshot is snapshot):
             manifest = replace(manifest, kind=ManifestKind.RELEASE, successor=self.hands_over_to)
         self._written_at_s = now_s
-        # After a requested snapshot, a few manifests skip the batching interval: an exiting driver waits for them.
-        is_wanted = self.wanted_slot and manifest.snapshot != last.snapshot
-        self._n_prompt = _PROMPT_MANIFESTS if is_wanted else self._n_prompt - 1
         self._has_more = bool(values) and manifest.next_slot < applied_slot
         return manifest, segment if values else None
 
@@ -444,7 +440,7 @@ class ChainWriter:
             self.next_snapshot.begin(ref)
 
     def _is_snapshot_due(self, replica: Replica, last: Manifest, now_s: float) -> bool:
-        """Return whether the archive needs a snapshot: to release, to bridge a gap, to bound the log, or on request."""
+        """Return whether the archive needs a snapshot: to release, for a gap, for a long log or code, or on request."""
         applied_slot = replica.progress.applied_slot
         if replica.is_ending:  # Only a snapshot of the final state is of use now.
             return replica.view.is_last and applied_slot >= replica.view.first_slot and not self._may_release(replica)
@@ -455,8 +451,9 @@ class ChainWriter:
         has_grown = last.effort_bytes - old.effort_bytes >= max(old.size_bytes, self._config.snapshot_log_bytes)
         age_s = self._age_s(last, now_s) - old.age_s
         is_old = age_s >= self._config.archive_retention_s / 2  # Retention deletes only what is before a snapshot.
+        has_code = old.slot < last.code_slot and age_s * _CODE_SNAPSHOT_BYTES_PER_S >= old.size_bytes
         is_wanted = old.slot < self.wanted_slot <= applied_slot
-        return (has_grown and age_s >= _SNAPSHOT_INTERVAL_S) or is_old or is_wanted
+        return ((has_grown or has_code) and age_s >= _SNAPSHOT_INTERVAL_S) or is_old or is_wanted
 
     def record_upload(self, now_s: float, *, has_failed: bool) -> None:
         """Record the end of a snapshot's upload. Another leader may have named a newer snapshot meanwhile."""

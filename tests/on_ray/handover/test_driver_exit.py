@@ -21,7 +21,6 @@ import pytest
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.on_ray.handover import driver_exit
 from concoord_ray.on_ray.ray_private.worker import RAYS_WORKER
-from concoord_ray.protocol.older_saved_state import OlderLog
 from concoord_ray.storage.archive.chain import Chain
 from concoord_ray.storage.archive.manifest import ManifestKind
 from concoord_ray.storage.disk.decided_log_files import read_saved
@@ -170,17 +169,15 @@ def test_a_script_with_storage_leaves_a_final_snapshot_and_ctrl_c_loses_nothing(
         assert driver.line() == str(count)
         driver.exit_code()
         assert ("KeyboardInterrupt" in driver.stderr()) is is_interrupted
-    check_has_final_snapshot(tmp_path)
+    check_has_final_snapshot(tmp_path, 2)
 
 
-def check_has_final_snapshot(storage: Path) -> None:
+def check_has_final_snapshot(storage: Path, count: int) -> None:
     saved = read_saved(next(storage.glob("default/*/replica-0")))
     assert saved is not None
-    assert saved.snapshot
-    as_the_next_release_sees_it = OlderLog()
-    for slot, value in enumerate(saved.values, saved.first_slot):
-        as_the_next_release_sees_it.add(slot, value)
-    assert as_the_next_release_sees_it.needed_below <= saved.first_slot
+    machine = StateMachine(saved.ensemble)
+    machine.restore(saved.snapshot)
+    assert [counter.getvalue() for _, counter in machine.objects.instances(0, 1)][:1] == [count]
 
 
 #: Its hook is older than the import of Ray, as in any script that leaves that to ``concoord.init``.
@@ -227,7 +224,7 @@ def test_a_scripts_own_hook_runs_before_the_state_is_saved(
     driver.exit_code()
     assert not [each for each in ("this driver", "atexit callback") if each in driver.stderr()], driver.stderr()
     if kept_in == "storage":
-        check_has_final_snapshot(tmp_path)
+        check_has_final_snapshot(tmp_path, 4)
     elif kept_in == "archive":
         assert Chain(tmp_path.as_uri(), "default").end().manifest.kind is ManifestKind.RELEASE
 
@@ -300,13 +297,14 @@ def test_the_archive_is_saved_before_a_hook_kills_the_cluster(drivers: Drivers, 
     chain = Chain(tmp_path.as_uri(), "default")
     saved = chain.state(chain.end().manifest)
     machine = StateMachine(saved.ensemble)
-    machine.restore(saved.snapshot)
-    assert [counter.getvalue() for _, counter in machine.objects.instances(0, 1)] == [200]
+    if saved.snapshot:
+        machine.restore(saved.snapshot)
     for slot, value in enumerate(saved.values, saved.first_slot):
         machine.apply(slot, value)
     (count,) = (counter.getvalue() for _, counter in machine.objects.instances(0, 1))
     has_warned = "this driver" in driver.stderr()
     # The members outlive the head for a moment, which may be enough to archive the hook's call.
+    assert count >= 200
     assert (has_warned or count == 201) if caller == "hook" else not has_warned, driver.stderr()
 
 

@@ -7,7 +7,7 @@ import itertools
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.objects import Counter
+from concoord_ray.objects import AtomicLong, Counter
 from concoord_ray.protocol.applied import Applied
 from concoord_ray.storage.archive.manifest import NO_STATE, Manifest, ManifestKind, RunInfo
 from concoord_ray.storage.archive.timeline import Timeline
@@ -29,12 +29,14 @@ class Writing:
         self.writer = ChainWriter(RUN, self.cluster.config)
         self.writer.record_end(Manifest(1, ManifestKind.CLAIM, RUN, 0, 0, next_slot), is_intact=True, was_writing=False)
 
-    def upload(self, *, has_failed: bool = False) -> bool:
+    def upload(self, *, has_failed: bool = False, size_bytes: int = 100) -> bool:
         """Take and upload a snapshot if one is due. Return whether one was."""
         now_s = self.cluster.now_s
         self.writer.begin_snapshot(self.replica, now_s)
         is_due = (
-            self.writer.next_snapshot.begin_upload(self.replica.progress.applied_slot, 100, round(now_s * SECOND_NS))
+            self.writer.next_snapshot.begin_upload(
+                self.replica.progress.applied_slot, size_bytes, round(now_s * SECOND_NS)
+            )
             is not None
         )
         if is_due:
@@ -119,18 +121,21 @@ def test_a_manifest_waits_for_its_turn_unless_somebody_waits_for_its_snapshot(is
     assert due == [is_wanted, True]
 
 
-@pytest.mark.parametrize("is_wanted", [False, True])
-def test_a_few_manifests_do_not_wait_for_their_turn_after_a_snapshot_that_was_asked_for(is_wanted: bool) -> None:
+@pytest.mark.parametrize(("size_bytes", "due_s"), [(100, 10), (16 << 20, 1024)])
+def test_a_slot_with_code_makes_one_snapshot_due_the_sooner_the_smaller_the_state(size_bytes: int, due_s: int) -> None:
     writing = Writing()
-    writing.writer.wanted_slot = int(is_wanted)
-    assert writing.upload()
-    due = []
-    for _ in range(5):
-        writing.manifest()
-        assert not writing.writer.is_manifest_due(writing.replica, writing.cluster.now_s)  # There is nothing to write.
-        writing.client.call(writing.counter, "increment")
-        due.append(writing.writer.is_manifest_due(writing.replica, writing.cluster.now_s))
-    assert due == [is_wanted] * 3 + [False] * 2
+    started_s = writing.cluster.now_s
+    assert writing.upload(size_bytes=size_bytes)
+    writing.manifest()
+    writing.client.call(writing.client.create(AtomicLong), "alter_and_get", lambda value: value + 1)
+    writing.manifest()
+    seconds = []
+    for second in range(2, 3000, 2):
+        writing.cluster.now_s = started_s + second + 0.001
+        if writing.upload(size_bytes=size_bytes):
+            seconds.append(second)
+            writing.manifest()
+    assert seconds == [due_s]
 
 
 @pytest.mark.parametrize("by_check", [False, True])
