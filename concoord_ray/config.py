@@ -11,6 +11,8 @@ from typing import Any, ClassVar
 import msgspec
 
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.inputs.durations import as_seconds
+from concoord_ray.inputs.quoting import quoted
 
 #: The largest length that a frame's header can hold.
 LARGEST_FRAME_BYTES = (1 << 30) - 1
@@ -35,7 +37,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of an ensemble.
 
     Pass them as keywords to ``init`` or ``restart``, and read them from ``Ensemble.config``. Names that end in ``_s``
-    are in seconds, and names that end in ``_bytes`` are in bytes.
+    are in seconds, or given as a ``timedelta``, and names that end in ``_bytes`` are in bytes.
 
     Examples:
         ```py
@@ -180,6 +182,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         """Raise ConfigurationError if a setting is out of range, or inconsistent with another setting."""
+        for name in self.__struct_fields__:
+            if name.endswith("_s"):
+                msgspec.structs.force_setattr(self, name, as_seconds(getattr(self, name)))
         self._check_numbers()
         if self.max_frame_bytes > LARGEST_FRAME_BYTES:
             raise ConfigurationError(
@@ -187,7 +192,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
             )
         if self.placement not in ("SPREAD", "STRICT_SPREAD", "PACK", "STRICT_PACK"):
             raise ConfigurationError(
-                f"placement={self.placement!r}: use SPREAD, STRICT_SPREAD, PACK or STRICT_PACK, as Ray names them."
+                f"placement={quoted(self.placement)}: use SPREAD, STRICT_SPREAD, PACK or STRICT_PACK, as in Ray."
             )
         for name, factor, other, consequence in _NOT_BELOW:
             min_s = factor * getattr(self, other)

@@ -11,6 +11,7 @@ from typing import Any
 import ray
 
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.inputs.quoting import quoted
 from concoord_ray.on_ray.cluster.records import gcs_entries
 from concoord_ray.on_ray.cluster.records.settings import variable_of
 from concoord_ray.on_ray.ray_private.worker import is_forked, is_worker
@@ -31,7 +32,9 @@ def or_default(name: str | None = None) -> str:
 def ensemble_or_name(ensemble: str | None, name: str | None) -> str:
     """Return the ensemble name from a function's ``ensemble=`` argument, or from its pre-1.0 alias ``name=``."""
     if ensemble is not None and name is not None:
-        raise TypeError(f"ensemble={ensemble!r} and name={name!r} both name the ensemble. Give only ensemble=.")
+        raise TypeError(
+            f"ensemble={quoted(ensemble)} and name={quoted(name)} both name the ensemble. Give only ensemble=."
+        )
     return or_default(name if ensemble is None else ensemble)
 
 
@@ -55,14 +58,14 @@ def ensembles_in(option: Any) -> tuple[str, ...]:
             check_name(name)
         if len(option) > 0 and len(set(option)) == len(option):
             return tuple(option)
-    raise ConfigurationError(f"ensemble={option!r}: give a name, or a list of different names.")
+    raise ConfigurationError(f"ensemble={quoted(option)}: give a name, or a list of different names.")
 
 
 def check_name(name: Any) -> None:
     """Raise ConfigurationError unless ``name`` is a valid name for an ensemble."""
     if not isinstance(name, str) or not _NAME.fullmatch(name) or name in (".", ".."):  # It becomes a part of paths.
         text = "use 1 to 64 letters, digits, dots, dashes and underscores, but not '.' or '..'"
-        raise ConfigurationError(f"ensemble={name!r}: {text}.")
+        raise ConfigurationError(f"ensemble={quoted(name)}: {text}.")
 
 
 def name_prefix(namespace: Any) -> str:
@@ -70,7 +73,9 @@ def name_prefix(namespace: Any) -> str:
     if namespace is None:
         return ""
     if not isinstance(namespace, str) or not namespace or "/" in namespace:
-        raise ConfigurationError(f"namespace={namespace!r}: give a string that is not empty and has no '/', or None.")
+        raise ConfigurationError(
+            f"namespace={quoted(namespace)}: give a string that is not empty and has no '/', or None."
+        )
     return checked_object_name(f"{namespace}/")
 
 
@@ -83,9 +88,9 @@ def full_name(name: Any, namespace: Any) -> str:
 def checked_object_name(name: Any) -> str:
     """Return ``name``. Raises ConfigurationError unless it is a valid name for an object."""
     if not isinstance(name, str) or not name:
-        raise ConfigurationError(f"name={name!r}: an object's name is a string with at least one character.")
+        raise ConfigurationError(f"name={quoted(name)}: an object's name is a string with at least one character.")
     try:
         name.encode()
     except UnicodeEncodeError as error:
-        raise ConfigurationError(f"name={name!r}: this string cannot be encoded as UTF-8: {error}.") from error
+        raise ConfigurationError(f"name={quoted(name)}: this string cannot be encoded as UTF-8: {error}.") from error
     return name

@@ -15,6 +15,8 @@ from concoord_ray.client.context_managers import ContextManager, ForWith, Taking
 from concoord_ray.client.pending_call import RELEASES
 from concoord_ray.errors import NoSuchObject
 from concoord_ray.executor.outgoing.handles import StoredBlock, StoredHandle, block_with, leave_block
+from concoord_ray.inputs.durations import Duration
+from concoord_ray.inputs.quoting import quoted
 from concoord_ray.on_ray.caller.handle import Handle, Method
 from concoord_ray.protocol.commands import BlockCalls
 from concoord_ray.runtime.methods import FencedGrant
@@ -66,7 +68,7 @@ class _Given(Generic[R]):
     def remote(self, *args: Any, **kwargs: Any) -> Any:
         return self._method.remote(*self._args, *args, **kwargs)
 
-    def options(self, *, timeout: float | None = None, idempotency_key: str | None = None) -> _Given[R]:
+    def options(self, *, timeout: Duration | None = None, idempotency_key: str | None = None) -> _Given[R]:
         return _Given(self._method.options(timeout=timeout, idempotency_key=idempotency_key), *self._args)
 
 
@@ -105,13 +107,13 @@ class MultiLock(ContextManager):
     def __init__(self, locks: Iterable[Handle[Any] | objects.Lock | str], *, ensemble: str | None = None) -> None:
         super().__init__()
         if isinstance(locks, str):  # A string would be iterated as one name per character.
-            raise TypeError(f"MultiLock({locks!r}): give a list of locks or names")
+            raise TypeError(f"MultiLock({quoted(locks)}): give a list of locks or names")
         handles = [_named_lock(lock, ensemble) if isinstance(lock, str) else lock for lock in locks]
         if not handles:
             raise ValueError("MultiLock([]): give at least one lock")
         for handle in handles:
             if not hasattr(handle, "acquire_all"):
-                raise TypeError(f"MultiLock takes handles of Locks and RLocks, and names, not {handle!r}")
+                raise TypeError(f"MultiLock takes handles of Locks and RLocks, and names, not {quoted(handle)}")
         #: Every call is sent to the first lock, with the other locks as an argument.
         self._first: Any = handles[0]
         self._others: list[Any] = handles[1:]

@@ -11,14 +11,15 @@ from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.context_managers import HandleOrProxy, MakeCall
 from concoord_ray.client.pending_call import PARKS, REGAINS_LOCK
+from concoord_ray.inputs.durations import Duration, as_seconds
 from concoord_ray.runtime.wait_limits import seconds_of
 
 
-def _timeouts(timeout: float | None) -> Iterator[float | None]:
+def _timeouts(timeout: Duration | None) -> Iterator[float | None]:
     """Yield the remaining time for each of several waits that share ``timeout``, which starts with the first wait."""
     while timeout is None:  # Without a limit, the waits never run out.
         yield None
-    until_s = time.monotonic() + timeout
+    until_s = time.monotonic() + as_seconds(timeout)
     while (left_s := until_s - time.monotonic()) > 0:
         yield left_s
 
@@ -30,7 +31,7 @@ class WaitFor:
         self._condition = condition
         self._about = condition.concoord_info()
 
-    def __call__(self, predicate: Callable[[], Any], timeout: float | None = None) -> Any:
+    def __call__(self, predicate: Callable[[], Any], timeout: Duration | None = None) -> Any:
         """Wait until ``predicate()`` is true, for at most ``timeout`` seconds, and return its last value."""
         client, make = self._condition.concoord_caller()  # ``make`` builds a command from a method name and arguments.
         result = predicate()
@@ -44,7 +45,7 @@ class WaitFor:
                 break
         return result
 
-    def aio(self, predicate: Callable[[], Any], timeout: float | None = None) -> Coroutine[Any, Any, Any]:
+    def aio(self, predicate: Callable[[], Any], timeout: Duration | None = None) -> Coroutine[Any, Any, Any]:
         """Wait for ``predicate()`` without blocking the event loop. ``predicate`` may be a coroutine function."""
         return self._wait_async(*self._condition.concoord_caller(), predicate, timeout, calling_line())
 
@@ -56,7 +57,7 @@ class WaitFor:
         )
 
     async def _wait_async(
-        self, client: Client, make: MakeCall, predicate: Callable[[], Any], timeout: float | None, line: SourceLine
+        self, client: Client, make: MakeCall, predicate: Callable[[], Any], timeout: Duration | None, line: SourceLine
     ) -> Any:
         """Call ``wait`` until the predicate is true or the timeout expires, and return the predicate's last value."""
         result = await _evaluate(predicate)

@@ -19,6 +19,7 @@ from concoord_ray.client.client_thread import Client
 from concoord_ray.client.context_managers import HandleOrProxy
 from concoord_ray.client.pending_call import PARKS
 from concoord_ray.errors import CallTimeout, HistoryLost, OutcomeUnknown, ResultTooLarge
+from concoord_ray.inputs.durations import Duration, as_seconds
 from concoord_ray.protocol.changes import Change, Watch
 from concoord_ray.protocol.commands import Call
 from concoord_ray.runtime.wait_limits import seconds_of
@@ -36,14 +37,14 @@ class _WatchByCalls(Watch[K, V]):
     """An iterator over an object's changes. When its buffer is empty, it calls the object's ``changes`` method."""
 
     def __init__(
-        self, watched: HandleOrProxy, ensemble: str, reader: dict[str, Any], after: int, timeout: float | None
+        self, watched: HandleOrProxy, ensemble: str, reader: dict[str, Any], after: int, timeout: Duration | None
     ) -> None:
         """``reader`` contains the keywords that identify this watch to the object, and its key filter."""
         self.version = after  # The version of the last change that was returned. The watch continues after it.
         self._ensemble = ensemble  # The ensemble's id. A recovery changes it, and invalidates the versions.
         self._watched = watched
         self._reader = reader
-        self._timeout_s = timeout  # The longest wait for one change.
+        self._timeout_s = as_seconds(timeout)  # The longest wait for one change.
         self._received: deque[Change[K, V]] = deque()  # Fetched, but not yet returned.
         #: The number of changes in the last reply, and when it arrived. The rate of consumption sizes the next request.
         self._n_received = 0
@@ -119,23 +120,25 @@ class WatchMethod:
         self._watched = watched
 
     def __call__(
-        self, after: int | None = None, *, timeout: float | None = None, key: Any = None, prefix: Any = None
+        self, after: int | None = None, *, timeout: Duration | None = None, key: Any = None, prefix: Any = None
     ) -> Watch[Any, Any]:
         """Start a watch. This blocks for one call, which makes the object record its changes from then on."""
         client, make = self._watched.concoord_caller()
         reader = _new_reader(key=key, prefix=prefix)
         about = self._watched.concoord_info()
-        latest = client.call(make("version", (), reader), wait_s=seconds_of(timeout), about=about)
+        latest = client.call(make("version", (), reader), wait_s=seconds_of(as_seconds(timeout)), about=about)
         return _WatchByCalls(self._watched, client.boot.ensemble, reader, latest if after is None else after, timeout)
 
     async def aio(
-        self, after: int | None = None, *, timeout: float | None = None, key: Any = None, prefix: Any = None
+        self, after: int | None = None, *, timeout: Duration | None = None, key: Any = None, prefix: Any = None
     ) -> Watch[Any, Any]:
         """Start a watch without blocking the event loop."""
         client, make = self._watched.concoord_caller()
         reader = _new_reader(key=key, prefix=prefix)
         about = self._watched.concoord_info()
-        latest = await client.call_async(make("version", (), reader), wait_s=seconds_of(timeout), about=about)
+        latest = await client.call_async(
+            make("version", (), reader), wait_s=seconds_of(as_seconds(timeout)), about=about
+        )
         return _WatchByCalls(self._watched, client.boot.ensemble, reader, latest if after is None else after, timeout)
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:

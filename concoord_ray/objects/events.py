@@ -17,6 +17,7 @@ from typing import Any, cast
 from typing_extensions import override
 
 from concoord_ray.errors import BrokenBarrierError
+from concoord_ray.inputs.durations import Duration
 from concoord_ray.objects.arguments import as_integer, at_least_one, wait_timeout_s
 from concoord_ray.objects.bases import BuiltinPrimitive, attribute
 from concoord_ray.protocol.tags import stored
@@ -70,7 +71,7 @@ class Event(BuiltinPrimitive):
 
     @method
     @blocking
-    def wait(self, timeout: float | None = None) -> bool:
+    def wait(self, timeout: Duration | None = None) -> bool:
         """Wait until the flag is set.
 
         Args:
@@ -153,7 +154,7 @@ class CountDownLatch(BuiltinPrimitive):
 
     @method
     @blocking
-    def wait(self, timeout: float | None = None) -> bool:
+    def wait(self, timeout: Duration | None = None) -> bool:
         """Wait until the count is zero.
 
         Args:
@@ -198,7 +199,7 @@ class Barrier(BuiltinPrimitive):
         ```
     """
 
-    def __init__(self, parties: int, timeout: float | None = None) -> None:
+    def __init__(self, parties: int, timeout: Duration | None = None) -> None:
         parties = as_integer(parties, "parties")
         if parties < 1:
             raise ValueError("parties must be >= 1")
@@ -214,7 +215,7 @@ class Barrier(BuiltinPrimitive):
 
     @method
     @blocking
-    def wait(self, timeout: float | None = None) -> int:
+    def wait(self, timeout: Duration | None = None) -> int:
         """Wait until all parties have called ``wait``.
 
         A timeout breaks the barrier for all callers. A waiter that is cancelled, or whose process exits, does not break

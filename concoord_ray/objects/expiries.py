@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from concoord_ray.errors import GrantLost
+from concoord_ray.inputs.durations import Duration
 from concoord_ray.objects.arguments import extension_s
 from concoord_ray.protocol.callers import DETACHED, Owner, Scope
 from concoord_ray.protocol.tags import stored
@@ -184,7 +185,9 @@ class Expiries(Primitive):
         self._expired.pop(scope, None)
 
 
-def prepare_extension(expiries: Expiries | None, grants: list[UnreleasedGrant], seconds: float) -> Callable[[], None]:
+def prepare_extension(
+    expiries: Expiries | None, grants: list[UnreleasedGrant], seconds: Duration
+) -> Callable[[], None]:
     """Validate an extension, and return a function that resets the ``ttl`` of the live ``grants`` to ``seconds``.
 
     Nothing changes before that function is called, so a multi-lock can check all its locks before it extends any.

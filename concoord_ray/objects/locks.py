@@ -38,6 +38,7 @@ from msgspec import structs
 from typing_extensions import override
 
 from concoord_ray.errors import GrantLost, not_held
+from concoord_ray.inputs.durations import Duration
 from concoord_ray.objects.arguments import as_integer, lock_timeout_s, time_limit_s, wait_timeout_s
 from concoord_ray.objects.bases import Builtin, BuiltinPrimitive, Enterable, operation
 from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, prepare_extension, too_late
@@ -47,6 +48,7 @@ from concoord_ray.protocol.commands import WaitLoop
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Contention, Held, Pin, Primitive, Waiter, current
+from concoord_ray.runtime.given_values import shown
 from concoord_ray.runtime.inspection import inspect
 from concoord_ray.runtime.methods import (
     Block,
@@ -155,11 +157,11 @@ class Lock(BuiltinPrimitive, Enterable[int]):
     def acquire(
         self,
         blocking: bool = True,
-        timeout: float | None = -1,
+        timeout: Duration | None = -1,
         *,
         name: str | None = None,
-        linger: float = 0.0,
-        ttl: float | None = None,
+        linger: Duration = 0.0,
+        ttl: Duration | None = None,
         detach: bool = False,
     ) -> bool:
         """Acquire the lock.
@@ -192,11 +194,11 @@ class Lock(BuiltinPrimitive, Enterable[int]):
     def acquire_fenced(
         self,
         blocking: bool = True,
-        timeout: float | None = -1,
+        timeout: Duration | None = -1,
         *,
         name: str | None = None,
-        linger: float = 0.0,
-        ttl: float | None = None,
+        linger: Duration = 0.0,
+        ttl: Duration | None = None,
         detach: bool = False,
     ) -> int:
         """Acquire the lock, and return its fencing token.
@@ -221,11 +223,11 @@ class Lock(BuiltinPrimitive, Enterable[int]):
     @with_block("acquire_fenced", "release", grant="token")
     def holding(
         self,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         *,
         name: str | None = None,
-        linger: float = 0.0,
-        ttl: float | None = None,
+        linger: Duration = 0.0,
+        ttl: Duration | None = None,
         detach: bool = False,
     ) -> FencedGrant:
         """Return a context manager that acquires the lock with these options.
@@ -272,7 +274,7 @@ class Lock(BuiltinPrimitive, Enterable[int]):
         self._admit()
 
     @method
-    def extend(self, seconds: float, token: int | None = None, *, name: str | None = None) -> bool:
+    def extend(self, seconds: Duration, token: int | None = None, *, name: str | None = None) -> bool:
         """Renew the time to live (``ttl``) of a grant: one acquisition of the lock.
 
         Args:
@@ -348,10 +350,10 @@ class Lock(BuiltinPrimitive, Enterable[int]):
         others: Iterable[Any],
         fenced: bool = True,
         blocking: bool = True,
-        timeout: float | None = -1,
+        timeout: Duration | None = -1,
         *,
         name: str | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
     ) -> int:
         """Acquire this lock and the locks in ``others`` atomically. Internal: use ``MultiLock``.
 
@@ -374,7 +376,7 @@ class Lock(BuiltinPrimitive, Enterable[int]):
 
     @method
     def extend_all(
-        self, others: Iterable[Any], seconds: float, token: int | None = None, *, name: str | None = None
+        self, others: Iterable[Any], seconds: Duration, token: int | None = None, *, name: str | None = None
     ) -> bool:
         """Extend the ``ttl`` of this lock and of the locks in ``others`` atomically. Internal: use ``MultiLock``."""
         return DMultiLock([self, *others]).extend(seconds, token, name=name)
@@ -646,7 +648,7 @@ class Lock(BuiltinPrimitive, Enterable[int]):
     def _admit_others_of(self, waiter: Waiter) -> None:
         """Do nothing. ``RLock`` overrides this to grant the lock to the other waiting calls of the waiter's caller."""
 
-    def _checked(self, request: _LockRequest, linger: float, ttl: float | None, *, detach: bool) -> _LockRequest:
+    def _checked(self, request: _LockRequest, linger: Duration, ttl: Duration | None, *, detach: bool) -> _LockRequest:
         """Return a request with the options of an ``acquire``. Raises ValueError if they are incompatible."""
         if linger == 0.0 and ttl is None and not detach:
             return request
@@ -787,7 +789,7 @@ class DMultiLock(Primitive, Enterable[int]):
         return f"<{type(self).__name__} {list(self._locks)}>"
 
     @operation
-    def acquire(self, blocking: bool = True, timeout: float | None = -1, *, ttl: float | None = None) -> bool:
+    def acquire(self, blocking: bool = True, timeout: Duration | None = -1, *, ttl: Duration | None = None) -> bool:
         """Acquire all locks. Return True, or False if they are not all free within ``timeout`` seconds.
 
         If the call has to wait, the result is ``PARKED``, which your method must return too.
@@ -796,7 +798,9 @@ class DMultiLock(Primitive, Enterable[int]):
         return cast("bool", self._acquire(lock_timeout_s(timeout, blocking=blocking), request))
 
     @operation
-    def acquire_fenced(self, blocking: bool = True, timeout: float | None = -1, *, ttl: float | None = None) -> int:
+    def acquire_fenced(
+        self, blocking: bool = True, timeout: Duration | None = -1, *, ttl: Duration | None = None
+    ) -> int:
         """Like ``acquire``, but return the fencing token of all grants, or 0 if they were not granted."""
         request = _LockRequest(fenced=True, locks=self._locks, ttl_s=time_limit_s(ttl, "ttl"))
         return self._acquire(lock_timeout_s(timeout, blocking=blocking), request)
@@ -820,7 +824,7 @@ class DMultiLock(Primitive, Enterable[int]):
             raise GrantLost(text) if any(isinstance(error, GrantLost) for error in refused) else not_held(text)
 
     @operation
-    def extend(self, seconds: float, token: int | None = None, *, name: str | None = None) -> bool:
+    def extend(self, seconds: Duration, token: int | None = None, *, name: str | None = None) -> bool:
         """Extend the ``ttl`` of all locks, as ``Lock.extend`` does. If that raises for any lock, extend none."""
         extensions = [
             prepare_extension(lock._expiries, lock._select_grants(token, name), seconds) for lock in self._locks
@@ -876,9 +880,9 @@ def _is_free(locks: tuple[Lock, ...]) -> bool:
 def _checked_lock(lock: Any) -> Lock:
     if isinstance(lock, Reference):
         raise TypeError(
-            f"{lock!r} cannot be shared in this way. Only concoord.Condition and concoord.MultiLock take handles, and "
-            f"only those of concoord.Lock and concoord.RLock, not of subclasses. A primitive in an attribute needs a "
-            f"lock of its own object."
+            f"{shown(lock)} cannot be shared in this way. Only concoord.Condition and concoord.MultiLock take handles, "
+            f"and only those of concoord.Lock and concoord.RLock, not of subclasses. A primitive in an attribute needs "
+            f"a lock of its own object."
         )
     if not isinstance(lock, Lock):
         raise TypeError(f"a Lock or RLock of this ensemble is needed, not {type(lock).__name__}")
@@ -925,7 +929,7 @@ class Condition(BuiltinPrimitive, Enterable[bool]):
 
     @method
     @acquires
-    def acquire(self, blocking: bool = True, timeout: float | None = -1, *, name: str | None = None) -> bool:
+    def acquire(self, blocking: bool = True, timeout: Duration | None = -1, *, name: str | None = None) -> bool:
         """Acquire the condition's lock.
 
         Args:
@@ -961,7 +965,7 @@ class Condition(BuiltinPrimitive, Enterable[bool]):
 
     @method
     @acquires
-    def wait(self, timeout: float | None = None) -> bool:
+    def wait(self, timeout: Duration | None = None) -> bool:
         """Release the lock, wait for a notification, and reacquire the lock.
 
         The lock is released completely, even if it was acquired several times. If a task that awaits ``wait.aio()`` is
@@ -992,7 +996,7 @@ class Condition(BuiltinPrimitive, Enterable[bool]):
 
     @method
     @in_caller(WaitLoop())
-    def wait_for(self, predicate: Callable[[], Any], timeout: float | None = None) -> Any:
+    def wait_for(self, predicate: Callable[[], Any], timeout: Duration | None = None) -> Any:
         """Call ``wait`` repeatedly until a predicate is true.
 
         Args:
@@ -1122,7 +1126,7 @@ class Election(Builtin):
 
     @method
     @acquires
-    def campaign(self, timeout: float | None = -1, *, name: str | None = None, linger: float = 0.0) -> int:
+    def campaign(self, timeout: Duration | None = -1, *, name: str | None = None, linger: Duration = 0.0) -> int:
         """Join the election, and wait to become the leader.
 
         Args:
@@ -1139,7 +1143,9 @@ class Election(Builtin):
 
     @method
     @with_block("campaign", "resign", grant="token")
-    def leading(self, timeout: float | None = None, *, name: str | None = None, linger: float = 0.0) -> Block[int]:
+    def leading(
+        self, timeout: Duration | None = None, *, name: str | None = None, linger: Duration = 0.0
+    ) -> Block[int]:
         """Return a context manager that waits to become the leader on entry, and resigns on exit.
 
         Use it as ``with election.leading() as token:``, or with ``async with``.

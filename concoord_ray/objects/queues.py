@@ -22,6 +22,7 @@ from typing import Any, Generic, NamedTuple, cast
 from typing_extensions import TypeVar, override
 
 from concoord_ray.errors import ShutDown
+from concoord_ray.inputs.durations import Duration
 from concoord_ray.objects.arguments import as_integer, at_least_one, queue_timeout_s
 from concoord_ray.objects.bases import BuiltinContainer, BuiltinPrimitive
 from concoord_ray.objects.sorted_blocks import SortedBlocks
@@ -132,7 +133,7 @@ class Queue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
 
     @method
     @undoable
-    def put(self, item: T, block: bool = True, timeout: float | None = None) -> None:
+    def put(self, item: T, block: bool = True, timeout: Duration | None = None) -> None:
         """Add an item, waiting for room if the queue is full.
 
         Cancelling the call removes the item again, unless a consumer has already taken it. The call is safe to retry
@@ -151,7 +152,7 @@ class Queue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
 
     @method
     @undoable
-    def put_many(self, items: Iterable[T], block: bool = True, timeout: float | None = None) -> None:
+    def put_many(self, items: Iterable[T], block: bool = True, timeout: Duration | None = None) -> None:
         """Add several items atomically, waiting until there is room for all of them.
 
         Args:
@@ -171,7 +172,7 @@ class Queue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
 
     @method
     @acquires
-    def get(self, block: bool = True, timeout: float | None = None) -> T:
+    def get(self, block: bool = True, timeout: Duration | None = None) -> T:
         """Remove and return the next item, waiting if the queue is empty.
 
         Cancelling the call returns the item to its place in the queue.
@@ -191,7 +192,7 @@ class Queue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
 
     @method
     @acquires
-    def get_many(self, n: int, block: bool = True, timeout: float | None = None) -> list[T]:
+    def get_many(self, n: int, block: bool = True, timeout: Duration | None = None) -> list[T]:
         """Remove and return up to ``n`` items, waiting only until there is at least one.
 
         Args:

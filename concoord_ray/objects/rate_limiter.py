@@ -17,7 +17,13 @@ from typing import Any
 
 from typing_extensions import override
 
-from concoord_ray.objects.arguments import as_integer, at_least_one, duration_s, semaphore_timeout_s
+from concoord_ray.inputs.durations import Duration
+from concoord_ray.objects.arguments import (
+    as_integer,
+    at_least_one,
+    checked_delay_s,
+    semaphore_timeout_s,
+)
 from concoord_ray.objects.bases import BuiltinPrimitive, Enterable
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, StoresTimes, Waiter, current
@@ -69,7 +75,7 @@ class RateLimiter(BuiltinPrimitive, StoresTimes, Enterable[bool]):
 
     @method
     @acquires
-    def acquire(self, n: int = 1, blocking: bool = True, timeout: float | None = None) -> bool:
+    def acquire(self, n: int = 1, blocking: bool = True, timeout: Duration | None = None) -> bool:
         """Wait until ``n`` permits are available, and consume them.
 
         Only ``refund`` returns permits. Cancelling the call after they were granted does not.
@@ -169,7 +175,7 @@ class RateLimiter(BuiltinPrimitive, StoresTimes, Enterable[bool]):
         return self._wait_s(n_ahead + n)
 
     @method
-    def pause(self, seconds: float) -> None:
+    def pause(self, seconds: Duration) -> None:
         """Stop granting permits for a while, for example after an HTTP 429 response.
 
         Waiting calls keep their places. The bucket keeps its permits, but does not refill during the pause. Safe to
@@ -178,7 +184,7 @@ class RateLimiter(BuiltinPrimitive, StoresTimes, Enterable[bool]):
         Args:
             seconds: The length of the pause, counted from now. An existing pause that ends later is not shortened.
         """
-        pause_ns = int(duration_s(seconds, "seconds") * 1e9)
+        pause_ns = int(checked_delay_s(seconds, "seconds") * 1e9)
         effects = current().effects
         effects.check_writable()
         self._left = self._permits()

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, cast
 
 from typing_extensions import override
 
+from concoord_ray.inputs.durations import Duration
 from concoord_ray.objects.arguments import lock_timeout_s, time_limit_s
 from concoord_ray.objects.bases import BuiltinPrimitive
 from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, prepare_extension, too_late
@@ -99,7 +100,12 @@ class RWLock(BuiltinPrimitive):
     @method
     @acquires
     def acquire_read(
-        self, blocking: bool = True, timeout: float | None = -1, *, name: str | None = None, ttl: float | None = None
+        self,
+        blocking: bool = True,
+        timeout: Duration | None = -1,
+        *,
+        name: str | None = None,
+        ttl: Duration | None = None,
     ) -> bool:
         """Acquire the lock for reading, shared with other readers.
 
@@ -132,7 +138,12 @@ class RWLock(BuiltinPrimitive):
     @method
     @acquires
     def acquire_write(
-        self, blocking: bool = True, timeout: float | None = -1, *, name: str | None = None, ttl: float | None = None
+        self,
+        blocking: bool = True,
+        timeout: Duration | None = -1,
+        *,
+        name: str | None = None,
+        ttl: Duration | None = None,
     ) -> bool:
         """Acquire the lock exclusively, for writing.
 
@@ -164,7 +175,9 @@ class RWLock(BuiltinPrimitive):
 
     @method
     @with_block("acquire_read", "release_read")
-    def read(self, timeout: float | None = None, *, name: str | None = None, ttl: float | None = None) -> Grant[bool]:
+    def read(
+        self, timeout: Duration | None = None, *, name: str | None = None, ttl: Duration | None = None
+    ) -> Grant[bool]:
         """Return a context manager that holds the lock for reading, as in ``with lock.read():``.
 
         Args:
@@ -183,7 +196,9 @@ class RWLock(BuiltinPrimitive):
 
     @method
     @with_block("acquire_write", "release_write")
-    def write(self, timeout: float | None = None, *, name: str | None = None, ttl: float | None = None) -> Grant[bool]:
+    def write(
+        self, timeout: Duration | None = None, *, name: str | None = None, ttl: Duration | None = None
+    ) -> Grant[bool]:
         """Return a context manager that holds the lock for writing, as in ``with lock.write():``.
 
         Args:
@@ -201,7 +216,7 @@ class RWLock(BuiltinPrimitive):
         raise OnlyByHandle
 
     @method
-    def extend(self, seconds: float, *, name: str | None = None) -> bool:
+    def extend(self, seconds: Duration, *, name: str | None = None) -> bool:
         """Renew the time to live (``ttl``) of a grant: one acquisition of the lock.
 
         Args:

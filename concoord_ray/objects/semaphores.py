@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, cast
 from typing_extensions import override
 
 from concoord_ray.errors import GrantLost
+from concoord_ray.inputs.durations import Duration
 from concoord_ray.objects.arguments import as_integer, at_least_one, semaphore_timeout_s, time_limit_s
 from concoord_ray.objects.bases import BuiltinPrimitive, Enterable
 from concoord_ray.objects.expiries import UnreleasedGrant, prepare_extension, too_late
@@ -101,11 +102,11 @@ class Semaphore(BuiltinPrimitive, Enterable[bool]):
     def acquire(
         self,
         blocking: bool = True,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         n: int = 1,
         *,
         name: str | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         detach: bool = False,
     ) -> bool:
         """Acquire one or more permits atomically.
@@ -154,11 +155,11 @@ class Semaphore(BuiltinPrimitive, Enterable[bool]):
     @with_block("acquire", "release", shared=("n",))
     def holding(
         self,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         *,
         n: int = 1,
         name: str | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         detach: bool = False,
     ) -> Grant[bool]:
         """Return a context manager that acquires permits with these options.
@@ -235,7 +236,7 @@ class Semaphore(BuiltinPrimitive, Enterable[bool]):
             raise too_late("release", next(reasons, "others have released a part"))
 
     @method
-    def extend(self, seconds: float, *, name: str | None = None) -> bool:
+    def extend(self, seconds: Duration, *, name: str | None = None) -> bool:
         """Renew the time to live (``ttl``) of a grant: the permits that one ``acquire`` has taken.
 
         Args:

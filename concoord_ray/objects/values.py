@@ -19,7 +19,8 @@ from typing import Any, Generic, cast
 from typing_extensions import TypeVar, override
 
 from concoord_ray.errors import IdempotencyError
-from concoord_ray.objects.arguments import as_integer
+from concoord_ray.inputs.durations import Duration
+from concoord_ray.objects.arguments import as_integer, item_ttl_s
 from concoord_ray.objects.bases import Builtin, BuiltinContainer
 from concoord_ray.objects.equality import check_keys, comparable
 from concoord_ray.objects.watch_history import Watchable
@@ -28,6 +29,7 @@ from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Primitive, StoresTimes, current
+from concoord_ray.runtime.given_values import shown
 from concoord_ray.runtime.methods import audited, readonly, stores
 from concoord_ray.runtime.pickling.references import Reference
 from concoord_ray.runtime.pickling.values.opaque_values import for_reader, opened
@@ -359,7 +361,7 @@ class Map(Watchable[K, V], StoresTimes):
 
     @_refusing_keywords_as_items
     def __init__(
-        self, items: Mapping[K, V] | Iterable[tuple[K, V]] = (), ttl: float | None = None, *, ephemeral: bool = False
+        self, items: Mapping[K, V] | Iterable[tuple[K, V]] = (), ttl: Duration | None = None, *, ephemeral: bool = False
     ) -> None:
         self._items: dict[K, V] = {}
         #: The expiry time of each item that has a time to live. The item that was checked longest ago comes first.
@@ -429,7 +431,7 @@ class Map(Watchable[K, V], StoresTimes):
         return [(key, for_reader(self, value)) for key, value in self._live_items()]
 
     @method
-    def set(self, key: K, value: V, ttl: float | None = None, *, ephemeral: bool = False) -> None:
+    def set(self, key: K, value: V, ttl: Duration | None = None, *, ephemeral: bool = False) -> None:
         """Set the value of a key.
 
         Args:
@@ -439,12 +441,12 @@ class Map(Watchable[K, V], StoresTimes):
             ephemeral: Whether to remove the item when the caller's process or Ray task ends.
         """
         self._check_key(key)
-        self._write(key, value, _checked_ttl(ttl), self._writer(ephemeral=ephemeral))
+        self._write(key, value, item_ttl_s(ttl), self._writer(ephemeral=ephemeral))
 
     @method
     @_refusing_keywords_as_items
     def update(
-        self, items: Mapping[K, V] | Iterable[tuple[K, V]], ttl: float | None = None, *, ephemeral: bool = False
+        self, items: Mapping[K, V] | Iterable[tuple[K, V]], ttl: Duration | None = None, *, ephemeral: bool = False
     ) -> None:
         """Set several items atomically.
 
@@ -457,13 +459,13 @@ class Map(Watchable[K, V], StoresTimes):
         _refuse_handle(items, "other.items()")
         entries = dict(items)
         check_keys(self, entries)
-        ttl = _checked_ttl(ttl)
+        ttl = item_ttl_s(ttl)
         writer = self._writer(ephemeral=ephemeral)
         for key, value in entries.items():
             self._write(key, value, ttl, writer)
 
     @method
-    def put(self, key: K, value: V, ttl: float | None = None, *, ephemeral: bool = False) -> V | None:
+    def put(self, key: K, value: V, ttl: Duration | None = None, *, ephemeral: bool = False) -> V | None:
         """Set the value of a key, and return the previous value.
 
         Args:
@@ -478,7 +480,7 @@ class Map(Watchable[K, V], StoresTimes):
         return self._put(key, value, ttl, ephemeral=ephemeral)
 
     @method
-    def put_if_absent(self, key: K, value: V, ttl: float | None = None, *, ephemeral: bool = False) -> V | None:
+    def put_if_absent(self, key: K, value: V, ttl: Duration | None = None, *, ephemeral: bool = False) -> V | None:
         """Add an item only if its key is missing.
 
         Args:
@@ -495,7 +497,7 @@ class Map(Watchable[K, V], StoresTimes):
         return self._put(key, value, ttl, ephemeral=ephemeral)
 
     @method
-    def setdefault(self, key: K, default: Any = None, ttl: float | None = None, *, ephemeral: bool = False) -> V:
+    def setdefault(self, key: K, default: Any = None, ttl: Duration | None = None, *, ephemeral: bool = False) -> V:
         """Return the value of a key, first adding it if it is missing.
 
         An existing item is left unchanged, including its time to live.
@@ -514,7 +516,7 @@ class Map(Watchable[K, V], StoresTimes):
         return for_reader(self, self._items[key])
 
     @method
-    def replace(self, key: K, value: V, ttl: float | None = None, *, ephemeral: bool = False) -> V | None:
+    def replace(self, key: K, value: V, ttl: Duration | None = None, *, ephemeral: bool = False) -> V | None:
         """Set the value of a key only if the key exists.
 
         Args:
@@ -529,7 +531,7 @@ class Map(Watchable[K, V], StoresTimes):
         return self._put(key, value, ttl, ephemeral=ephemeral) if self._is_live(key) else None
 
     @method
-    def replace_if_same(self, key: K, old: V, new: V, ttl: float | None = None, *, ephemeral: bool = False) -> bool:
+    def replace_if_same(self, key: K, old: V, new: V, ttl: Duration | None = None, *, ephemeral: bool = False) -> bool:
         """Set the value of a key only if it currently equals ``old`` (compare-and-set).
 
         Args:
@@ -564,7 +566,7 @@ class Map(Watchable[K, V], StoresTimes):
             The new value.
         """
         if not callable(function):
-            raise TypeError(f"function={function!r}: give a function of the old value, such as lambda n: n + 1")
+            raise TypeError(f"function={shown(function)}: give a function of the old value, such as lambda n: n + 1")
         self._check_key(key)
         old = _copy(opened(self._items[key] if self._is_live(key) else default))
         new = _copy(function(old))  # This refuses a result that cannot be stored, such as a generator.
@@ -578,7 +580,7 @@ class Map(Watchable[K, V], StoresTimes):
         return cast("V", new)
 
     @method
-    def set_ttl(self, key: K, ttl: float | None, *, ephemeral: bool = False) -> bool:
+    def set_ttl(self, key: K, ttl: Duration | None, *, ephemeral: bool = False) -> bool:
         """Reset an item's time to live without changing its value.
 
         Args:
@@ -590,7 +592,7 @@ class Map(Watchable[K, V], StoresTimes):
         Returns:
             True, or False if the key is missing.
         """
-        ttl = _checked_ttl(ttl)
+        ttl = item_ttl_s(ttl)
         if not self._is_live(key):
             return False
         self._write(key, self._items[key], ttl, self._writer(ephemeral=ephemeral))
@@ -688,10 +690,10 @@ class Map(Watchable[K, V], StoresTimes):
         time = self._now_if_needed()
         return [(key, value) for key, value in self._items.items() if self._expiry.get(key, math.inf) > time]
 
-    def _put(self, key: K, value: V, ttl: float | None, *, ephemeral: bool) -> V | None:
+    def _put(self, key: K, value: V, ttl: Duration | None, *, ephemeral: bool) -> V | None:
         self._check_key(key)
         before = for_reader(self, self._items[key]) if self._is_live(key) else None
-        self._write(key, value, _checked_ttl(ttl), self._writer(ephemeral=ephemeral))
+        self._write(key, value, item_ttl_s(ttl), self._writer(ephemeral=ephemeral))
         return before
 
     def _writer(self, *, ephemeral: bool) -> Scope | None:
@@ -807,14 +809,14 @@ class Set(BuiltinContainer, Generic[K]):
     #: Whether a caller has been warned that its ``add`` took over another caller's ephemeral element.
     _has_warned = False
 
-    def __init__(self, members: Iterable[K] = (), ttl: float | None = None, *, ephemeral: bool = False) -> None:
+    def __init__(self, members: Iterable[K] = (), ttl: Duration | None = None, *, ephemeral: bool = False) -> None:
         self._members = Map(self._as_items(members), ttl, ephemeral=ephemeral)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} in {self._members!r}>"
 
     @method
-    def add(self, member: K, ttl: float | None = None, *, ephemeral: bool = False) -> bool:
+    def add(self, member: K, ttl: Duration | None = None, *, ephemeral: bool = False) -> bool:
         """Add an element.
 
         If the element is already present, its ``ttl`` and ``ephemeral`` settings are replaced. So an ephemeral ``add``
@@ -832,7 +834,7 @@ class Set(BuiltinContainer, Generic[K]):
         is_new = not self._members.contains(member)
         if is_new:
             check_keys(self, [member])
-        ttl = _checked_ttl(ttl)
+        ttl = item_ttl_s(ttl)
         writer = self._members._writer(ephemeral=ephemeral)
         if writer is not None and not is_new:
             self._warn_of_takeover(member, writer)
@@ -840,7 +842,7 @@ class Set(BuiltinContainer, Generic[K]):
         return is_new
 
     @method
-    def update(self, members: Iterable[K], ttl: float | None = None, *, ephemeral: bool = False) -> None:
+    def update(self, members: Iterable[K], ttl: Duration | None = None, *, ephemeral: bool = False) -> None:
         """Add several elements atomically.
 
         Args:
@@ -913,7 +915,9 @@ class Set(BuiltinContainer, Generic[K]):
 
 def _refuse_handle(contents: object, instead: str) -> None:
     if isinstance(contents, Reference):
-        raise TypeError(f"One call cannot read another object. In place of {contents!r}, pass its contents: {instead}.")
+        raise TypeError(
+            f"One call cannot read another object. In place of {shown(contents)}, pass its contents: {instead}."
+        )
 
 
 def _now() -> float:
@@ -925,9 +929,3 @@ def _copy(value: Any) -> Any:
     """Return a deep copy of a value. For builtin types, pickle makes it many times faster than ``copy`` does."""
     data = builtin_pickle(value)
     return current().effects.copy(current().object_id, value) if data is None else pickle.loads(data)
-
-
-def _checked_ttl(ttl: float | None) -> float | None:
-    if ttl is not None and not ttl > 0:
-        raise ValueError(f"ttl={ttl!r}: an entry's time to live is a positive number of seconds, or None for no limit")
-    return None if ttl is None else float(ttl)

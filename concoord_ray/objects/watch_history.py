@@ -28,12 +28,14 @@ from typing import Any, Generic, NamedTuple, TypeVar, cast
 from typing_extensions import override
 
 from concoord_ray.errors import HistoryLost
+from concoord_ray.inputs.durations import Duration
 from concoord_ray.objects.arguments import as_integer, wait_timeout_s
 from concoord_ray.objects.bases import BuiltinContainer
 from concoord_ray.protocol.changes import Change, Watch
 from concoord_ray.protocol.commands import WatchLoop
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, Primitive, Waiter, current
+from concoord_ray.runtime.given_values import shown
 from concoord_ray.runtime.methods import OnlyByHandle, blocking, in_caller
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Shared, WaitQueue
@@ -353,7 +355,7 @@ class Watchable(BuiltinContainer, Generic[K, V]):
     @method
     @in_caller(WatchLoop())
     def watch(
-        self, after: int | None = None, *, timeout: float | None = None, key: K | None = None, prefix: Any = None
+        self, after: int | None = None, *, timeout: Duration | None = None, key: K | None = None, prefix: Any = None
     ) -> Watch[K, V]:
         """Return an iterator over the object's changes.
 
@@ -384,7 +386,7 @@ class Watchable(BuiltinContainer, Generic[K, V]):
     def changes(
         self,
         after: int,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         *,
         limit: int = 100,
         reader: str | None = None,
@@ -460,7 +462,9 @@ class Watchable(BuiltinContainer, Generic[K, V]):
         if not self._HAS_KEYS:
             raise TypeError(f"{type(self).__name__} has no keys: watch it without key= and prefix=")
         if prefix is not None and (key is not None or not isinstance(prefix, _HAS_PREFIXES)):
-            raise TypeError(f"key={key!r}, prefix={prefix!r}: give either a key, or a str, bytes or tuple as prefix")
+            raise TypeError(
+                f"key={shown(key)}, prefix={shown(prefix)}: give either a key, or a str, bytes or tuple as prefix"
+            )
         return (None, key) if prefix is None else (len(prefix), prefix)
 
     def _ensure_history(self) -> History:

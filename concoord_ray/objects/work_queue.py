@@ -29,7 +29,15 @@ from typing import Any, Generic, Literal, NamedTuple, cast
 from typing_extensions import TypeVar, override
 
 from concoord_ray.errors import GrantLost
-from concoord_ray.objects.arguments import as_integer, at_least_one, duration_s, queue_timeout_s, time_limit_s
+from concoord_ray.inputs.durations import Duration
+from concoord_ray.objects.arguments import (
+    as_integer,
+    at_least_one,
+    checked_delay_s,
+    duration_s,
+    queue_timeout_s,
+    time_limit_s,
+)
 from concoord_ray.objects.bases import BuiltinContainer, BuiltinPrimitive
 from concoord_ray.objects.queues import never_fit, no_more_items, no_more_puts
 from concoord_ray.objects.sorted_blocks import SortedBlocks
@@ -260,11 +268,11 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
     def __init__(
         self,
         max_attempts: int | None = 5,
-        visibility_timeout: float | None = None,
+        visibility_timeout: Duration | None = None,
         maxsize: int = 0,
         *,
-        retry_delay: float = _RETRY_DELAY_S,
-        max_retry_delay: float = _MAX_RETRY_DELAY_S,
+        retry_delay: Duration = _RETRY_DELAY_S,
+        max_retry_delay: Duration = _MAX_RETRY_DELAY_S,
     ) -> None:
         self._set_limits(max_attempts, visibility_timeout, maxsize, retry_delay, max_retry_delay)
         self._acknowledged = 0  # The number of items ever acknowledged, for the statistics.
@@ -300,10 +308,10 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
         self,
         *,
         max_attempts: int | EllipsisType | None = ...,
-        visibility_timeout: float | EllipsisType | None = ...,
+        visibility_timeout: Duration | EllipsisType | None = ...,
         maxsize: int | EllipsisType = ...,
-        retry_delay: float | EllipsisType = ...,
-        max_retry_delay: float | EllipsisType = ...,
+        retry_delay: Duration | EllipsisType = ...,
+        max_retry_delay: Duration | EllipsisType = ...,
     ) -> None:
         """Change the queue's settings. Omitted settings keep their values.
 
@@ -338,7 +346,7 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
     @method
     @undoable
     def put(
-        self, item: T, delay: float = 0, *, priority: int = 0, block: bool = True, timeout: float | None = None
+        self, item: T, delay: Duration = 0, *, priority: int = 0, block: bool = True, timeout: Duration | None = None
     ) -> int:
         """Add an item, waiting for room if the queue is full.
 
@@ -367,11 +375,11 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
     def put_many(
         self,
         items: Iterable[T],
-        delay: float = 0,
+        delay: Duration = 0,
         *,
         priority: int = 0,
         block: bool = True,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> list[int]:
         """Add several items atomically, waiting until there is room for all of them.
 
@@ -398,7 +406,7 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
 
     @method
     @undoable
-    def put_nowait(self, item: T, delay: float = 0, *, priority: int = 0) -> int:
+    def put_nowait(self, item: T, delay: Duration = 0, *, priority: int = 0) -> int:
         """Add an item without waiting. Equivalent to ``put(item, delay, priority=priority, block=False)``."""
         return cast("int", self._put_or_park((item,), delay, priority, 0.0, is_many=False))
 
@@ -470,7 +478,7 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
 
     @method
     @acquires
-    def receive(self, timeout: float | None = None, *, detach: bool = False) -> Delivery[T]:
+    def receive(self, timeout: Duration | None = None, *, detach: bool = False) -> Delivery[T]:
         """Wait for the next item, and return its delivery.
 
         Finish the delivery with ``ack``, ``nack``, ``reject`` or ``release``. Cancelling the call puts the item back
@@ -493,7 +501,7 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
 
     @method
     @acquires
-    def receive_many(self, n: int, timeout: float | None = None, *, detach: bool = False) -> list[Delivery[T]]:
+    def receive_many(self, n: int, timeout: Duration | None = None, *, detach: bool = False) -> list[Delivery[T]]:
         """Receive up to ``n`` items, waiting only until there is at least one.
 
         Args:
@@ -513,7 +521,7 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
 
     @method
     @with_block("receive", "end_processing", grant="receipt", reports_errors=True)
-    def processing(self, timeout: float | None = None) -> Block[Delivery[T]]:
+    def processing(self, timeout: Duration | None = None) -> Block[Delivery[T]]:
         """Return a context manager that receives an item on entry, and finishes its delivery on exit.
 
         Use it as ``with queue.processing() as delivery:``, or with ``async with``. If the block ends normally, the item
@@ -583,7 +591,7 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
     @releases
     @by_receipt
     def nack(
-        self, delivery: Delivery[T] | str, delay: float | None = None, *, reason: str = "nack() was called"
+        self, delivery: Delivery[T] | str, delay: Duration | None = None, *, reason: str = "nack() was called"
     ) -> bool:
         """Report that an attempt has failed, so that the item is retried.
 
@@ -599,7 +607,7 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
         """
         item = self._find(delivery)
         reason = str(reason)[:REASON_CHARACTERS]
-        delay_s = None if delay is None else duration_s(delay, "delay")
+        delay_s = None if delay is None else checked_delay_s(delay, "delay")
         if item is not None:
             self._fail([item], reason, delay_s)
             self._serve()
@@ -631,7 +639,7 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
     @method
     @releases
     @by_receipt
-    def release(self, delivery: Delivery[T] | str, delay: float = 0) -> bool:
+    def release(self, delivery: Delivery[T] | str, delay: Duration = 0) -> bool:
         """Return an unprocessed item to the queue without counting an attempt.
 
         Any process may call this. Safe to retry.
@@ -645,7 +653,7 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
             True if the item was returned. False if the delivery had already ended, in which case nothing changes.
         """
         item = self._find(delivery)
-        delay_s = duration_s(delay, "delay")
+        delay_s = checked_delay_s(delay, "delay")
         if item is not None:
             self._requeue_unstarted(item, delay_s, behind_older=True)
             self._serve()
@@ -653,7 +661,7 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
 
     @method
     @by_receipt
-    def extend(self, delivery: Delivery[T] | str, seconds: float) -> bool:
+    def extend(self, delivery: Delivery[T] | str, seconds: Duration) -> bool:
         """Reset a delivery's visibility timeout.
 
         Unless the delivery is detached, it still ends early if its consumer dies. Any process may call this. Safe to
@@ -838,10 +846,10 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
     def _set_limits(
         self,
         max_attempts: int | None,
-        visibility_timeout: float | None,
+        visibility_timeout: Duration | None,
         maxsize: int,
-        retry_delay: float,
-        max_retry_delay: float,
+        retry_delay: Duration,
+        max_retry_delay: Duration,
     ) -> None:
         """Store the settings. If one of them is not valid, raise an error and store none."""
         if max_attempts is not None and as_integer(max_attempts, "max_attempts") < 1:
@@ -876,10 +884,10 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
         return any(held.owner.session == caller.session for held in deliveries)
 
     def _put_or_park(
-        self, values: tuple[Any, ...], delay: float, priority: int, timeout_s: float | None, *, is_many: bool
+        self, values: tuple[Any, ...], delay: Duration, priority: int, timeout_s: float | None, *, is_many: bool
     ) -> Any:
         """Add items if they fit and no earlier put waits. Otherwise park the call, or raise Full if it cannot wait."""
-        put = _PutArguments(values, duration_s(delay, "delay"), as_integer(priority, "priority"), is_many)
+        put = _PutArguments(values, checked_delay_s(delay, "delay"), as_integer(priority, "priority"), is_many)
         if not self._may_put(current().owner):  # After a shutdown, only a delivery's holder may put follow-up items.
             raise no_more_puts()
         if self._putters.head() is None and self._has_capacity(len(values)):

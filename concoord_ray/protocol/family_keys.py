@@ -9,9 +9,11 @@ from __future__ import annotations
 import operator
 import re
 import zlib
+from collections.abc import Callable
 from typing import Any
 
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.inputs.quoting import quoted
 
 #: The id of a family and the text of one of its keys. Unlike an id, it stays valid while the key has no object.
 FamilyKey = tuple[int, str]
@@ -27,13 +29,13 @@ MAX_NAME_LENGTH = 4096
 _KEYED_NAME = re.compile(r"(.+?)\[(0|-?[1-9][0-9]*|'.*')\]", re.DOTALL)
 
 
-def text_of_key(key: Any) -> str:
+def text_of_key(key: Any, quote: Callable[[object], str] = quoted) -> str:
     """Return the text of a key. Raises TypeError, or ValueError for a string that has no UTF-8 encoding."""
     if isinstance(key, str):
         str.encode(key)  # Only to validate. A subclass may have overridden the methods, so use those of ``str``.
         return f"'{str.__str__(key)}'"  # Not ``repr``, which depends on the version of Unicode.
     if type(key).__name__ in ("bool", "bool_") or not hasattr(key, "__index__"):  # True, also NumPy's, would be 1.
-        raise TypeError(f"a key is a string or an integer, and {key!r} is a {type(key).__name__}: write str(key)")
+        raise TypeError(f"a key is a string or an integer, and {quote(key)} is a {type(key).__name__}: write str(key)")
     return str(int(operator.index(key)))
 
 

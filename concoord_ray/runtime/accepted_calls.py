@@ -6,6 +6,7 @@ import warnings
 
 from concoord_ray.errors import IdempotencyError, NotDeterministic
 from concoord_ray.protocol.commands import Create, MethodFlag, ObjectInfo
+from concoord_ray.runtime.given_values import shown
 
 #: Special methods, called for ``len(x)``, ``x[key]``, ``with x:`` and the like. Only proxies offer them.
 OPERATORS = frozenset(
@@ -75,8 +76,8 @@ def check_constructor_arguments(info: ObjectInfo | Create, args: tuple[object, .
     """Reject ``WorkQueue.remote(2)``. The constructor must accept positionals, for saved families and subclasses."""
     if args and builtin_class_of(info) == "WorkQueue":
         raise TypeError(
-            f"WorkQueue takes its arguments by keyword. Write max_attempts={args[0]!r} to limit the attempts at an "
-            f"item, or maxsize={args[0]!r} to limit the items, as in a Queue."
+            f"WorkQueue takes its arguments by keyword. Write max_attempts={shown(args[0])} to limit the attempts at "
+            f"an item, or maxsize={shown(args[0])} to limit the items, as in a Queue."
         )
 
 

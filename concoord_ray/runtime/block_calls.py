@@ -9,6 +9,7 @@ from typing import Any
 from concoord_ray.errors import CallTimeout, inner
 from concoord_ray.protocol.commands import BlockCalls, ObjectInfo
 from concoord_ray.protocol.receipts import REASON_CHARACTERS, receipt_of
+from concoord_ray.runtime.given_values import seconds_in, shown
 from concoord_ray.runtime.safe_repr import summary_of
 from concoord_ray.runtime.wait_limits import MAX_TIMEOUT_S
 
@@ -39,11 +40,12 @@ def block_arguments(name: str, calls: BlockCalls, timeout: Any, kwargs: dict[str
         )
     if timeout is None:
         return kwargs
+    timeout = seconds_in(timeout)
     limit: Any = timeout  # An alias that the type checker does not narrow to ``Real``.
     if isinstance(timeout, bool) or not isinstance(timeout, numbers.Real):
-        raise TypeError(f"{name}(timeout={timeout!r}): give a number of seconds, or None for no limit")
+        raise TypeError(f"{name}(timeout={shown(timeout)}): give a number of seconds, or None for no limit")
     if not 0 <= limit <= MAX_TIMEOUT_S:
-        raise ValueError(f"{name}(timeout={timeout!r}): give zero or more seconds, or None for no limit")
+        raise ValueError(f"{name}(timeout={shown(timeout)}): give zero or more seconds, or None for no limit")
     return {**kwargs, "timeout": float(limit)}
 
 

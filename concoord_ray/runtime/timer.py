@@ -9,9 +9,11 @@ from typing import Any
 
 from typing_extensions import override
 
+from concoord_ray.inputs.durations import Duration
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.context import Alarm, CallContext, Primitive, current
+from concoord_ray.runtime.given_values import seconds_in, shown
 from concoord_ray.runtime.methods import run_to_completion
 
 #: About 30 years. Deadlines have to fit into 64 bits of nanoseconds.
@@ -103,7 +105,7 @@ def refuse_if_remote(callback: object, function: str, when: float) -> None:
 
 
 @stored("call_later")
-def call_later(seconds: float, callback: Callable[..., object], *args: Any) -> Timer:
+def call_later(seconds: Duration, callback: Callable[..., object], *args: Any) -> Timer:
     """Schedule a durable timer that runs a callback once, from inside a replicated method.
 
     The timer is part of the replicated state, so it survives failovers and restarts. It never fires early, and time in
@@ -116,7 +118,7 @@ def call_later(seconds: float, callback: Callable[..., object], *args: Any) -> T
     upgrade is refused if the new class lacks the method of a pending timer, or if that method does not accept ``args``.
 
     Args:
-        seconds: The delay.
+        seconds: The delay, in seconds or as a ``timedelta``. A negative delay means now.
         callback: A function that is not async, usually a method of ``self``. To call another object later, pass
             ``other.method.remote``.
         *args: The arguments for the callback.
@@ -145,8 +147,9 @@ def call_later(seconds: float, callback: Callable[..., object], *args: Any) -> T
         ```
     """
     if inspect.iscoroutinefunction(callback) or not callable(callback):
-        raise TypeError(f"call_later takes a function that is not async, such as self.expire; not {callback!r}")
-    refuse_if_remote(callback, "concoord.call_later", seconds)
-    if not seconds <= MAX_DELAY_S:
+        raise TypeError(f"call_later takes a function that is not async, such as self.expire; not {shown(callback)}")
+    delay_s = seconds_in(seconds)
+    refuse_if_remote(callback, "concoord.call_later", delay_s)
+    if not delay_s <= MAX_DELAY_S:
         raise ValueError(f"call_later({seconds!r}, ...): give a number of seconds, at most {MAX_DELAY_S:.0e}")
-    return Timer(max(0.0, float(seconds)), callback, args)
+    return Timer(max(0.0, float(delay_s)), callback, args)

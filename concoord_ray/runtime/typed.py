@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol
 
 from typing_extensions import Self, Unpack
 
+from concoord_ray.inputs.durations import Duration
 from concoord_ray.protocol.tags import stored
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ class Options(TypedDict, total=False):
     #: The name of the ensemble that stores the object. ``keyed()`` also accepts a list, and shards the keys across it.
     ensemble: str | Sequence[str] | None
     #: For ``keyed()``: delete a key's object after it has had no call for this many seconds.
-    idle_ttl: float | None
+    idle_ttl: Duration | None
     #: The maximum number of the object's calls that are in progress at once. Further calls wait in order. Reads,
     #: releases, timers, background tasks and calls that wait in a primitive do not count. By default there is no limit.
     max_concurrency: int | None
@@ -197,7 +198,7 @@ class _AnyMethod(Protocol):
 
     def __get__(self, instance: object, owner: type | None = None) -> Self: ...
 
-    def options(self, *, timeout: float | None = None, idempotency_key: str | None = None, **of_ray: Any) -> Self:
+    def options(self, *, timeout: Duration | None = None, idempotency_key: str | None = None, **of_ray: Any) -> Self:
         """Return this method with a ``timeout`` in seconds, or an ``idempotency_key`` that makes a call count once."""
         ...
 

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from concoord_ray.protocol.commands import ObjectInfo
+from concoord_ray.runtime.given_values import seconds_in, shown
 
 #: A timeout above this many seconds is treated as no limit.
 _UNLIMITED_S = 1e9
@@ -24,7 +25,7 @@ def max_wait_s(info: ObjectInfo, method: str, args: tuple[Any, ...], kwargs: Map
     given = dict(zip(parameters.positional, args, strict=False), **kwargs)
     if not may_block(given, default=parameters.blocks):
         return 0.0
-    return seconds_of(given["timeout"]) if "timeout" in given else parameters.timeout_s
+    return seconds_of(seconds_in(given["timeout"])) if "timeout" in given else parameters.timeout_s
 
 
 def may_block(arguments: Mapping[str, Any], *, default: bool) -> bool:
@@ -49,15 +50,16 @@ def checked_timeout(timeout: Any) -> float | None:
     """Validate ``options(timeout=...)``, and return it as a float, or None for no limit. It must be positive."""
     if timeout is None:
         return None
+    timeout = seconds_in(timeout)
     if isinstance(timeout, bool) or not isinstance(timeout, numbers.Real):
         raise TypeError(
-            f"options(timeout={timeout!r}): give a positive number of seconds, or None for no limit; not a "
+            f"options(timeout={shown(timeout)}): give a positive number of seconds, or None for no limit; not a "
             f"{type(timeout).__name__}"
         )
     limit: Any = timeout  # For type checkers, which cannot compare a ``Real``.
     if not 0 < limit <= MAX_TIMEOUT_S:
         raise ValueError(
-            f"options(timeout={timeout!r}): give a positive number of seconds, at most {MAX_TIMEOUT_S:.0f}, "
+            f"options(timeout={shown(timeout)}): give a positive number of seconds, at most {MAX_TIMEOUT_S:.0f}, "
             f"or None for no limit. To try a lock without waiting, use acquire(blocking=False) or holding(timeout=0)."
         )
     return float(limit)

@@ -31,6 +31,7 @@ from concoord_ray.client.client_thread import Client
 from concoord_ray.client.pending_call import ACQUIRES, PARKS, RELEASES, PendingCall
 from concoord_ray.errors import CallTimeout, ConfigurationError
 from concoord_ray.executor.sandbox.sandbox import SANDBOX
+from concoord_ray.inputs.durations import Duration, as_seconds
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, standing_in
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.cluster.records.settings import config_of
@@ -250,7 +251,7 @@ class LocalEnsemble:
         """
         return (self._clock.origin_ns + self._clock.time_ns) / 1e9
 
-    def advance(self, seconds: float) -> None:
+    def advance(self, seconds: Duration) -> None:
         """Move the clock forward without waiting.
 
         Timers fire and waiting calls time out in order, each at its own simulated time.
@@ -263,6 +264,7 @@ class LocalEnsemble:
                 so this is raised at the end, with the callback's traceback.
             ValueError: If ``seconds`` is negative.
         """
+        seconds = as_seconds(seconds)
         if not 0 <= seconds <= MAX_DELAY_S:
             raise ValueError(f"advance({seconds!r}): give a number of seconds from 0 to {MAX_DELAY_S:.0e}")
         for replica in self._clock.replicas:
@@ -281,7 +283,7 @@ class LocalEnsemble:
         for replica in self._clock.replicas:
             replica.restart()
 
-    def wait_for_waiters(self, count: int = 1, timeout: float = 60.0) -> None:
+    def wait_for_waiters(self, count: int = 1, timeout: Duration = 60.0) -> None:
         """Block until enough calls are waiting in the ensemble.
 
         Call it before ``advance`` if other threads make the calls that should time out.
@@ -293,7 +295,7 @@ class LocalEnsemble:
         Raises:
             CallTimeout: If fewer calls are waiting after ``timeout``.
         """
-        until_s = time.monotonic() + timeout
+        until_s = time.monotonic() + as_seconds(timeout)
         while True:
             self._clock.hold()
             waiting = sum(replica.n_parked for replica in self._clock.replicas)

@@ -267,7 +267,7 @@ def test_a_pause_ends_by_itself_and_neither_a_shorter_one_nor_a_new_rate_ends_it
     story.end("killed")
     story.call("a", "pause", 1)
     story.call("a", "set_rate", 2)
-    assert story.does("a", "pause", -1) == {"a": ValueError}
+    assert story.does("a", "pause", 2e9) == {"a": ValueError}
     assert story.call("a", "acquire", blocking=False) is False
     assert story.does("first", "acquire") == story.does("second", "acquire") == story.waits_for(59) == {}
     story.call("a", "pause", 2)

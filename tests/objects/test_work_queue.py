@@ -267,7 +267,7 @@ def test_a_call_with_a_bad_argument_changes_nothing() -> None:
         (TypeError, "put", "b", False),
         (TypeError, "extend", delivery, None),
         (ValueError, "put", "b", float("inf")),
-        (ValueError, "nack", delivery, -1),
+        (ValueError, "nack", delivery, 2e9),
         (ValueError, "release", delivery, float("nan")),
         (TypeError, "release", delivery, "30"),
         (TypeError, "reject", delivery.id),

@@ -18,7 +18,7 @@ from concoord_ray.runtime.pickling.values.opaque_values import encode_result
 from tests.package.test_house import ROOT
 
 #: Each module costs a first call about half a millisecond. This leaves room for a few more than there are.
-_MOST_MODULES_OF_A_CALLER = 125
+_MOST_MODULES_OF_A_CALLER = 131
 #: The beginning of a program that encodes arguments and decodes results, as a handle does.
 _CALLER = """
 from concoord_ray.client import calls
@@ -47,7 +47,7 @@ def folders_of(loaded: set[str]) -> set[str]:
     The folders that every process loads are left out.
     """
     paths = [Path(*name.split(".")[:3]) for name in loaded if name.startswith("concoord_ray.")]
-    return {path.name for path in paths if (ROOT / path).is_dir()} - {"errors", "interpreter"}
+    return {path.name for path in paths if (ROOT / path).is_dir()} - {"errors", "inputs", "interpreter"}
 
 
 def test_a_caller_loads_nothing_that_only_members_need() -> None:

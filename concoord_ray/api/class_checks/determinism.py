@@ -26,6 +26,7 @@ from concoord_ray.api.class_checks.determinism_rules import LOCAL_TIME, RAYS_MET
 from concoord_ray.api.class_checks.determinism_scan import findings
 from concoord_ray.errors import ConfigurationError, NotDeterministic
 from concoord_ray.errors.advice import ADVICE_ON_HELPERS
+from concoord_ray.inputs.quoting import quoted
 from concoord_ray.runtime.class_members import is_builtin
 
 #: The modes of the check: "refuse" raises for certain errors and warns of possible ones, "warn" warns of both, and
@@ -43,7 +44,7 @@ def check_determinism(cls: type, methods: Mapping[str, int], determinism: Determ
     Raises NotDeterministic, which names each finding, and ConfigurationError for an unknown value of ``determinism``.
     """
     if determinism not in ("refuse", "warn", "ignore"):
-        raise ConfigurationError(f'determinism={determinism!r}: use "refuse", "warn" or "ignore".')
+        raise ConfigurationError(f'determinism={quoted(determinism)}: use "refuse", "warn" or "ignore".')
     # The built-in classes are checked by this package's tests, not in every process that imports them.
     if determinism == "ignore" or is_builtin(cls):
         return

@@ -27,6 +27,8 @@ from concoord_ray.api.names import check_name, ensemble_or_name
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.errors.advice import advise_take_over
+from concoord_ray.inputs.durations import Duration, as_seconds
+from concoord_ray.inputs.quoting import quoted
 from concoord_ray.on_ray.caller.ensemble_connection import (
     EnsembleConnection,
     check_has_members,
@@ -107,7 +109,7 @@ class Ensemble:
         return current
 
     def resize(
-        self, *, replicas: int | None = None, acceptors: int | None = None, timeout_s: float = 120.0
+        self, *, replicas: int | None = None, acceptors: int | None = None, timeout_s: Duration = 120.0
     ) -> EnsembleStatus:
         """Change the number of replicas and acceptors without interrupting calls, and wait until that is done.
 
@@ -131,9 +133,9 @@ class Ensemble:
         check_has_members("resize()")
         if (plan := self._live_plan()) is None:
             raise shut_down_error(self.name)
-        return in_cluster(resize, plan, replicas, acceptors, timeout_s)
+        return in_cluster(resize, plan, replicas, acceptors, as_seconds(timeout_s))
 
-    def shutdown(self, *, force: bool = False, timeout_s: float = 120.0) -> None:
+    def shutdown(self, *, force: bool = False, timeout_s: Duration = 120.0) -> None:
         """Stop the ensemble, like ``concoord.shutdown``. Does nothing if this run has already ended.
 
         Args:
@@ -142,7 +144,7 @@ class Ensemble:
             timeout_s: The maximum time to wait, in seconds.
         """
         if (plan := self._live_plan()) is not None:
-            _shut_down(plan, force=force, timeout_s=timeout_s)
+            _shut_down(plan, force=force, timeout_s=as_seconds(timeout_s))
 
     def _live_plan(self) -> Plan | None:
         """Return the plan of this reference's run, or of its successor after a restart; None after a shutdown."""
@@ -172,7 +174,7 @@ def init(
     runtime_env: Mapping[str, Any] | None = None,
     ports: tuple[int, int] | None = None,
     session_ttl_s: float | None = None,
-    timeout_s: float = 120.0,
+    timeout_s: Duration = 120.0,
     name: str | None = None,
     **settings: Any,
 ) -> Ensemble:
@@ -240,13 +242,13 @@ def init(
     settings.update(placement=placement, label_selector=label_selector, failure_domain=failure_domain)
     settings.update(storage=storage, archive=archive, runtime_env=runtime_env, ports=ports)
     if takeover is not None and type(takeover) is not bool:
-        raise ConfigurationError(f"takeover={takeover!r}: give True or False.")
+        raise ConfigurationError(f"takeover={quoted(takeover)}: give True or False.")
     desired = {None: None, True: DesiredState.STAND_BY, False: DesiredState.CALL}[takeover]
-    return start_or_attach(ensemble_or_name(ensemble, name), settings, {}, timeout_s, desired)
+    return start_or_attach(ensemble_or_name(ensemble, name), settings, {}, as_seconds(timeout_s), desired)
 
 
 def take_over(
-    ensemble: str | None = None, *, timeout_s: float = 120.0, name: str | None = None, **settings: Any
+    ensemble: str | None = None, *, timeout_s: Duration = 120.0, name: str | None = None, **settings: Any
 ) -> Ensemble:
     """Move an ensemble to this cluster from another Ray cluster that has the same ``archive``, and wait for it.
 
@@ -274,7 +276,7 @@ def take_over(
         concoord.take_over(archive="s3://my-bucket/concoord")
         ```
     """
-    return start_or_attach(ensemble_or_name(ensemble, name), settings, {}, timeout_s, DesiredState.OWN)
+    return start_or_attach(ensemble_or_name(ensemble, name), settings, {}, as_seconds(timeout_s), DesiredState.OWN)
 
 
 def start_or_attach(
@@ -323,7 +325,7 @@ def _has_terminal() -> bool:
 
 
 def shutdown(
-    ensemble: str | None = None, *, force: bool = False, timeout_s: float = 120.0, name: str | None = None
+    ensemble: str | None = None, *, force: bool = False, timeout_s: Duration = 120.0, name: str | None = None
 ) -> None:
     """Stop an ensemble. Does nothing if it is not running, or if this process is not connected to Ray.
 
@@ -357,7 +359,7 @@ def shutdown(
     """
     name = ensemble_or_name(ensemble, name)
     if (plan := current_plan(name)) is not None:
-        _shut_down(plan, force=force, timeout_s=timeout_s)
+        _shut_down(plan, force=force, timeout_s=as_seconds(timeout_s))
     elif stand_in() is None:
         detach(name)
 
@@ -383,7 +385,7 @@ def _shut_down(plan: Plan, *, force: bool, timeout_s: float) -> None:
         logger.warning(text, plan.name, plan.rescued)
 
 
-def flush(ensemble: str | None = None, *, timeout_s: float = 60.0, name: str | None = None) -> None:
+def flush(ensemble: str | None = None, *, timeout_s: Duration = 60.0, name: str | None = None) -> None:
     """Wait until every call that has been acknowledged so far, to any process, is in the archive.
 
     This takes about a second, and also verifies that no file that a restore needs is missing. Safe to retry.
@@ -407,7 +409,7 @@ def flush(ensemble: str | None = None, *, timeout_s: float = 60.0, name: str | N
     if stand_in() is None:  # A test's local ensemble has nothing to wait for.
         client = connection_to(ensemble_or_name(ensemble, name)).client
         with time_to_save():
-            await_archive(client, timeout_s)
+            await_archive(client, as_seconds(timeout_s))
 
 
 def status(ensemble: str | None = None, *, name: str | None = None) -> EnsembleStatus:

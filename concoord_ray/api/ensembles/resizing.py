@@ -17,6 +17,7 @@ from concoord_ray.errors import (
     ConfigurationError,
 )
 from concoord_ray.errors.advice import advise
+from concoord_ray.inputs.quoting import quoted
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from concoord_ray.on_ray.cluster import environment, named_actors
 from concoord_ray.on_ray.cluster.members import await_nodes
@@ -57,7 +58,7 @@ def resize(
 def _check_count(count: int | None) -> None:
     if count is not None and (type(count) is not int or not 1 <= count <= MAX_MEMBERS):
         raise ConfigurationError(
-            f"resize to {count!r}: give whole numbers from 1 to {MAX_MEMBERS}; an ensemble needs one of each."
+            f"resize to {quoted(count)}: give whole numbers from 1 to {MAX_MEMBERS}; an ensemble needs one of each."
         )
 
 

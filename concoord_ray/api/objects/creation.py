@@ -35,6 +35,8 @@ from concoord_ray.client.caller_names import current_owner
 from concoord_ray.client.pending_call import RELEASES
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.executor.outgoing.call_arguments import sent_arguments
+from concoord_ray.inputs.durations import as_seconds
+from concoord_ray.inputs.quoting import quoted
 from concoord_ray.on_ray.caller.actor_compatibility import check_class_options, concurrency_limit, with_call_order
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connection_to
 from concoord_ray.on_ray.caller.handle import Handle, resolve_refs, resolve_refs_async
@@ -89,7 +91,7 @@ class ReplicatedClass(Generic[P, H_co]):
         self._name = None if name is None else full_name(name, namespace)
         lifetime = options.get("lifetime")
         if lifetime not in (None, "detached", "non_detached"):
-            raise ConfigurationError(f'lifetime={lifetime!r}: give "detached" or "non_detached", or remove it.')
+            raise ConfigurationError(f'lifetime={quoted(lifetime)}: give "detached" or "non_detached", or remove it.')
         self._idle_ttl_s = _checked_idle_ttl(options.get("idle_ttl"))
         self._max_concurrency = concurrency_limit(cls, options) or 0  # 0 means no limit.
 
@@ -366,9 +368,10 @@ def find_options(cls: Any) -> ClassWithOptions | None:
 def _checked_idle_ttl(ttl: Any) -> float | None:
     if ttl is None:
         return None
+    ttl = as_seconds(ttl)
     is_number = isinstance(ttl, Real) and not isinstance(ttl, bool)
     if not (is_number and 0 < ttl <= 1e9):
-        raise ConfigurationError(f"idle_ttl={ttl!r}: give a positive number of seconds, at most 1e9.")
+        raise ConfigurationError(f"idle_ttl={quoted(ttl)}: give a positive number of seconds, at most 1e9.")
     return float(ttl)
 
 

@@ -40,6 +40,7 @@ from concoord_ray.errors import (
     ConfigurationError,
     NotDeterministic,
 )
+from concoord_ray.inputs.quoting import quoted
 from concoord_ray.on_ray.caller.actor_compatibility import check_methods, concurrency_limit
 from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.protocol.commands import MethodFlag, with_queueing
@@ -238,7 +239,7 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
         if isinstance(decorated, ray.actor.ActorClass):
             raise ConfigurationError("@concoord.replicated takes the place of @ray.remote: remove that line.")
         if not isinstance(decorated, type):
-            raise ConfigurationError(f"@replicated decorates a class, not {decorated!r}.")
+            raise ConfigurationError(f"@replicated decorates a class, not {quoted(decorated)}.")
         if is_library_class(decorated, caller):
             decorated = empty_subclass(decorated)
         ReplicatedClass(decorated, **options)  # Checks the options.

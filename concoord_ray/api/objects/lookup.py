@@ -13,6 +13,7 @@ from concoord_ray.api.names import ensembles_in, full_name, name_prefix, or_defa
 from concoord_ray.api.objects.spread_families import link_shards
 from concoord_ray.client.pagination import list_all
 from concoord_ray.errors import ConfigurationError, NoEnsemble, NoSuchObject, UnknownEnsemble
+from concoord_ray.inputs.quoting import quoted
 from concoord_ray.on_ray.caller.ensemble_connection import ask, ask_any, find_connection
 from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.on_ray.caller.object_proxy import is_proxy
@@ -164,5 +165,5 @@ def reader_of(ensemble: str | None) -> Callable[[Command], Any]:
 def checked_positive(number: Any) -> int:
     """Return an id or a limit that the user gave. Raises ConfigurationError unless it is positive and has 63 bits."""
     if not isinstance(number, int) or not 0 < number < 1 << 63:
-        raise ConfigurationError(f"{number!r}: give a whole number above zero.")
+        raise ConfigurationError(f"{quoted(number)}: give a whole number above zero.")
     return number

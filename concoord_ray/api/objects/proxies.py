@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable
 from typing import Any, Protocol, TypeVar, get_origin, overload
 
+from concoord_ray.inputs.quoting import quoted
 from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.protocol.commands import PROXY_DESCRIBE, MethodFlag
 from concoord_ray.runtime.accepted_calls import builtin_class_of
@@ -67,7 +68,9 @@ def proxy(handle: object, cls: Any) -> Any:
     """
     cls = get_origin(cls) or cls  # As in ``deque[int]``.
     if not isinstance(handle, Handle) or not isinstance(cls, type):
-        raise TypeError(f"proxy({handle!r}, {cls!r}): pass the handle of a replicated object, and then its class.")
+        raise TypeError(
+            f"proxy({quoted(handle)}, {quoted(cls)}): pass the handle of a replicated object, and then its class."
+        )
     info = handle.concoord_info()
     if info.is_family:
         raise TypeError(f"{handle!r} is not one object. Write concoord.proxy(family[key], {cls.__name__}).")

@@ -39,6 +39,7 @@ from concoord_ray.api.names import ensemble_or_name
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, OtherVersion, QuorumLost
 from concoord_ray.errors.advice import advise_new_setting
+from concoord_ray.inputs.durations import Duration, as_seconds
 from concoord_ray.on_ray.caller.ensemble_connection import check_has_members, connection_to
 from concoord_ray.on_ray.cluster import archive_requests, discovery, environment, member_requests, members, named_actors
 from concoord_ray.on_ray.cluster.initial_snapshot import (
@@ -88,7 +89,7 @@ def restart(
     ensemble: str | None = None,
     *,
     new_secret: bool = False,
-    timeout_s: float = 600.0,
+    timeout_s: Duration = 600.0,
     name: str | None = None,
     **settings: Any,
 ) -> Ensemble:
@@ -127,7 +128,7 @@ def restart(
     """
     check_has_members("restart()")
     name = ensemble_or_name(ensemble, name)
-    until_s = time.monotonic() + timeout_s
+    until_s = time.monotonic() + as_seconds(timeout_s)
     if not ray.is_initialized():
         ray.init()
     ray_nodes.check_is_in_cluster("restart()")

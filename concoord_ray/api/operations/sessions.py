@@ -9,12 +9,14 @@ from concoord_ray.api.objects.lookup import checked_positive, reader_of
 from concoord_ray.client.call_sites import current_site
 from concoord_ray.client.pagination import read_lock_table
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.inputs.durations import Duration, as_seconds
+from concoord_ray.inputs.quoting import quoted
 from concoord_ray.on_ray.caller.ensemble_connection import ask, connection_to
 from concoord_ray.protocol.commands import EndSession, ListUses
 from concoord_ray.protocol.reports import SessionUses, decode_session_lock_table
 
 
-def lease(seconds: float, *, ensemble: str | None = None) -> contextlib.AbstractContextManager[None]:
+def lease(seconds: Duration, *, ensemble: str | None = None) -> contextlib.AbstractContextManager[None]:
     """Return a context manager that extends this process's session timeout for the duration of a block.
 
     Use it around native code that holds the GIL for longer than ``session_ttl_s``, which would stop the process's
@@ -38,8 +40,9 @@ def lease(seconds: float, *, ensemble: str | None = None) -> contextlib.Abstract
             solve_in_native_code()
         ```
     """
+    seconds = as_seconds(seconds)
     if type(seconds) not in (int, float) or not 0 < seconds <= 1e9:
-        raise ConfigurationError(f"lease({seconds!r}): give a positive number of seconds, at most 1e9.")
+        raise ConfigurationError(f"lease({quoted(seconds)}): give a positive number of seconds, at most 1e9.")
     return connection_to(or_default(ensemble)).client.lease(seconds)
 
 

@@ -14,6 +14,7 @@ from concoord_ray.api.names import ensemble_or_name
 from concoord_ray.api.outgoing_calls import read_summary
 from concoord_ray.api.saved_state.restore_sources import split_url
 from concoord_ray.errors import CallTimeout, ConfigurationError, QuorumLost
+from concoord_ray.inputs.durations import Duration, as_seconds
 from concoord_ray.on_ray.caller.ensemble_connection import check_has_members, connection_to
 from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress, reporting_step
 from concoord_ray.on_ray.cluster.records import gcs
@@ -32,7 +33,7 @@ def backup(
     path: str | Path,
     ensemble: str | None = None,
     *,
-    timeout_s: float = 120.0,
+    timeout_s: Duration = 120.0,
     progress: OnProgress = ignore_progress,
     name: str | None = None,
 ) -> int:
@@ -69,7 +70,7 @@ def backup(
     check_has_members("backup()")
     write = backup_writer(path)
     name = ensemble_or_name(ensemble, name)
-    until_s = time.monotonic() + timeout_s
+    until_s = time.monotonic() + as_seconds(timeout_s)
     with reporting_step(progress, "Taking a snapshot"):
         snapshot, with_refs = _take_snapshot(name, until_s)
     with reporting_step(progress, "Writing the backup"):

@@ -25,6 +25,7 @@ from concoord_ray.client.call_sites import current_site
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import ConfigurationError, FrameTooLarge, NoSuchObject, ObjectExists, Quarantined
 from concoord_ray.errors.advice import advise
+from concoord_ray.inputs.durations import Duration, as_seconds
 from concoord_ray.on_ray.caller.ensemble_connection import check_has_members, connection_to
 from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.on_ray.cluster.initial_snapshot import open_snapshot, replay_log
@@ -47,7 +48,7 @@ def restore(
     source: str | Path | None = None,
     namespace: str | None = None,
     ensemble: str | None = None,
-    timeout_s: float = 120.0,
+    timeout_s: Duration = 120.0,
     progress: OnProgress = ignore_progress,
 ) -> Handle[Any]:
     """Restore one object from the archive or a backup, as a new object in the running ensemble.
@@ -91,7 +92,7 @@ def restore(
     """
     check_has_members("restore()")
     ray_nodes.check_is_in_cluster("restore()")
-    until_s = time.monotonic() + timeout_s
+    until_s = time.monotonic() + as_seconds(timeout_s)
     wall_ns = checked_time(at)
     name = full_name(name, namespace)
     to = name if to is None else full_name(to, namespace)

@@ -16,6 +16,7 @@ from concoord_ray.errors import IdempotencyError
 from concoord_ray.protocol.commands import PLAIN_TYPES, CallKey, Help, MethodFlag, ObjectInfo, StoredParameter
 from concoord_ray.protocol.receipts import receipt_of
 from concoord_ray.runtime.accepted_calls import key_refusal
+from concoord_ray.runtime.given_values import shown
 from concoord_ray.runtime.pickling.ray_types.actor_handles import is_actor_handle
 from concoord_ray.runtime.pickling.ray_types.ray_refs import is_ref_of_ray
 from concoord_ray.runtime.pickling.references import Reference
@@ -54,7 +55,7 @@ def sent_arguments(
 def check_key(key: Any, method: str, flags: int) -> None:
     """Raise TypeError or ValueError if ``key`` is not a valid key, and IdempotencyError if the method takes none."""
     if not isinstance(key, str):
-        raise TypeError(f"idempotency_key={key!r}: give a string, such as 'order-17'; not a {type(key).__name__}")
+        raise TypeError(f"idempotency_key={shown(key)}: give a string, such as 'order-17'; not a {type(key).__name__}")
     if not 0 < len(key.encode()) <= _MAX_KEY_BYTES:
         raise ValueError(f"idempotency_key={key[:80]!r}: give a string of 1 to {_MAX_KEY_BYTES} bytes in UTF-8")
     if (error := key_refusal(method, flags)) is not None:

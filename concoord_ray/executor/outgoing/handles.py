@@ -31,6 +31,7 @@ from concoord_ray.executor.outgoing.call_arguments import call_key, check_key, s
 from concoord_ray.executor.outgoing.mailbox import Acquire, CallRef, Mailbox
 from concoord_ray.executor.outgoing.outbox import calling_line
 from concoord_ray.executor.outgoing.refs import Ref
+from concoord_ray.inputs.durations import Duration
 from concoord_ray.protocol.callers import NO_JOB, BlockId, CallSite
 from concoord_ray.protocol.commands import FURTHER_REF, BlockCalls, Call, MethodFlag, ObjectInfo, WaitLoop
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, keyed_name, text_of_key
@@ -39,6 +40,7 @@ from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime import block_calls
 from concoord_ray.runtime.accepted_calls import OPERATORS, check_bool_allowed, no_method, warn_of_hidden_name
 from concoord_ray.runtime.context import AlwaysPicklable, current, executing
+from concoord_ray.runtime.given_values import shown
 from concoord_ray.runtime.pickling.references import OF_ANOTHER_ENSEMBLE, Reference, family_keys, mark_of, proxy_of
 from concoord_ray.runtime.wait_limits import checked_timeout
 
@@ -156,7 +158,7 @@ class StoredHandle(Reference, AlwaysPicklable):
         return self._for_key if info is not None and self._is_family(info) else StoredMethod(self, "__getitem__")
 
     def _for_key(self, key: str | int) -> StoredHandle:
-        return StoredHandle(self._lineage, (self.concoord_key()[0], text_of_key(key)))
+        return StoredHandle(self._lineage, (self.concoord_key()[0], text_of_key(key, shown)))
 
     # ``__len__`` and ``__contains__`` come from ``__getattr__``, or ``collections.abc`` would report a collection.
     __setitem__ = _operator("__setitem__")
@@ -331,7 +333,7 @@ class StoredMethod(AlwaysPicklable):  # noqa: PLW1641  # The dataclass makes the
         return TypeError(f"{self.name} of {self.handle!r} is a method: write 'await handle.{self.name}.remote()'")
 
     def options(
-        self, *, timeout: float | None = None, idempotency_key: str | None = None, **ray_options: Any
+        self, *, timeout: Duration | None = None, idempotency_key: str | None = None, **ray_options: Any
     ) -> StoredMethod:
         """Return this method with a timeout, in ensemble time, or with an idempotency key."""
         if unknown := sorted(ray_options.keys() - _IGNORED_OPTIONS):

@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary
 import ray
 
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, ObjectExists
+from concoord_ray.inputs.quoting import quoted
 from concoord_ray.protocol.commands import FURTHER_REF, MethodFlag
 from concoord_ray.runtime.class_members import cache_if_builtin, find_definition, is_builtin
 
@@ -115,7 +116,7 @@ def check_options(where: str, options: Mapping[str, Any], extra: Iterable[str] =
         if name not in _ADVICE:  # It lists Ray's unsupported options, each with what to write instead.
             raise TypeError(f"{where} has no option {name!r}. Its options are Ray's, and {', '.join(sorted(extra))}.")
         if _has_effect(name, value):  # An option that is empty or has its default is harmless.
-            refused.append(f"{where} cannot have {name}={value!r}: {_ADVICE[name]}.")
+            refused.append(f"{where} cannot have {name}={quoted(value)}: {_ADVICE[name]}.")
     if refused:
         raise ConfigurationError("\n".join(refused))
 
@@ -153,7 +154,7 @@ def concurrency_limit(cls: type, options: Mapping[str, Any]) -> int | None:
     """
     limit = options.get("max_concurrency")
     if limit is not None and (not isinstance(limit, int) or limit < 1):
-        raise ConfigurationError(f"max_concurrency={limit!r}: give a whole number of at least 1, or remove it.")
+        raise ConfigurationError(f"max_concurrency={quoted(limit)}: give a whole number of at least 1, or remove it.")
     if options.get("concurrency_groups") or is_builtin(cls):
         return 0
     return None if limit is None else min(int(limit), _ANY_NUMBER)

@@ -53,6 +53,7 @@ from concoord_ray.client.request_retries import CallOutcome
 from concoord_ray.client.sharded_families import in_each
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.executor.outgoing.call_arguments import call_key, check_key, sent_arguments
+from concoord_ray.inputs.durations import Duration
 from concoord_ray.on_ray.caller.actor_compatibility import (
     HANDLE_ATTRIBUTES,
     RAY_ERROR_SUBCLASSES,
@@ -244,7 +245,7 @@ class Method(Generic[P, R]):
     __hash__ = object.__hash__
 
     def options(
-        self, *, timeout: float | None = None, idempotency_key: str | None = None, **ray_options: Any
+        self, *, timeout: Duration | None = None, idempotency_key: str | None = None, **ray_options: Any
     ) -> Method[P, R]:
         """Return a copy of this method with a timeout or an idempotency key.
 

@@ -21,6 +21,7 @@ from concoord_ray import logs
 from concoord_ray.config import USER_SETTINGS, Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.errors.advice import advise
+from concoord_ray.inputs.durations import as_seconds
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.gcs_entries import explain_waiting_start
 from concoord_ray.protocol.net.handshake import Address
@@ -119,6 +120,8 @@ def _checked(name: str, value: Any) -> Any:
 def _with_type_of_default(name: str, value: Any) -> Any:
     """Return the value if it has the setting's type. An int serves as a float, and any mapping as a dict."""
     kind = type(getattr(_DEFAULTS, name))
+    if kind is float:
+        value = as_seconds(value)
     if (kind is float and type(value) is int) or (kind is dict and isinstance(value, Mapping)):
         value = kind(value)
     if type(value) is not kind:
