@@ -1,7 +1,7 @@
 """Saved state is a snapshot and the decided log after it, whether it comes from a disk, a backup or an archive.
 
 ``cluster.initial_snapshot`` turns saved state into a snapshot with nothing to replay. The ``values`` are the encoded
-batches of the log's slots. A release executes only its own log format (``older_saved_state``). A batch may carry
+batches of the log's slots. They may be an earlier release's (``older_saved_state``). A batch may carry
 records about *earlier* slots: *fault records*, which undo a call that crashed or hung; *digests* of the leader's
 replies, for replicas to compare; and ``differences``, reports of objects that have diverged between replicas.
 """
@@ -15,15 +15,15 @@ import msgspec
 from msgspec.structs import replace
 
 from concoord_ray.config import Config
-from concoord_ray.errors import ConfigurationError, StorageCorrupt
-from concoord_ray.protocol.batches import RULES_VERSION, Batch, SlotDigests
+from concoord_ray.errors import ConfigurationError, OtherVersion, StorageCorrupt
+from concoord_ray.protocol.batches import OLDEST_RULES_VERSION, RULES_VERSION, Batch, SlotDigests
 from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.log_segments import Segment
-from concoord_ray.protocol.older_saved_state import OlderLog, older_log_error
+from concoord_ray.protocol.older_saved_state import has_calls, under_oldest_rules
 from concoord_ray.protocol.snapshots import OLDEST_FORMAT, format_of, header
 from concoord_ray.protocol.user_code_faults import FaultRecord
-from concoord_ray.protocol.version_compatibility import RELEASE_OF_FORMAT, too_old_error
+from concoord_ray.protocol.version_compatibility import RELEASE, RELEASE_OF_FORMAT, too_old_error
 
 #: These bytes occur in every pickle of a function, or of a class that is sent by value.
 _COMPILED_CODE = b"CodeType"
@@ -40,14 +40,16 @@ class SavedState(msgspec.Struct, frozen=True):
     config: Config | None = None
     #: The minor version of the Python whose compiled code may be in the values.
     python: int = sys.version_info.minor
+    #: Where the snapshot is stored, for messages. Empty if that is unknown.
+    snapshot_location: str = ""
 
     def __repr__(self) -> str:
         return f"<saved state of {self.ensemble}: slots {self.first_slot} to {self.next_slot}>"
 
     @classmethod
-    def of(cls, snapshot: bytes) -> SavedState:
+    def of(cls, snapshot: bytes, location: str = "") -> SavedState:
         """Return saved state that consists of ``snapshot`` and no log. Raises SnapshotUnusable."""
-        return cls(header(snapshot).ensemble, snapshot)
+        return cls(header(snapshot).ensemble, snapshot, snapshot_location=location)
 
     @property
     def first_slot(self) -> int:
@@ -79,23 +81,42 @@ class SavedState(msgspec.Struct, frozen=True):
                 python = segment.python
         return replace(self, values=tuple(values), python=python)
 
-    def without_older_log(self, origin: str) -> SavedState:
-        """Return this state without an earlier release's log, which this release cannot replay.
+    @property
+    def rules_version(self) -> int:
+        """The oldest rules under which a slot of the log was written."""
+        return min((decode_outline(value).rules_version for value in self.values), default=RULES_VERSION)
 
-        Raises OtherVersion, which names ``origin``, if the state is older than ``OLDEST_RELEASE``, or if discarding
-        that log would lose calls.
+    def for_replay(self, origin: str) -> SavedState:
+        """Return this state in the form in which this release replays it.
+
+        Raises OtherVersion, which names ``origin``, if the state is older than ``OLDEST_RELEASE``, or has calls in a
+        log whose rules this release lacks.
         """
         if self.snapshot and format_of(self.snapshot) < OLDEST_FORMAT:
             raise too_old_error(origin)
-        log_format = min((decode_outline(value).rules_version for value in self.values), default=RULES_VERSION)
-        if log_format == RULES_VERSION:  # Each batch names the log format of its writer, and this is our own.
+        if self.rules_version >= OLDEST_RULES_VERSION:
             return self
-        log = OlderLog()  # The slots below its ``needed_below`` may have answered calls, so a snapshot must cover them.
-        for slot, value in enumerate(self.values, self.first_slot):
-            log.add(slot, value)
-        if not self.snapshot or log.needed_below > self.first_slot:
-            raise older_log_error(origin, RELEASE_OF_FORMAT[log_format])
-        return replace(self, values=())
+        if not self.snapshot or has_calls(self.values):
+            raise self.older_log_error(
+                f"{origin} has calls in the log of an earlier release, which {RELEASE} does not replay."
+            )
+        return replace(self, values=tuple(map(under_oldest_rules, self.values)))
+
+    def older_log_error(self, finding: str) -> OtherVersion:
+        """Return the error for a log that only the earlier release that wrote it can replay."""
+        writer = RELEASE_OF_FORMAT[format_of(self.snapshot) if self.snapshot else self.rules_version]
+        text = (
+            f"{finding} Nothing was changed. To keep every call, start the ensemble once more with concoord_ray "
+            f"{writer}, and shut it down: call concoord.init with the name and the storage= or archive= that it had, "
+            f"and then concoord.shutdown (or: concoord init, concoord shutdown). Or recover this state with {writer}, "
+            f"and take a backup, from which {RELEASE} can recover."
+        )
+        if self.snapshot_location:
+            text += (
+                f" The last snapshot is {self.snapshot_location}: {RELEASE} can recover from that, given as source= "
+                f"(--source), but loses the calls in the {len(self.values)} slots after it."
+            )
+        return OtherVersion(text)
 
     def check_python(self) -> None:
         """Raise ConfigurationError if a replay would run the compiled code of another version of Python."""

@@ -1,8 +1,10 @@
-"""Saved state that needs an earlier release's log, or is older than the last release, is refused and left as it is."""
+"""Which saved states of earlier releases are replayed, and that the others are refused and left as they are."""
 
 from __future__ import annotations
 
 import math
+import re
+import shutil
 import struct
 from collections.abc import Sequence
 from contextlib import closing
@@ -21,10 +23,11 @@ from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.on_ray.cluster import members
 from concoord_ray.on_ray.cluster.initial_snapshot import check_retained_calls
 from concoord_ray.on_ray.cluster.node_disks import disk_scan, node_disk, start_from_disks
+from concoord_ray.on_ray.cluster.node_disks.older_release import adopted_values
 from concoord_ray.on_ray.cluster.node_disks.state_on_disks import find_replaced, find_saved
 from concoord_ray.on_ray.cluster.progress import ignore_progress
 from concoord_ray.on_ray.cluster.records import gcs
-from concoord_ray.paxos.messages import stop_sign
+from concoord_ray.paxos.messages import Accepted, Ballot, PValue, stop_sign
 from concoord_ray.protocol.batches import OLDEST_RULES_VERSION, RULES_VERSION, Batch
 from concoord_ray.protocol.commands import (
     Acknowledge,
@@ -36,6 +39,7 @@ from concoord_ray.protocol.commands import (
     Flush,
     OpenSession,
     Outcome,
+    Resize,
     Resume,
     encode_message,
 )
@@ -62,13 +66,13 @@ TOO_OLD = f"by a release before {OLDEST_RELEASE}.*Nothing was changed.*First tak
 
 
 def slot_at(second: float, *commands: Command, session: int = 1, **fields: Any) -> bytes:
-    """Return the value of a slot as the last release's leader has logged it."""
+    """Return the value of a slot as the oldest release's leader has logged it."""
     entries = tuple(Entry(session, 1, (), encode_message(command)) for command in commands)
     time_ns = round(second * SECOND_NS)
-    return encode_message(Batch(time_ns, time_ns, entries, rules_version=OLDEST_FORMAT, **fields))
+    return encode_message(Batch(time_ns, time_ns, entries, **{"rules_version": OLDEST_FORMAT, **fields}))
 
 
-#: Logs after the last snapshot. A shutdown or a driver's exit can leave the first kind, and only a crash the second.
+#: Logs after the last snapshot. No process has called anything in the first kind.
 OF_A_SHUTDOWN = {
     "nothing": [],
     "digests": [slot_at(0)],
@@ -82,16 +86,12 @@ OF_A_SHUTDOWN = {
     "a driver's exit": [slot_at(1000, Acknowledge()), slot_at(1001, Flush()), slot_at(1002, CloseSession())],
     "timers after a driver's exit": [slot_at(1000, Flush()), slot_at(1001, CloseSession()), slot_at(1002)],
     "a timer long after a driver's exit": [slot_at(1000, Flush()), slot_at(1001, CloseSession()), slot_at(1070)],
+    "a worker's late acknowledgement": [slot_at(1000, CloseSession()), slot_at(1001, Acknowledge(), session=2)],
 }
 OF_A_CRASH = {
     "a call": [slot_at(1000, calling(1, "add")), slot_at(1001)],
     "a new session": [slot_at(1000), slot_at(1001, OpenSession(SECOND_NS, "a reader"))],
-    "an answer from a timer": [slot_at(1000), slot_at(1001, Acknowledge())],
-    "a driver's exit after a timer": [slot_at(1000), slot_at(1001, CloseSession())],
-    "a grant from a closed session": [slot_at(1000, CloseSession()), slot_at(1001, Acknowledge(), session=2)],
-    "a grant from an expired session": [slot_at(1000, Flush(), ExpireSession(2, 0)), slot_at(1001, Acknowledge())],
     "a call beside a flush": [slot_at(1000, Flush(), calling(1, "add"))],
-    "timers for long": [slot_at(1000), slot_at(1061)],
     "a fault": [slot_at(0, fault_records=(FaultRecord((1,), "add", "crashed"),))],
 }
 
@@ -111,7 +111,7 @@ def is_transient(path: Path) -> bool:
 
 @pytest.fixture(scope="module")
 def snapshot() -> bytes:
-    """A snapshot with the last release's format."""
+    """A snapshot with the oldest release's format."""
     client = Log().open()
     client.create(Worker, name="worker")
     return in_format(bytes(client.log.machines[0].snapshot()), OLDEST_FORMAT)
@@ -119,7 +119,7 @@ def snapshot() -> bytes:
 
 @pytest.fixture
 def crashed(tmp_path: Path, snapshot: bytes, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A folder with an archive and the directories of two members, in which the last release has left a log."""
+    """A folder with an archive and the directories of two members, in which the oldest release has left a log."""
     with monkeypatch.context() as patch:
         for module in ("acceptor_storage", "watermark", "snapshot_format"):
             patch.setattr(f"concoord_ray.storage.disk.{module}.FILE_FORMAT", OLDEST_FORMAT)
@@ -143,28 +143,37 @@ def test_every_format_since_that_of_0_9_0_is_read_and_keeps_its_golden_files() -
 
 
 @pytest.mark.parametrize("case", OF_A_SHUTDOWN)
-def test_what_a_shutdown_has_logged_after_its_snapshot_is_left_out(snapshot: bytes, case: str) -> None:
-    saved = replace(SavedState.of(snapshot), values=tuple(OF_A_SHUTDOWN[case]))
-    assert saved.without_older_log("it") == SavedState.of(snapshot)
+def test_what_a_shutdown_has_logged_after_its_snapshot_is_replayed(snapshot: bytes, case: str) -> None:
+    saved = replace(SavedState.of(snapshot), values=tuple(OF_A_SHUTDOWN[case])).for_replay("it")
+    machine = StateMachine("here")
+    machine.restore(saved.snapshot)
+    for slot, value in enumerate(saved.values, saved.first_slot):
+        machine.apply(slot, value)
+    assert machine.next_slot == saved.first_slot + len(OF_A_SHUTDOWN[case])
 
 
 @pytest.mark.parametrize("case", OF_A_CRASH)
 def test_what_a_crash_has_left_in_the_log_is_refused(snapshot: bytes, case: str) -> None:
     with pytest.raises(OtherVersion, match=NEEDS_LOG):
-        replace(SavedState.of(snapshot), values=tuple(OF_A_CRASH[case])).without_older_log("it")
+        replace(SavedState.of(snapshot), values=tuple(OF_A_CRASH[case])).for_replay("it")
 
 
-def test_the_log_of_this_release_stays() -> None:
-    saved = SavedState("here", values=(encode_message(Batch(1, 1, ())), stop_sign(FIRST)))
-    assert saved.without_older_log("it") == saved
+@pytest.mark.parametrize("rules_version", range(OLDEST_RULES_VERSION, RULES_VERSION + 1))
+def test_a_log_of_known_rules_stays(rules_version: int) -> None:
+    values = slot_at(1, calling(1, "add"), rules_version=rules_version), stop_sign(FIRST)
+    assert SavedState("here", values=values).for_replay("it").values == values
 
 
-def test_the_log_of_the_last_release_is_refused_in_every_source(crashed: Path) -> None:
+def test_a_log_of_unknown_rules_is_refused_in_every_source_and_its_snapshot_named(
+    crashed: Path, snapshot: bytes
+) -> None:
     before, archive = contents(crashed), f"file://{crashed}/archive"
     end_ns = Chain(archive, "default").end().manifest.as_of_ns
     for source, wall_ns in ((archive, None), (archive, end_ns), (str(crashed / "replica-0"), None)):
-        with pytest.raises(OtherVersion, match=NEEDS_LOG):
+        with pytest.raises(OtherVersion, match=NEEDS_LOG) as refusal:
             read_source(source, "default", wall_ns, ignore_progress)
+        (named,) = re.findall(r"The last snapshot is (\S+):", str(refusal.value))
+        assert read_source(named, "default", None, ignore_progress).saved.snapshot == snapshot
     assert contents(crashed) == before
 
 
@@ -197,7 +206,7 @@ def test_no_slot_of_unknown_rules_is_executed(rules_version: int) -> None:
         StateMachine("here").apply_batch(0, Batch(1, 1, (), rules_version=rules_version))
 
 
-def test_calls_that_the_last_release_has_kept_for_a_quarantined_object_are_not_replayed() -> None:
+def test_retained_calls_are_replayed_only_if_their_rules_are_known() -> None:
     log = JudgedLog()
     client = log.open()
     worker = client.create(Worker, name="worker")
@@ -206,7 +215,7 @@ def test_calls_that_the_last_release_has_kept_for_a_quarantined_object_are_not_r
     log.replay_with_fault(worker, slot)
     machine = log.machines[0]
     own = bytes(machine.snapshot())
-    check_retained_calls(SavedState.of(own), "it")
+    check_retained_calls(SavedState.of(in_format(own, OLDEST_RULES_VERSION)), "it")
     with pytest.raises(
         OtherVersion, match=f"only concoord_ray {OLDEST_RELEASE} can replay.*worker.*Nothing was changed"
     ):
@@ -218,16 +227,21 @@ def test_calls_that_the_last_release_has_kept_for_a_quarantined_object_are_not_r
     with pytest.raises(CannotExecute, match="whose rules this one lacks"):
         machine.apply_batch(machine.next_slot, Batch(0, 0, (client.entry(Resume(worker)),)))
 
+    machine.restore(own)
+    for incident in machine.state.quarantines.incidents.values():
+        incident.batches = [replace(batch, rules_version=OLDEST_RULES_VERSION) for batch in incident.batches]
+    machine.apply_batch(machine.next_slot, Batch(0, 0, (client.entry(Resume(worker)),)))
+    assert machine.quarantined == ()
+
 
 # The nodes' disks.
 
 
-def test_an_acceptor_does_not_open_the_votes_of_the_last_release(crashed: Path, snapshot: bytes) -> None:
+def test_an_acceptor_does_not_open_the_votes_of_an_earlier_release(crashed: Path) -> None:
     before = contents(crashed)
     votes = read_votes(crashed / "acceptor-0")
     assert votes is not None
     assert votes.format == OLDEST_FORMAT
-    assert votes.needed_below > SavedState.of(snapshot).next_slot
     with (
         pytest.raises(OtherFormat, match="an earlier release"),
         opened(crashed / "acceptor-0", ensemble="here"),
@@ -300,21 +314,50 @@ def test_after_a_shutdown_a_new_run_begins_with_the_newest_snapshot(stopped: Sto
     stopped.write(OF_A_SHUTDOWN[case])
     update = stopped.update()
     plan = update.run.plan
-    assert (update.run.release, update.run.view, update._last_snapshot.saved.next_slot) == (RELEASE, None, stopped.slot)
+    assert (update.run.release, update.run.view, update._saved.first_slot) == (RELEASE, None, stopped.slot)
+    assert len(update._saved.values) == len(OF_A_SHUTDOWN[case])
     assert (plan.ensemble, plan.replaced) == ("here", ("here",))
     assert plan.data_name not in ("", "here")
     assert plan.generation > 7
 
 
 @pytest.mark.parametrize("case", OF_A_CRASH)
-def test_after_a_crash_the_disks_are_refused(stopped: Stopped, case: str) -> None:
+def test_after_a_crash_the_disks_of_unknown_rules_are_refused(stopped: Stopped, case: str) -> None:
     stopped.write(OF_A_CRASH[case])
-    with pytest.raises(OtherVersion, match=NEEDS_LOG):
+    with pytest.raises(OtherVersion, match=f"{NEEDS_LOG}.*The last snapshot is .*replica-1"):
         stopped.update()
 
 
+@pytest.mark.parametrize("lost", [None, 0, 1, 2])
+def test_after_a_crash_any_majority_of_the_disks_gives_the_log_and_its_size(
+    stopped: Stopped, tmp_path: Path, lost: int | None
+) -> None:
+    commands = calling(1, "add"), Resize(None, 5), calling(1, "add")
+    values = [slot_at(1000, command, rules_version=OLDEST_RULES_VERSION) for command in commands]
+    stopped.write(values, OLDEST_RULES_VERSION)
+    if lost is not None:
+        shutil.rmtree(next(tmp_path.rglob(f"acceptor-{lost}")))
+    update = stopped.update()
+    assert (update._saved.first_slot, list(update._saved.values)) == (stopped.slot, values)
+    assert (update.run.plan.config.acceptors, update.run.plan.config.replicas) == (3, 5)
+
+
+def test_the_log_is_chosen_from_the_votes_as_in_phase_1() -> None:
+    def vote(epoch: int, ballot: int, slot: int, value: bytes) -> Accepted:
+        return Accepted(epoch, PValue(Ballot(ballot, 0, 0), slot, value))
+
+    to_second = stop_sign(replace(FIRST, epoch=1, first_slot=9))
+    votes = [
+        *(vote(0, 1, 4, b"in the snapshot"), vote(0, 2, 5, b"highest"), vote(0, 1, 5, b"lower")),
+        *(vote(0, 1, 7, b"after a gap"), vote(0, 2, 8, to_second), vote(0, 1, 9, b"void")),
+        *(vote(1, 0, 9, b"second epoch"), vote(2, 0, 10, b"of no stop-sign")),
+    ]
+    assert adopted_values(votes, 0, 5, b"noop") == (b"highest", b"noop", b"after a gap", to_second, b"second epoch")
+    assert adopted_values(votes[:6], 1, 9, b"noop") == ()  # A snapshot just after the stop-sign.
+
+
 @pytest.mark.parametrize("is_node_old", [False, True])
-def test_the_disks_of_a_release_before_the_last_are_refused(
+def test_the_disks_of_a_release_before_the_oldest_are_refused(
     stopped: Stopped, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_node_old: bool
 ) -> None:
     stopped.write([], OLDEST_FORMAT - 1)
@@ -334,8 +377,7 @@ def test_a_node_with_the_last_release_cannot_vouch_for_its_votes(
     stopped.write(OF_A_CRASH["a call"])
     ((node, data),) = stopped.scan()
     as_it_reports = {
-        index: votes and replace(votes, reader_format=OLDEST_FORMAT, needed_below=0)
-        for index, votes in data.acceptors.items()
+        index: votes and replace(votes, reader_format=OLDEST_FORMAT) for index, votes in data.acceptors.items()
     }
     monkeypatch.setattr(stopped, "scan", lambda: [(node, replace(data, acceptors=as_it_reports))])
     with pytest.raises(ConfigurationError, match=f"Install concoord_ray {RELEASE} on every node"):

@@ -16,6 +16,7 @@ import time
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from datetime import datetime, timezone
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, TypeVar
@@ -199,13 +200,46 @@ def work_and_end(name: str, settings: dict[str, Any]) -> tuple[int, int]:
     if not name.startswith("crashed"):
         concoord.shutdown(name)
         return answered
-    until(lambda: any(path.stat().st_size for path in Path(settings["storage"], name).rglob("log-*")))
-    if settings["archive"]:
+    if not settings["storage"]:
         concoord.flush(name)
+    _kill_members(name)
+    return answered
+
+
+def _kill_members(name: str) -> None:
     for actor_name in sorted(named_actors.all_names(name), key=lambda found: "acceptor" in found or "replica" in found):
         named_actors.kill(actor_name)
     until(lambda: not named_actors.all_names(name))
-    return answered
+
+
+def meter_and_crash(settings: dict[str, Any], rate: Path) -> datetime:
+    """Add the number in a file three times, and kill the ensemble. Return a time between the last two calls."""
+
+    class Meter:
+        total = 0
+
+        def add(self) -> int:
+            self.total += int(rate.read_text())
+            return self.total
+
+        def get(self) -> int:
+            return self.total
+
+    concoord.init(archive_takeover_s=3.0, **settings)
+    meter = concoord.replicated(name="meter", determinism="warn")(Meter).remote()
+    meter.add()
+    meter.add()
+    meter.get()  # The log has a slot's digests only from the next slot on.
+    at = datetime.now(timezone.utc)
+    meter.add()
+    if "archive" in settings:
+        concoord.flush()
+    _kill_members("default")
+    return at
+
+
+def read_meter() -> int:
+    return concoord.get("meter").get()
 
 
 def go_on_and_stop(name: str, settings: dict[str, Any]) -> tuple[int, int]:

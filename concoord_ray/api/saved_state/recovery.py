@@ -25,6 +25,7 @@ import ray
 
 from concoord_ray.api.ensembles.ensemble import Ensemble, flush
 from concoord_ray.api.ensembles.health import gather_status
+from concoord_ray.api.ensembles.replica_snapshots import replicas_to_ask
 from concoord_ray.api.ensembles.status_warnings import refuse_untested_python
 from concoord_ray.api.names import check_name, ensemble_or_name
 from concoord_ray.api.outgoing_calls import adopt_calls
@@ -41,13 +42,15 @@ from concoord_ray.config import Config
 from concoord_ray.errors import (
     ConcoordError,
     ConfigurationError,
+    OtherVersion,
 )
 from concoord_ray.on_ray.caller.ensemble_connection import check_has_members, connection_to, detach
 from concoord_ray.on_ray.cluster import member_requests
 from concoord_ray.on_ray.cluster.initial_snapshot import (
     Restored,
     check_retained_calls,
-    open_snapshot,
+    last_token_of,
+    replay_log,
     retry_missing_code,
 )
 from concoord_ray.on_ray.cluster.members import await_nodes, build, destroy
@@ -63,7 +66,7 @@ from concoord_ray.on_ray.handover.controller import Controller, wake_controller
 from concoord_ray.on_ray.handover.driver_exit import watch_exit
 from concoord_ray.on_ray.handover.new_runs import recovery_run
 from concoord_ray.paxos.membership import Size
-from concoord_ray.protocol.decoding import decode_outline
+from concoord_ray.protocol.batches import RULES_VERSION
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.lineage import recovered_id
 from concoord_ray.protocol.saved_state import EarlierState, SavedState
@@ -188,9 +191,9 @@ def _recover_from(
     if config.archive and not has_source:
         generation = disks_generation if old is None else old.generation
         state = archive_if_further(name, config.archive, state, generation, progress)
-    # A quarantined (disabled) object may have retained calls, to replay when it resumes. Only the version of this
-    # package that saved those calls can replay them, so raise if that was an older version.
     check_retained_calls(state.saved, state.origin)
+    if old is not None:
+        state = _with_older_log_replayed(state, old, until_s, progress)
     loss = _describe_loss(old, state.saved) if old is not None and has_source else ""
 
     # Up to here nothing has changed.
@@ -200,8 +203,13 @@ def _recover_from(
         _archive_last_calls(name)
     # After a rollback, objects could submit Ray tasks twice. ``EarlierState`` suspends such calls until ``resume``.
     saved = EarlierState(*msgspec.structs.astuple(state.saved)) if has_source else state.saved
-    with naming_rescue_directory(plan):
-        restored = _replace_ensemble(run, old, saved, until_s, progress)
+    try:
+        with naming_rescue_directory(plan):
+            restored = _replace_ensemble(run, old, saved, until_s, progress)
+    except OtherVersion:  # The replay was refused, and no second attempt would differ.
+        if old is None and gcs.abandon_start(run.plan):
+            destroy(run.plan)
+        raise
     adopt_calls(name)  # Start the dispatcher actors, which submit the objects' Ray calls.
 
     if old is None and not (config.storage or config.archive):  # A backup does not have the settings.
@@ -211,6 +219,14 @@ def _recover_from(
     if state.archived is not None and not config.archive:
         logger.warning("%r writes to no archive, because recover() was given no archive=.", name)
     return Ensemble(plan)
+
+
+def _with_older_log_replayed(state: RecoveredState, old: Plan, until_s: float, progress: OnProgress) -> RecoveredState:
+    """Replay an earlier release's log on a replica of ``old``, if one lives, so that a refusal stops nothing."""
+    if state.saved.rules_version == RULES_VERSION or not (replicas := replicas_to_ask(gather_status(old))):
+        return state
+    snapshot = replay_log(old, replicas[0].index, state.saved, until_s, progress)
+    return state._replace(saved=msgspec.structs.replace(state.saved, snapshot=snapshot, values=()))
 
 
 def _new_plan(
@@ -299,8 +315,7 @@ def _last_token(old: Plan | None, saved: SavedState) -> int:
     This also proves, before anything is stopped, that the snapshot can be read.
     """
     reports = () if old is None else member_requests.describe(old, gcs.members_of(old)).reports.values()
-    logged = (decode_outline(value).last_token for value in saved.values[-1:])
-    return max([open_snapshot(saved).state.tokens.last_token, *logged, *(report.last_token for report in reports)])
+    return max([last_token_of(saved), *(report.last_token for report in reports)])
 
 
 def _describe_loss(old: Plan, saved: SavedState) -> str:

@@ -80,7 +80,7 @@ def read_source(source: str | Path, name: str, wall_ns: int | None, progress: On
     """
     state = _read(source, name, wall_ns, progress)
     when = "" if wall_ns is None else f" at {time_text(wall_ns)}"
-    return state._replace(saved=state.saved.without_older_log(f"The state{when} in {state.origin}"))
+    return state._replace(saved=state.saved.for_replay(f"The state{when} in {state.origin}"))
 
 
 def _read(source: str | Path, name: str, wall_ns: int | None, progress: OnProgress) -> SourceState:

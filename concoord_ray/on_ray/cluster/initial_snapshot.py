@@ -22,7 +22,9 @@ from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.batches import OLDEST_RULES_VERSION
 from concoord_ray.protocol.commands import ListMissingCode, Quarantine, Resume
+from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.saved_state import EarlierState, SavedState
 from concoord_ray.protocol.snapshots import STATE_FORMAT, format_of
 from concoord_ray.protocol.version_compatibility import RELEASE_OF_FORMAT
@@ -137,9 +139,15 @@ def open_snapshot(saved: SavedState) -> StateMachine:
     return machine
 
 
+def last_token_of(saved: SavedState) -> int:
+    """Return the highest fencing token that ``saved`` shows without a replay. Raises as ``open_snapshot`` does."""
+    logged = (decode_outline(value).last_token for value in saved.values[-1:])
+    return max([open_snapshot(saved).state.tokens.last_token, *logged])
+
+
 def check_retained_calls(saved: SavedState, origin: str) -> None:
-    """Raise OtherVersion if an earlier release's snapshot has retained calls, which only that release can replay."""
-    if not saved.snapshot or format_of(saved.snapshot) == STATE_FORMAT:
+    """Raise OtherVersion if a snapshot has retained calls of a release whose rules this one lacks."""
+    if not saved.snapshot or format_of(saved.snapshot) >= OLDEST_RULES_VERSION:
         return
     machine = open_snapshot(saved)
     cases = machine.state.quarantines.cases  # By object id. A case has an ``incident`` if it has retained calls.
@@ -156,7 +164,7 @@ def replay_log(
 ) -> bytes:
     """Have the replica at ``index`` replay ``saved`` without touching its own state. Return the resulting snapshot.
 
-    Raises CallTimeout at ``until_s``, ConfigurationError if that replica is lost, SnapshotUnusable or SnapshotFailed.
+    Raises CallTimeout at ``until_s``, ConfigurationError if that replica is lost, or the errors of ``replay``.
     """
     actor = named_actors.find_actor(plan.actor_name(Role.REPLICA, index))
     total = len(saved.values)

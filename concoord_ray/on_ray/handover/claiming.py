@@ -55,20 +55,13 @@ def members_answer(members: Iterable[Contact], ensemble: str) -> bool:
         pool.shutdown(wait=False, cancel_futures=True)  # One answer is enough.
 
 
-def download_state(plan: Plan, chain: Chain, last: Manifest) -> SavedState:
-    """Download the state as of the manifest ``last``. Raises OtherVersion if this package version cannot use it.
-
-    An earlier version's last snapshot is first copied as a rollback backup, since that version cannot read what this
-    version writes (Rule A11). Its log cannot be replayed here, and is dropped if that loses no call.
-    """
-    saved = chain.state(last).without_older_log(f"The state in the archive {chain}")
-    # A quarantined object (suspended after a fault) may have calls left to replay, which only the version that saved
-    # them can do. Refuse such a state, unless the old owner has already stopped and handed over to this cluster. In
-    # that case the run starts, and the error comes only when a user tries to resume that object.
+def download_state(chain: Chain, last: Manifest) -> SavedState:
+    """Download the state as of the manifest ``last``. Raises OtherVersion if this package version cannot use it."""
+    saved = chain.state(last).for_replay(f"The state in the archive {chain}")
+    # A quarantined object may have retained calls that only an old release can replay. Refuse such a state, unless the
+    # old owner has already stopped and handed over to this cluster. The error then comes when the object is resumed.
     if last.successor is None:
         check_retained_calls(saved, f"the archive {chain}")
-    if last.snapshot is not None and is_older(last.owner.release, RELEASE):
-        record_rollback_backup(plan, chain.preserve(last.snapshot, ROLLBACK_BACKUP))
     return saved
 
 
@@ -96,7 +89,7 @@ def record_rollback_backup(plan: Plan, location: str) -> None:
     """Record and log how to roll back an update: where the earlier release's last snapshot is stored."""
     text = (
         f"The last snapshot before {RELEASE} is kept in {location}. To go back, give it to the old release's "
-        f"recover(), which loses all calls since the update."
+        f"recover(), which loses all calls after that snapshot."
     )
     gcs.set_rollback_notice(plan, text)
     logger.warning("%s", text)
@@ -131,6 +124,9 @@ def claim(plan: Plan, previous: Manifest | None, state: Restored | None, reports
     chain = chain_of(plan)
     run = run_info(plan.boot(Role.REPLICA, 0))
     snapshot = b"" if state is None else state.snapshot
+    # An earlier release cannot read what this one writes, so keep its last snapshot for a rollback (Rule A11).
+    if previous is not None and previous.snapshot is not None and is_older(previous.owner.release, RELEASE):
+        record_rollback_backup(plan, chain.preserve(previous.snapshot, ROLLBACK_BACKUP))
     is_restart = state is None and gcs.find_view(plan) is not None
     if not chain.claim(run, previous, contacts(reports), snapshot, is_restart=is_restart):
         raise ClaimLost(f"Another cluster has written to {chain} while {plan.name!r} was starting here. Try again.")

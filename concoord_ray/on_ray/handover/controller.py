@@ -32,6 +32,7 @@ from concoord_ray.logs import ProcessLog
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from concoord_ray.on_ray.cluster import archive_requests, environment, members, named_actors
 from concoord_ray.on_ray.cluster.initial_snapshot import Restored, retry_missing_code
+from concoord_ray.on_ray.cluster.node_disks.older_release import read_older_state
 from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress
 from concoord_ray.on_ray.cluster.reconciler import create_on_head
 from concoord_ray.on_ray.cluster.records import gcs, gcs_entries
@@ -234,7 +235,9 @@ class Controller:
         # If the run has a view (a Paxos membership), an earlier attempt has already given the members their state.
         needs_archived_state = run.ownership.source is Source.ARCHIVE and run.view is None
         origin = previous if needs_archived_state else None  # The manifest whose state is downloaded.
-        saved = self._saved if origin is None else claiming.download_state(plan, self._observer.chain, origin)
+        saved = self._saved if origin is None else claiming.download_state(self._observer.chain, origin)
+        if run.ownership.source is Source.DISKS and run.view is None:  # An earlier release has written those disks.
+            saved = read_older_state(plan.config.storage, plan.name, plan.replaced[-1])
         claim = (lambda *_: None) if step.is_written else functools.partial(claiming.claim, plan, previous)
         try:
             self._restored = members.build(plan, until_s, saved, self._progress, claim, self._start_timeout_s)

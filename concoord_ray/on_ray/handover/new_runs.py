@@ -23,6 +23,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.errors.advice import advise
 from concoord_ray.on_ray.cluster import members
+from concoord_ray.on_ray.cluster.node_disks.older_release import plan_update
 from concoord_ray.on_ray.cluster.node_disks.state_on_disks import find_replaced
 from concoord_ray.on_ray.cluster.records import gcs, run_plan
 from concoord_ray.on_ray.cluster.records.gcs import Run
@@ -34,7 +35,6 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.lineage import recovered_id
-from concoord_ray.protocol.older_saved_state import older_log_error
 from concoord_ray.protocol.version_compatibility import RELEASE
 from concoord_ray.roles.persistence.archiver import run_info
 from concoord_ray.storage.archive import ownership
@@ -73,7 +73,7 @@ def first_run(name: str, config: Config, given: Mapping[str, Any], desired: Desi
         last = seen.last  # The archive's newest manifest, or None if the archive is empty.
         if step.source is Source.DISKS:  # Restart the run that was found on the nodes' disks.
             assert seen.on_disks is not None
-            return _with_record(_run_from_disks(seen.on_disks, step, record, given), record, step, last)
+            return _with_record(_run_from_disks(seen.on_disks, step, record, given, until_s), record, step, last)
         settings = config if last is None else _inherited(config, given, last)  # The last owner's limits and timeouts.
         plan = _plan_of(step, name, settings, cluster=record.cluster, previous_secret=b"", last=last, until_s=until_s)
         if plan is not None:
@@ -84,12 +84,13 @@ def first_run(name: str, config: Config, given: Mapping[str, Any], desired: Desi
     return None
 
 
-def _run_from_disks(on_disks: Run, step: Begin, record: OwnershipRecord, given: Mapping[str, Any]) -> Run:
-    if on_disks.release != RELEASE:  # Its orderly stop would have released the archive.
-        raise older_log_error(
-            f"The state of {on_disks.plan.name!r} in {on_disks.plan.config.storage}", on_disks.release
-        )
+def _run_from_disks(
+    on_disks: Run, step: Begin, record: OwnershipRecord, given: Mapping[str, Any], until_s: float
+) -> Run:
     run = for_restart(on_disks, given)
+    if run.release != RELEASE:  # The new run has no view, so its claim reads the state and replays it.
+        plan, _ = plan_update(run.plan, until_s)
+        run = Run(plan)
     generation = _generation(step, run.plan.generation)
     return replace(run, plan=replace(run.plan, generation=generation, first_run_id=record.cluster, is_first=False))
 

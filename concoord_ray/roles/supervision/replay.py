@@ -3,7 +3,8 @@
 The slots run in an executor process under the same ``Supervisor`` as in a replica, so the rules R20 to R24 hold as they
 did when the slots first ran. There is no leader to log a **fault record** for a new fault, such as a crash or a missing
 library. So the replay appends that record itself, after the last slot: the object is quarantined, and its skipped calls
-are retained until it is resumed or upgraded (Rule R22).
+are retained until it is resumed or upgraded (Rule R22). In an earlier release's log, such a fault fails the replay
+instead (``older_log_check``).
 """
 
 from __future__ import annotations
@@ -16,11 +17,12 @@ from msgspec.structs import replace
 
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.protocol.applied import Applied
-from concoord_ray.protocol.batches import has_raised
+from concoord_ray.protocol.batches import RULES_VERSION, has_raised
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Reading
 from concoord_ray.protocol.decoding import decode_outline
+from concoord_ray.protocol.older_saved_state import without_state_digests
 from concoord_ray.protocol.saved_state import SavedState, encode_slot_of_records
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, FaultKind, FaultRecord
@@ -28,6 +30,7 @@ from concoord_ray.roles.messaging.member_directory import Boot
 from concoord_ray.roles.process.fail_stop import FailStop
 from concoord_ray.roles.replication.anti_entropy import AntiEntropy
 from concoord_ray.roles.replication.snapshot_transfer import Snapshot
+from concoord_ray.roles.supervision.older_log_check import OlderLogCheck
 from concoord_ray.roles.supervision.supervisor import Supervisor
 
 _TICK_INTERVAL_S = 0.02
@@ -38,7 +41,8 @@ async def replay(boot: Boot, saved: SavedState, replayed: Callable[[int], None] 
 
     ``boot`` gives the settings if ``saved`` has none. ``replayed`` is called with the number of slots executed so far.
     A fault in an object only quarantines that object. Any other fault raises SnapshotUnusable or SnapshotFailed.
-    Raises ConfigurationError if the log contains bytecode for another version of Python.
+    Raises ConfigurationError if the log contains bytecode for another version of Python, and OtherVersion if it is an
+    earlier release's, and does not replay as it was executed.
     """
     saved.check_python()
     run = _Replay(replace(boot, ensemble=saved.ensemble, config=saved.config or boot.config), saved)
@@ -62,6 +66,10 @@ class _Replay:
         self._anti_entropy = AntiEntropy(boot.config)
         self.supervisor = Supervisor(boot, self._anti_entropy, self._executed, self.fail_stop)
         self.applied_slot = -1
+        self._older_log_check = None
+        if saved.rules_version < RULES_VERSION:
+            self._older_log_check = OlderLogCheck(saved)
+            saved = replace(saved, values=tuple(map(without_state_digests, saved.values)))
         self._saved = saved
         #: The slot after the end of the log, counting the slots that this replay has added for its fault records.
         self._next_slot = saved.next_slot
@@ -82,8 +90,12 @@ class _Replay:
         supervisor = self.supervisor
         supervisor.tick(time.monotonic())
         if supervisor.fault is not None:
+            if self._older_log_check is not None:
+                self._older_log_check.on_fault(supervisor.fault)
             self._append_slot(self._with_retained_calls(supervisor.fault))
         elif self.applied_slot == self._next_slot and not self._is_saving and not self.result.done():
+            if self._older_log_check is not None:
+                self._older_log_check.on_end()
             # The log has digests of the replies that the leader gave. If a replayed reply differs, the state
             # contradicts what a caller was told, so its object is quarantined.
             contradictions = [fault for fault in self._anti_entropy.differences if fault.kind is FaultKind.REPLY]
@@ -113,6 +125,8 @@ class _Replay:
     def _executed(self, applied: Applied | None, _: list[Reply | Reading]) -> None:
         if applied is not None:
             self.applied_slot = applied.next_slot
+            if self._older_log_check is not None:
+                self._older_log_check.on_executed(applied)
 
     def _taken(self, taken: Snapshot | SnapshotFailed) -> None:
         if isinstance(taken, SnapshotFailed):

@@ -184,7 +184,9 @@ class Chain:
             for n_read, part in enumerate(pool.map(self.read, numbers), 1):
                 segments += part.segments(self.bucket.url_of(key_of(part.number)))
                 progress("Reading the archive", n_read, len(numbers) + 1)  # The snapshot counts as one more object.
-            saved = SavedState(manifest.owner.ensemble, snapshot.result(), config=manifest.owner.config)
+            location = "" if manifest.snapshot is None else self.bucket.url_of(manifest.snapshot.key)
+            owner = manifest.owner
+            saved = SavedState(owner.ensemble, snapshot.result(), config=owner.config, snapshot_location=location)
         except StorageCorrupt as error:
             raise StorageCorrupt(
                 f"The archive cannot be restored: {error} Put it back, or go back to a time before it with "

@@ -29,8 +29,7 @@ from typing import NamedTuple
 import msgspec
 
 from concoord_ray.errors import StorageCorrupt, StorageError, StorageFailed
-from concoord_ray.paxos.messages import Ballot, Record, Role, Truncated, View, following_view
-from concoord_ray.protocol.older_saved_state import OlderLog
+from concoord_ray.paxos.messages import Accepted, Ballot, Record, Role, Truncated, View, following_view
 from concoord_ray.storage.disk.acceptor_state import AcceptorState, DataIdentity, EnsembleMetadata, Reach, Stored
 from concoord_ray.storage.disk.data_directories import DirectoryLock, is_locked, refuse_stale_copy
 from concoord_ray.storage.disk.durable_writes import make_directory, sync_directory, wrap_os_errors
@@ -79,7 +78,7 @@ class DurableStorage:
             self._lock = DirectoryLock(directory)
             opened.callback(self._lock.release)
             mark = _read_active_watermark(directory) or _create(directory, asked)
-            if mark.format != FILE_FORMAT:  # This release would execute those votes by different rules.
+            if mark.format != FILE_FORMAT:  # That release must still be able to open them, for a rollback.
                 raise OtherFormat(f"{directory} has the votes of an earlier release, which only that one may open.")
             contents = _read_valid_log(directory)
             _check_owner(directory, asked, contents.state.identity, mark.identity)
@@ -225,9 +224,7 @@ class Votes(msgspec.Struct, frozen=True):
     next_slot: int = 0
     #: The format of the data, which says which release has last opened them.
     format: int = 0
-    #: If an earlier release last opened them: ``OlderLog.needed_below`` of the votes.
-    needed_below: int = 0
-    #: The format of the release that has read the data. For data in that same format, ``needed_below`` stays 0.
+    #: The format of the release that has read the data.
     reader_format: int = 0
 
     @property
@@ -249,27 +246,26 @@ def read_votes(directory: Path) -> Votes | None:
         _, state, end = _read_valid_log(directory)
         _check_mark(directory, state.identity, end, mark)
         refuse_stale_copy(directory, end, partial(_known_end, mark.identity.incarnation))
-    proposed = []
-    older_log = OlderLog()  # An earlier release's log is not replayed, so find the slot that a snapshot must reach.
-    for vote in state.votes.values():
-        pvalue = vote.pvalue
-        view = following_view(pvalue.value)  # A view change may have been decided, so a restart needs its members too.
-        if view is not None:
-            proposed.append(Proposal(pvalue.ballot, view))
-        elif mark.format != FILE_FORMAT:
-            older_log.add(pvalue.slot, pvalue.value)
+    # A view change may have been decided, so a restart needs its members too.
+    views = ((vote.pvalue.ballot, following_view(vote.pvalue.value)) for vote in state.votes.values())
     return Votes(
         incarnation=mark.identity.incarnation,
         commit=end,  # Of two copies of the data, the one with the lower end is stale.
         metadata=state.metadata,
         joined=tuple(state.joined[epoch] for epoch in sorted(state.joined)),
-        proposed=tuple(proposed),
+        proposed=tuple(Proposal(ballot, view) for ballot, view in views if view is not None),
         dropped_below=state.truncated.below,
         next_slot=max((slot + 1 for slot, _ in state.votes), default=state.truncated.below),
         format=mark.format,
-        needed_below=older_log.needed_below,
         reader_format=FILE_FORMAT,
     )
+
+
+def read_accepted(directory: Path, slot: int) -> list[Accepted]:
+    """Return the votes from ``slot`` on, in a directory that ``read_votes`` has accepted. Changes nothing."""
+    with wrap_os_errors(directory):
+        _, state, _ = _read_valid_log(directory)
+    return [vote for vote in state.votes.values() if vote.pvalue.slot >= slot]
 
 
 def stash_directory(directory: Path, label: str = "corrupt") -> Path:

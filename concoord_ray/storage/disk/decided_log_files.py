@@ -102,7 +102,7 @@ def read_saved(directory: Path) -> SavedState | None:
         for path in newest_first(directory):
             try:
                 _, snapshot = read_file(path)
-                saved = SavedState.of(snapshot)
+                saved = SavedState.of(snapshot, str(path))
             except StorageCorrupt as error:
                 logger.warning("%s", error)
             else:

@@ -148,31 +148,54 @@ def test_a_second_cluster_takes_over_and_never_hands_back(tmp_path: Path, last_r
         assert (last.kind, last.owner.release, last.successor) == (ManifestKind.RELEASE, RELEASE, None)
 
 
-@pytest.mark.weekly
-def test_a_shutdown_leaves_what_this_release_starts_from_and_a_crash_does_not(
-    tmp_path: Path, last_release: str
-) -> None:
+@pytest.mark.parametrize("ending", [pytest.param("stopped", marks=pytest.mark.weekly), "crashed"])
+def test_this_release_starts_from_what_the_last_has_left(tmp_path: Path, last_release: str, ending: str) -> None:
     saved: dict[str, dict[str, Any]] = {
-        name: {"storage": str(tmp_path / "storage"), "archive": (tmp_path / name).as_uri() if "both" in name else ""}
-        for name in ("disks", "both", "crashed-disks", "crashed-both")
+        f"{ending}-{way}": {
+            "storage": "" if way == "archive" else str(tmp_path / "storage"),
+            "archive": "" if way == "disks" else (tmp_path / way).as_uri(),
+        }
+        for way in ("disks", "archive", "both")
     }
     with contextlib.closing(Side(release=last_release, **SIZE)) as old:
         answered = {name: old(sides.work_and_end, name, settings) for name, settings in saved.items()}
         old.process.kill()  # At its exit it would try to release the archive.
     with contextlib.closing(Side(**SIZE)) as new:
-        for name in ("crashed-disks", "crashed-both"):
-            before = contents(tmp_path)
-            for start in (concoord.init, partial(concoord.recover, force=True)):
-                with pytest.raises(
-                    AssertionError, match=f"in the log of an earlier release.*with concoord_ray {LAST_RELEASE}"
-                ):
-                    new(partial(start, name, **saved[name]))
-            assert contents(tmp_path) == before
-        for name in ("disks", "both", "disks"):  # The second time, the old directories lie beside the new ones.
+        for name in (*saved, f"{ending}-disks"):  # The second time, the old directories lie beside the new ones.
             count, token = new(sides.go_on_and_stop, name, saved[name])
-            assert count > answered[name][0]
+            assert count == answered[name][0] + 1
             assert token > answered[name][1]
             answered[name] = count, token
+
+
+@pytest.mark.weekly
+@pytest.mark.parametrize("way", ["storage", "archive"])
+def test_a_log_that_replays_differently_is_left_to_the_last_release(
+    tmp_path: Path, last_release: str, way: str
+) -> None:
+    settings = {way: str(tmp_path / way) if way == "storage" else (tmp_path / way).as_uri()}
+    (rate := tmp_path / "rate").write_text("1")
+    with contextlib.closing(Side(release=last_release, **SIZE)) as old:
+        at = old(sides.meter_and_crash, settings, rate)
+        old.process.kill()
+    before = contents(tmp_path / way)
+    rate.write_text("2")
+    with contextlib.closing(Side(**SIZE)) as new:
+        for start in (concoord.init, partial(concoord.recover, force=True, source=settings.get("archive"))):
+            with pytest.raises(AssertionError, match=f"answers a call.*differently.*with concoord_ray {LAST_RELEASE}"):
+                new(partial(start, **settings))
+        assert before.items() <= contents(tmp_path / way).items()
+        rate.write_text("1")
+        new(partial(concoord.init, **settings))
+        assert new(sides.read_meter) == 3
+        if way == "archive":  # A time before the update.
+            rate.write_text("2")
+            with pytest.raises(AssertionError, match="differently"):
+                new(partial(concoord.recover, at=at, force=True))
+            assert new(sides.read_meter) == 3
+            rate.write_text("1")
+            new(partial(concoord.recover, at=at, force=True))
+            assert new(sides.read_meter) == 2
 
 
 @pytest.mark.weekly

@@ -1,7 +1,7 @@
-"""Fetch an ensemble's saved state from the nodes' disks, for a recovery or an update; or delete it there.
+"""Fetch an ensemble's saved state from the nodes' disks, for a recovery; or delete it there.
 
 Unlike in ``start_from_disks``, no member continues with its old data. One state is read, and bootstraps a new run (an
-ensemble's lifetime from one start to its stop). An **update** moves an ensemble to a later release of this package.
+ensemble's lifetime from one start to its stop).
 """
 
 from __future__ import annotations
@@ -18,24 +18,17 @@ import msgspec
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.cluster.node_disks import disk_scan
-from concoord_ray.on_ray.cluster.node_disks.disk_scan import VERIFY_TIMEOUT_S, DiskScan
+from concoord_ray.on_ray.cluster.node_disks.disk_scan import DiskScan
 from concoord_ray.on_ray.cluster.node_disks.layout_from_disks import plan_restart
-from concoord_ray.on_ray.cluster.node_disks.node_disk import (
-    NO_SNAPSHOT,
-    all_votes,
-    latest_metadata,
-    read_snapshot_at,
-)
+from concoord_ray.on_ray.cluster.node_disks.node_disk import latest_metadata
 from concoord_ray.on_ray.cluster.node_disks.node_tasks import _in_temp_dirs, _reaches
-from concoord_ray.on_ray.cluster.node_disks.start_from_disks import check_formats, choose_run, refusal_text
+from concoord_ray.on_ray.cluster.node_disks.start_from_disks import check_formats
 from concoord_ray.on_ray.cluster.placement.ray_nodes import alive_nodes
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.ray_private.cluster import session_directory
 from concoord_ray.paxos.messages import Accepted, Joined, Role, is_stop_sign
-from concoord_ray.protocol.older_saved_state import older_log_error
 from concoord_ray.protocol.saved_state import SavedState
-from concoord_ray.protocol.version_compatibility import RELEASE
 from concoord_ray.storage.disk.acceptor_state import Stored
 from concoord_ray.storage.disk.data_directories import directory_of
 from concoord_ray.storage.disk.decided_log_files import read_saved
@@ -91,7 +84,7 @@ def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | No
     saved = disk_scan.read_on(node, read_saved, directory)
     if saved is None:
         return None
-    saved = saved.without_older_log(f"The state in {origin}")  # Drop an earlier release's log, or raise if it matters.
+    saved = saved.for_replay(f"The state in {origin}")
     metadata = latest_metadata(data for _, data in finds)
     if config is None and metadata is not None:
         config = msgspec.msgpack.decode(metadata.config, type=Config)
@@ -116,34 +109,6 @@ def _find_furthest_replica(storage: str, name: str, scan: DiskScan) -> tuple[str
         return None
     _, directory, node = max(replicas)
     return node, directory
-
-
-def find_last_snapshot(plan: Plan) -> FoundState:
-    """For an update, return the newest snapshot of a stopped run of an earlier release, whose log cannot be replayed.
-
-    Raises OtherVersion if an acceptor has a call that the snapshot does not cover, as after a crash.
-    """
-    storage = plan.config.storage
-    root = directory_of(storage, plan.name, plan.data_name or plan.ensemble)
-    scan = disk_scan.scan_nodes(storage, plan.name, VERIFY_TIMEOUT_S, data_name=root.name)
-    run, missing = choose_run(storage, plan.name, scan.finds)
-    if run is None or missing:  # Only a majority of the acceptors is sure to know of the last call.
-        raise ConfigurationError(refusal_text(storage, plan.name, missing or "its data have just gone", scan))
-    votes = all_votes(data for _, data in scan.finds)
-    # The scanning node computes ``needed_below``, the slot that the snapshot must reach, only if its release
-    # (``reader_format``) is later than the release that wrote the data (``format``).
-    if any(acceptor.reader_format <= acceptor.format for acceptor in votes):
-        raise ConfigurationError(
-            f"A node with data in {root} has an earlier release, and cannot tell whether {RELEASE} can start from "
-            f"them. Nothing was changed. Install concoord_ray {RELEASE} on every node."
-        )
-    snapshots = [(slot, node) for node, data in scan.finds for slot in data.replicas.values()]
-    slot, node = max(snapshots, default=(NO_SNAPSHOT, ""))
-    if any(slot < acceptor.needed_below for acceptor in votes):
-        raise older_log_error(f"The state in {root}", run.release)
-    path, snapshot = disk_scan.read_on(node, read_snapshot_at, root, slot)
-    origin = f"{path} on node {node:.8}"
-    return FoundState(SavedState.of(snapshot).without_older_log(origin), origin, can_restart=False)
 
 
 def find_in_temp_dirs(plan: Plan, known: SavedState) -> SavedState:
