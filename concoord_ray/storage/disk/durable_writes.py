@@ -5,6 +5,7 @@ A file's content is durable after its own fsync, and its name only after an fsyn
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import secrets
@@ -14,6 +15,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from concoord_ray.errors import StorageFailed
+
+#: The errors by which a file system, such as SMB or FUSE, says that it lacks a kind of sync.
+_UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.ENOSYS, errno.EINVAL)
 
 
 @contextmanager
@@ -28,9 +32,20 @@ def wrap_os_errors(path: Path) -> Iterator[None]:
 def sync(descriptor: int) -> None:
     """Flush an open file to disk, and wait until that is done."""
     if sys.platform == "darwin":
-        fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # fsync leaves it in the drive's cache there.
-    else:
-        os.fsync(descriptor)
+        with _if_supported():  # Otherwise fall back to fsync, as SQLite does.
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # fsync leaves it in the drive's cache there.
+            return
+    os.fsync(descriptor)
+
+
+@contextmanager
+def _if_supported() -> Iterator[None]:
+    """Ignore the error of a sync that the file system does not have. A sync that has failed still raises."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:
+            raise
 
 
 def sync_data(descriptor: int) -> None:
@@ -45,7 +60,8 @@ def sync_directory(directory: Path) -> None:
     """Make the names in a directory durable."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(descriptor)
+        with _if_supported():
+            os.fsync(descriptor)
     finally:
         os.close(descriptor)
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
-from concoord_ray.storage.disk.durable_writes import make_directory
+from concoord_ray.storage.disk import durable_writes
+from concoord_ray.storage.disk.durable_writes import make_directory, replace_file, sync_directory
 from concoord_ray.storage.disk.snapshot_files import SnapshotFiles
 from concoord_ray.storage.disk.snapshot_format import write_file
 
@@ -71,6 +73,25 @@ def test_parents_without_write_access_are_not_synced(tmp_path: Path, monkeypatch
     with synced(tmp_path) as seen:
         make_directory(tmp_path / "ours")
     assert seen == [tmp_path]
+
+
+def test_a_volume_without_full_sync_gets_an_ordinary_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That is an SMB or FUSE volume on macOS."""
+    monkeypatch.setattr(durable_writes, "sys", Mock(platform="darwin"))
+    monkeypatch.setattr(durable_writes, "fcntl", Mock(fcntl=Mock(side_effect=OSError(errno.ENOTSUP, "unsupported"))))
+    with synced(tmp_path) as seen:
+        replace_file(tmp_path / "file", [b"state"])
+    assert [path.name.partition(".")[0] for path in seen] == ["file", tmp_path.name]
+    monkeypatch.setattr(durable_writes, "fcntl", Mock(fcntl=Mock(side_effect=OSError(errno.EIO, "broken"))))
+    with pytest.raises(OSError, match="broken"):
+        replace_file(tmp_path / "file", [b"state"])
+
+
+def test_a_volume_may_lack_the_sync_of_directories(tmp_path: Path) -> None:
+    with patch.object(os, "fsync", side_effect=[OSError(errno.EINVAL, "unsupported"), OSError(errno.EIO, "broken")]):
+        sync_directory(tmp_path)
+        with pytest.raises(OSError, match="broken"):
+            sync_directory(tmp_path)
 
 
 def test_snapshots_of_an_earlier_process_are_synced_before_they_count(tmp_path: Path) -> None:
