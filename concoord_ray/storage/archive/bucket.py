@@ -6,14 +6,23 @@ optional and starts native threads.
 A store occasionally leaves a request unanswered. So a request is abandoned after a short silence, and retried on
 another connection, with a longer timeout. The abandoned request may still take effect, at any later time. No limit
 applies to the total time of a transfer that is making progress.
+
+Stores also throttle. A member retries by its own schedule, so its requests fail soon. A call with a deadline, such as
+``init`` or ``backup``, has its requests retried until then (``retrying_until``).
 """
 
 from __future__ import annotations
 
+import logging
+import math
 import os
+import random
 import re
+import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from datetime import timedelta
 from functools import partial
 from importlib.util import find_spec
@@ -22,10 +31,16 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
 from concoord_ray.interpreter.thread_pool import ThreadPool
+from concoord_ray.storage.archive.store_errors import explain
 from concoord_ray.storage.disk.durable_writes import make_directory, sync, sync_directory
+from concoord_ray.storage.disk.snapshot_format import blocks_of
 
 if TYPE_CHECKING:
     from obstore.store import ObjectStore
+
+    from concoord_ray.storage.archive.aws_settings import AwsSettings
+
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -39,29 +54,25 @@ _TIMEOUTS_S = (2.0, 4.0, 24.0)
 #: The same for a write of more than ``_SMALL_BYTES``, because the store is silent until it has all bytes of a request.
 _LONG_TIMEOUTS_S = (10.0, 30.0, 120.0)
 _SMALL_BYTES = 1 << 20
-#: If one of these is set, ``obstore`` finds Amazon's credentials by itself.
-_AWS_VARIABLES = (
-    "AWS_ACCESS_KEY_ID",
-    "AWS_WEB_IDENTITY_TOKEN_FILE",
-    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
-    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
-    "AWS_SKIP_SIGNATURE",
-)
-#: Matches the address of a cloud's instance metadata service, which a client asks if it has no other credentials.
-_METADATA = re.compile(r"169\.254\.169\.254|metadata\.google\.internal")
-#: The advice for missing credentials, by the scheme of the URL.
-_LOG_IN = {
-    "s3": "Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or use a profile: AWS_PROFILE and ~/.aws are read only if "
-    "boto3 is installed",
-    "gs": "Set GOOGLE_APPLICATION_CREDENTIALS",
-    "az": "Set AZURE_STORAGE_ACCOUNT_KEY",
-}
+#: The first and the longest pause before a request is retried for a caller with a deadline.
+_FIRST_PAUSE_S = 0.25
+_MAX_PAUSE_S = 5.0
+#: These name another endpoint for Google's or Azure's store, such as an emulator, which may speak plain HTTP.
+_ENDPOINT_VARIABLES = ("GOOGLE_BASE_URL", "AZURE_STORAGE_ENDPOINT")
 #: Matches a URL that may contain credentials: one with a user and a password, or with a query.
 _CREDENTIALS = re.compile(r"^[^/]*:.*@|\?")
-#: Finds the innermost cause in the dump of an error of the HTTP client, which has no response of the store in it.
-_INNERMOST_CAUSE = re.compile(r"reqwest::Error \{\n.*\n *(?:source|error|message): (.*)", re.DOTALL)
-#: Matches the dump's punctuation, and URLs, which may contain credentials.
-_NOT_SHOWN = re.compile(r'[(){}",]|\w+://\S*')
+
+_deadline_s: ContextVar[float] = ContextVar("deadline_s", default=-math.inf)
+
+
+@contextmanager
+def retrying_until(until_s: float) -> Iterator[None]:
+    """Have each ``Bucket`` that the block creates retry transient failures until this monotonic time, on any thread."""
+    token = _deadline_s.set(until_s)
+    try:
+        yield
+    finally:
+        _deadline_s.reset(token)
 
 
 def is_url(text: object) -> bool:
@@ -86,45 +97,6 @@ def checked_url(url: object, setting: str = "archive") -> str:
     return f"{scheme}://{rest.rstrip('/')}"
 
 
-def _reason_of(error: Exception) -> str:
-    """Return a short description of ``error`` for logs.
-
-    Most of the store's response is left out, because it may quote the request's token or signature.
-    """
-    summary, _, dump = str(error).partition("Debug source:")
-    text, *body = re.split(r"<\?xml|<Error", summary, maxsplit=1)
-    if cause := _INNERMOST_CAUSE.search(dump):  # The summary then says only "builder error", or the like.
-        text = f"{text.rstrip()}: {_NOT_SHOWN.sub('', cause[1])}"
-    details = re.findall(r"<(?:Code|Message|Details)>([^<]*)", "".join(body))
-    return " ".join(f"{text} {': '.join(details)}".split()).rstrip(".")
-
-
-def _aws_profile() -> dict[str, Any]:
-    """Return ``obstore`` options with the credentials, region and endpoint of an AWS profile, as resolved by boto3.
-
-    ``obstore`` cannot read profiles by itself. The result is empty without boto3 or a profile, or if the environment
-    has credentials, which ``obstore`` does find. Raises ValueError if the profile cannot log in.
-    """
-    has_profile = any(map(os.environ.get, ("AWS_PROFILE", "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE")))
-    has_profile |= os.path.isdir(os.path.expanduser("~/.aws"))  # Unlike ``Path``, this needs no home directory.
-    if not has_profile or any(map(os.environ.get, _AWS_VARIABLES)) or find_spec("boto3") is None:
-        return {}
-    import boto3  # noqa: PLC0415
-    from obstore.auth.boto3 import Boto3CredentialProvider  # noqa: PLC0415
-
-    try:
-        session = boto3.Session(region_name=os.environ.get("AWS_REGION") or None)
-        if session.get_credentials() is None:
-            return {}
-        # boto3 renews credentials at least 10 minutes before they expire, so they can be cached for that long.
-        provider = Boto3CredentialProvider(session, ttl=timedelta(minutes=10))
-        provider()  # Log in now, so that a failure is reported here.
-        endpoint = session.client("s3").meta.endpoint_url
-    except Exception as error:  # A profile may log in through any service or program, and each has its own errors.
-        raise ValueError(f"the AWS profile cannot be used: {error}") from None
-    return {"credential_provider": provider} | ({} if ".amazonaws.com" in endpoint else {"endpoint": endpoint})
-
-
 class Bucket:
     """The objects under one URL. Keys are relative to it. Every failure raises ``ArchiveUnavailable``."""
 
@@ -134,6 +106,10 @@ class Bucket:
         self.directory = Path(url.removeprefix(_FILE)) if url.startswith(_FILE) else None
         #: A store for each timeout, because ``obstore`` has no timeout for a single request.
         self._stores: dict[float, ObjectStore] = {}
+        self._aws: AwsSettings | None = None
+        self._until_s = _deadline_s.get()
+        #: When a request last failed and was retried for the deadline's sake, by the monotonic clock.
+        self.failed_at_s = -math.inf
 
     def url_of(self, key: str) -> str:
         """Return the URL of an object, for messages."""
@@ -186,9 +162,12 @@ class Bucket:
         is_large = size > _PART_BYTES
 
         def put(store: ObjectStore) -> None:
-            content = iter(pieces) if is_large else b"".join(pieces)
+            if self.directory is not None:
+                self._write_file(self.directory / key, pieces, os.replace)
+                return
+            # ``obstore`` applies ``max_concurrency`` only between two pieces, so none may be larger than a part.
+            content = map(bytes, blocks_of(pieces)) if is_large else b"".join(pieces)
             store.put(key, content, use_multipart=is_large, chunk_size=_PART_BYTES, max_concurrency=_PARTS_AT_ONCE)
-            self._sync(key)
 
         self._request("write", key, put, _TIMEOUTS_S if size <= _SMALL_BYTES else _LONG_TIMEOUTS_S)
 
@@ -202,10 +181,12 @@ class Bucket:
             from obstore.exceptions import AlreadyExistsError  # noqa: PLC0415
 
             try:
-                store.put(key, data, mode="create")
-            except AlreadyExistsError:
+                if self.directory is None:
+                    store.put(key, data, mode="create")
+                else:
+                    self._write_file(self.directory / key, [data], os.link)
+            except (AlreadyExistsError, FileExistsError):
                 return False
-            self._sync(key)
             return True
 
         # Skip the longest timeout. These writes are also the heartbeat of the cluster that writes the archive, and
@@ -229,38 +210,45 @@ class Bucket:
 
         FileNotFoundError passes through, but only for a missing object or directory, and not for a missing bucket.
         """
-        if not self._stores and find_spec("obstore") is None:
-            raise ConfigurationError(
-                f"{self.url} needs the package obstore, on every node: pip install 'concoord_ray[archive]'."
-            )
+        if not self._stores:
+            self._check_packages()
         import obstore  # noqa: F401, PLC0415  # Unlike the next line, this waits for another thread's import of it.
         from obstore.exceptions import BaseError  # noqa: PLC0415
 
-        for timeout_s in timeouts_s or _TIMEOUTS_S:
+        timeout_s, *longer_s = timeouts_s or _TIMEOUTS_S
+        pause_s = _FIRST_PAUSE_S
+        while True:
             began_s = time.monotonic()
             try:
                 if self.directory is not None and verb == "write" and not self.directory.is_dir():
                     make_directory(self.directory)
                 if timeout_s not in self._stores:  # ``obstore`` has no timeout per request, so each needs a client.
                     self._stores[timeout_s] = self._open(timeout_s)
+                began_s = time.monotonic()  # The timeout does not apply to logging in.
                 return request(self._stores[timeout_s])
             except (BaseError, OSError, ValueError) as error:
                 if self._means_missing_object(error, verb):
                     raise
-                reason = _reason_of(error)
-            if _METADATA.search(reason):  # The client asks the cloud's metadata service only if it has no credentials.
-                raise ArchiveUnavailable(
-                    f"Cannot {verb} {self.url_of(key)}: there are no credentials, and the cloud has told this machine "
-                    f"of no role. {_LOG_IN[self.url.partition(':')[0]]}."
+                failure = explain(error, self.url.partition(":")[0], is_late=time.monotonic() - began_s >= timeout_s)
+            if failure.is_timeout and longer_s:
+                timeout_s = longer_s.pop(0)
+                continue
+            text = f"Cannot {verb} {self.url_of(key)}: {failure.text}."
+            left_s = self._until_s - time.monotonic()
+            if not failure.is_transient or left_s <= 0:
+                raise ArchiveUnavailable(text)
+            if self.failed_at_s == -math.inf:
+                logger.warning("still trying, for %.0f s at most: %s", left_s, text)
+            time.sleep(min(left_s, random.uniform(pause_s / 2, pause_s)))
+            self.failed_at_s = time.monotonic()
+            pause_s = min(2 * pause_s, _MAX_PAUSE_S)
+
+    def _check_packages(self) -> None:
+        for package in ("obstore", "boto3") if self.url.startswith("s3:") else ("obstore",):
+            if find_spec(package) is None:
+                raise ConfigurationError(
+                    f"{self.url} needs the package {package}, on every node: pip install 'concoord_ray[archive]'."
                 )
-            if time.monotonic() - began_s < timeout_s:  # This was no timeout, so a longer timeout would not help.
-                break
-        else:
-            reason = f"no answer in time ({reason})"
-        advice = "the directory" if self.directory else "the URL, the credentials, the region and the network"
-        if re.search("CA certificates|UnknownIssuer", reason):
-            advice = "this machine's CA certificates: install the package ca-certificates, or set SSL_CERT_FILE"
-        raise ArchiveUnavailable(f"Cannot {verb} {self.url_of(key)}: {reason}. Check {advice}.")
 
     def _means_missing_object(self, error: Exception, verb: str) -> bool:
         """Return whether an error says that an object or a directory is missing, and not the whole bucket."""
@@ -275,26 +263,58 @@ class Bucket:
         if self.directory is not None:
             self.directory.stat()  # This distinguishes a missing directory from an unreadable one.
             return LocalStore(self.directory, automatic_cleanup=True)  # Deleting also removes empty folders.
-        profile = _aws_profile() if self.url.startswith("s3:") else {}
         timeout = timedelta(seconds=timeout_s)
         options: Any = {
             "connect_timeout": min(timeout, timedelta(seconds=5)),
             "read_timeout": timeout,  # The limit on silence.
             "timeout": timedelta(days=1),  # In effect, no limit on the total time.
         }
-        endpoint = profile.get("endpoint") or os.environ.get("AWS_ENDPOINT_URL") or os.environ.get("AWS_ENDPOINT", "")
-        if endpoint.startswith("http://"):  # ``obstore`` refuses plain HTTP by default, but the AWS tools accept it.
+        settings: dict[str, Any] = {}
+        if self.url.startswith("s3:"):
+            from concoord_ray.storage.archive.aws_settings import find_aws_settings  # noqa: PLC0415
+
+            self._aws = self._aws or find_aws_settings(self.url.split("/")[2])
+            settings = self._aws.store
+            options |= self._aws.client
+        elif any(os.environ.get(variable, "").startswith("http://") for variable in _ENDPOINT_VARIABLES):
             options["allow_http"] = True
         # ``obstore`` retries immediate failures, such as a 503, until ``retry_timeout``. For a large write, that limit
         # is above ``timeout``, so that a part that times out is retried without restarting the whole upload.
-        retry: Any = {"max_retries": 3, "retry_timeout": timeout * (1.5 if timeout_s in _LONG_TIMEOUTS_S else 1)}
-        return from_url(self.url, client_options=options, retry_config=retry, **profile)
+        is_long = timeout_s in _LONG_TIMEOUTS_S
+        retry: Any = {"max_retries": 3, "retry_timeout": timeout * (1.5 if is_long else 1)}
+        if is_long and self._until_s > -math.inf:  # Likewise for a part that is throttled.
+            retry["max_retries"] = 10
+        return from_url(self.url, client_options=options, retry_config=retry, **settings)
 
-    def _sync(self, key: str) -> None:
-        """Make a file durable, which ``obstore`` does not."""
-        if self.directory is None:
+    def _write_file(self, path: Path, pieces: Iterable[bytes], publish: Callable[[Path, Path], None]) -> None:
+        """Write and sync a temporary file, and only then give it its name by ``publish``. ``obstore`` does not sync."""
+        assert self.directory is not None
+        temporary = path.with_name(f"{path.name}#{secrets.randbits(63)}")  # ``obstore`` does not list such names.
+        try:
+            _create_with_folders(temporary)
+            with temporary.open("wb") as file:
+                file.writelines(pieces)
+            self._sync(temporary)
+            publish(temporary, path)
+        finally:
+            temporary.unlink(missing_ok=True)
+        for folder in path.relative_to(self.directory).parents:
+            self._sync(self.directory / folder)
+
+    def _sync(self, path: Path) -> None:
+        """Make the content of a file, or the names in a folder, durable."""
+        if path.is_dir():
+            sync_directory(path)
             return
-        with (self.directory / key).open("rb") as file:
+        with path.open("rb") as file:
             sync(file.fileno())
-        for folder in Path(key).parents:
-            sync_directory(self.directory / folder)
+
+
+def _create_with_folders(path: Path) -> None:
+    """Create an empty file, and its folders. A concurrent deletion removes folders that are empty, so try again."""
+    for _ in range(3):
+        with suppress(FileNotFoundError, FileExistsError):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.touch()
+            return
+    path.touch()

@@ -26,6 +26,11 @@ from concoord_ray.storage.archive.manifest import RunInfo
 from tests.support.s3 import S3Server, s3_server
 
 
+@pytest.fixture(autouse=True)
+def _no_metadata_service(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+
+
 @pytest.fixture(scope="module")
 def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
     with s3_server(tmp_path_factory.mktemp("s3")) as server:
@@ -59,6 +64,17 @@ def test_a_large_object_goes_in_parts(bucket: Bucket, monkeypatch: pytest.Monkey
     pieces = [bytes([number]) * (4 << 20) for number in range(3)]
     bucket.put("large", pieces)
     assert bucket.get("large") == b"".join(pieces)
+
+
+def test_a_file_gets_its_name_only_when_its_content_is_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a power failure could leave an empty manifest at the end of the chain."""
+    bucket, listed = Bucket(f"file://{tmp_path}"), []
+    monkeypatch.setattr(module, "sync", lambda file: listed.append((os.fstat(file).st_size, bucket.children("log"))))
+    assert bucket.create("log/1", b"one")
+    bucket.put("log/2", [b"tw", b"o"])
+    assert not bucket.create("log/1", b"other")
+    assert listed == [(3, []), (3, ["1"]), (5, ["1", "2"])]
+    assert sorted(os.listdir(tmp_path / "log")) == ["1", "2"]
 
 
 def test_a_new_directory_is_private(tmp_path: Path) -> None:
@@ -219,49 +235,6 @@ def test_a_download_goes_on_while_bytes_arrive(store: Store, monkeypatch: pytest
     assert Bucket("s3://team").get("key") == bytes(40)
 
 
-def test_a_profile_gives_the_credentials_the_region_and_the_endpoint(
-    store: Store, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    pytest.importorskip("boto3")
-    endpoint = os.environ["AWS_ENDPOINT_URL"]
-    for variable in [each for each in os.environ if each.startswith("AWS_")]:
-        monkeypatch.delenv(variable)
-    (tmp_path / ".aws").mkdir()
-    keys = "aws_access_key_id=of-profile\naws_secret_access_key=not-a-secret"
-    (tmp_path / ".aws/config").write_text(f"[profile work]\n{keys}\nregion=eu-west-3\nendpoint_url={endpoint}")
-    monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setenv("AWS_PROFILE", "work")
-    monkeypatch.setenv("AWS_METADATA_ENDPOINT", endpoint)  # If the profile is ignored, still stay on this machine.
-    assert Bucket("s3://team").get("key") is None
-    assert "Credential=of-profile/" in store.authorizations[0]
-    assert "/eu-west-3/" in store.authorizations[0]
-    monkeypatch.setenv("AWS_PROFILE", "mistyped")
-    with pytest.raises(ArchiveUnavailable, match=r"the AWS profile cannot be used.*mistyped"):
-        Bucket("s3://team").get("key")
-
-
-@pytest.mark.parametrize(
-    ("url", "advice"),
-    [("s3://team", "~/.aws are read only if boto3"), ("gs://team", "GOOGLE_APP"), ("az://team", "AZURE_STORAGE_ACC")],
-)
-def test_without_credentials_the_error_says_where_to_put_them(url: str, advice: str, tmp_path: Path) -> None:
-    """The client asks a link-local address for a role, so it gets a network of its own."""
-    if subprocess.call("unshare --net true", shell=True, timeout=60):
-        pytest.skip("this machine allows no network namespace")
-    program = f"import sys, {module.__name__} as it; sys.modules['boto3'] = None; it.Bucket({url!r}).get('key')"
-    variables = {
-        "HOME": str(tmp_path),
-        "PATH": os.environ["PATH"],
-        "AWS_PROFILE": "work",
-        "AZURE_STORAGE_ACCOUNT_NAME": "a",
-    }
-    command = ["unshare", "--net", sys.executable, "-c", program]
-    error = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=120, check=False).stderr
-    assert "there are no credentials" in error
-    assert advice in error.splitlines()[-1]
-    assert "169.254" not in error
-
-
 @pytest.mark.parametrize("url", ["s3://key:hid/den@team/x", "az://team/x?sig=hidden", "https://host/x?sig=hidden"])
 def test_a_url_with_credentials_is_refused_and_not_repeated(url: str) -> None:
     with pytest.raises(ConfigurationError, match="without a password") as raised:
@@ -269,9 +242,10 @@ def test_a_url_with_credentials_is_refused_and_not_repeated(url: str) -> None:
     assert "hid" not in str(raised.value)
 
 
-def test_without_obstore_the_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "find_spec", lambda _: None)
-    with pytest.raises(ConfigurationError, match=r"pip install 'concoord_ray\[archive\]'"):
+@pytest.mark.parametrize("package", ["obstore", "boto3"])
+def test_without_a_package_the_error_names_the_extra(package: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "find_spec", lambda name: None if name == package else name)
+    with pytest.raises(ConfigurationError, match=rf"{package}, on every node: pip install 'concoord_ray\[archive\]'"):
         Bucket("s3://team/state").get("key")
 
 
