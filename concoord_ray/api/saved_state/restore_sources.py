@@ -13,6 +13,9 @@ from typing import NamedTuple
 
 from concoord_ray.api.ensembles.ensemble import flush, status
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
+from concoord_ray.inputs.moments import unix_time_s
+from concoord_ray.inputs.paths import local_path
+from concoord_ray.inputs.quoting import quoted
 from concoord_ray.on_ray.cluster.progress import OnProgress, reporting_step
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.paxos.messages import Role
@@ -44,9 +47,7 @@ def checked_source(source: str | Path) -> str | Path:
     """Return ``source`` as a URL or a ``Path``. Raises ConfigurationError if it is invalid. No URL is accessed."""
     if is_url(source):
         return checked_url(source, "source")
-    if not isinstance(source, (str, Path)):
-        raise ConfigurationError(f"source={source!r}: give the path or URL of a backup, or the URL of an archive.")
-    path = Path(source)
+    path = local_path(source, "source")
     if path.is_dir() and not path.absolute().name.startswith(f"{Role.REPLICA}-"):
         raise ConfigurationError(
             f"source={str(source)!r}: this is a directory, and not that of one replica, such as .../replica-0. Give "
@@ -63,8 +64,8 @@ def checked_time(at: datetime | None) -> int | None:
     if at is None:
         return None
     if not isinstance(at, datetime):
-        raise ConfigurationError(f"at={at!r}: give a datetime, such as datetime.now() - timedelta(minutes=10).")
-    wall_ns = round(at.timestamp() * 1e6) * 1000
+        raise ConfigurationError(f"at={quoted(at)}: give a datetime, such as datetime.now() - timedelta(minutes=10).")
+    wall_ns = round(unix_time_s(at, "at") * 1e6) * 1000
     if at.timestamp() > time.time() + _FUTURE_S:
         raise ConfigurationError(f"at={time_text(wall_ns)} is in the future. A time without a zone is local time.")
     return wall_ns

@@ -15,6 +15,7 @@ from typing_extensions import override
 from concoord_ray.cli.classic.log_receiver import LogReceiver
 from concoord_ray.cli.classic.terminal_signals import sleep_until
 from concoord_ray.errors import ConcoordError, ConfigurationError
+from concoord_ray.inputs.paths import local_path
 from concoord_ray.logs import DEFAULT_PORT
 from concoord_ray.storage.disk.durable_writes import open_privately
 
@@ -111,6 +112,6 @@ def _open_file(path: str, file_mb: int, files: int) -> logging.Handler:
     if file_mb < 1 or files < 1:
         raise ConfigurationError("--file-mb and --files: give numbers of at least 1.")
     try:
-        return _File(path, maxBytes=file_mb << 20, backupCount=files)
+        return _File(local_path(path, "--file"), maxBytes=file_mb << 20, backupCount=files)
     except OSError as error:
         raise ConfigurationError(f"--file {path}: {error.strerror or error}.") from error

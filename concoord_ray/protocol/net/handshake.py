@@ -35,6 +35,7 @@ from typing import Annotated, NamedTuple, Protocol, Union
 import msgspec
 
 from concoord_ray.errors import ConcoordError, ConfigurationError, OtherVersion, ProtocolViolation, Unauthorized
+from concoord_ray.inputs.quoting import quoted
 from concoord_ray.paxos.messages import Member, Role
 
 #: The protocol that callers and gateways speak. It does not change, since their messages are only ever extended
@@ -101,7 +102,7 @@ class Address(NamedTuple):
             is_host_valid = not ipv6_host or ip_version(ipv6_host) == 6
             if is_host_valid and port <= _MAX_PORT:
                 return cls(ipv6_host or match["host"], port)
-        raise ConfigurationError(f"address {text!r}: give host:port, with a port up to {_MAX_PORT}.")
+        raise ConfigurationError(f"address {quoted(text)}: give host:port, with a port up to {_MAX_PORT}.")
 
 
 def ip_version(host: str) -> int | None:

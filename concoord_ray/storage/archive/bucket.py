@@ -30,6 +30,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
+from concoord_ray.inputs.paths import check_object_key, decoded_url_path
+from concoord_ray.inputs.quoting import quoted
 from concoord_ray.interpreter.thread_pool import ThreadPool
 from concoord_ray.storage.archive.store_errors import explain
 from concoord_ray.storage.disk.durable_writes import make_directory, sync, sync_directory
@@ -88,12 +90,16 @@ def checked_url(url: object, setting: str = "archive") -> str:
             f"{setting}: give a URL without a password and without a query, because it appears in logs. Credentials "
             f"come from the cloud's environment variables, or from the machine's role."
         )
+    if scheme == "file" and rest.startswith(("/", "~")):
+        rest = decoded_url_path(rest, setting)
     is_absolute_path = rest.startswith("/")  # Only a file has one; the other schemes begin with a bucket's name.
     if scheme not in _SCHEMES or not rest.strip("/") or is_absolute_path != (scheme == "file"):
         raise ConfigurationError(
-            f"{setting}={url!r}: give s3://bucket/prefix, gs://bucket/prefix, az://container/prefix or "
+            f"{setting}={quoted(url)}: give s3://bucket/prefix, gs://bucket/prefix, az://container/prefix or "
             f"file:///absolute/path."
         )
+    if scheme != "file":
+        check_object_key(f"{scheme}://{rest}", setting)
     return f"{scheme}://{rest.rstrip('/')}"
 
 

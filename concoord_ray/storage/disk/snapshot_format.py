@@ -18,6 +18,7 @@ from typing import BinaryIO
 import msgspec
 
 from concoord_ray.errors import ConfigurationError, StorageCorrupt, StorageError
+from concoord_ray.inputs.paths import local_path
 from concoord_ray.protocol.batches import RULES_VERSION
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.snapshots import OLDEST_FORMAT
@@ -96,9 +97,7 @@ def parse_file(content: bytes, origin: str) -> tuple[FileHeader, bytes]:
 
 def checked_target(path: str | Path) -> Path:
     """Validate the path of a backup before the slow work of taking it. Raises ConfigurationError if unwritable."""
-    if not isinstance(path, (str, Path)):
-        raise ConfigurationError(f"path={path!r}: give the path of the file to write.")
-    target = Path(path)
+    target = local_path(path, "path")
     if target.exists() and not target.is_file():
         kind = "a directory" if target.is_dir() else "no ordinary file"
         raise ConfigurationError(f"path={str(path)!r}: this is {kind}. Give the path of the file to write.")
