@@ -6,6 +6,7 @@ import argparse
 import json
 import math
 import pprint
+import re
 import sys
 from collections import deque
 from collections.abc import Sequence
@@ -15,6 +16,7 @@ import msgspec
 
 from concoord_ray.cli.options import OBJECT_OR_KEY_HELP, add_command, find_handle
 from concoord_ray.errors import ConcoordError, ConfigurationError, OutcomeUnknown
+from concoord_ray.inputs.text import BYTE_ORDER_MARK, check_no_carriage_return, trimmed
 from concoord_ray.logs import printable
 from concoord_ray.on_ray.caller.handle import Handle, Method
 from concoord_ray.on_ray.caller.ray_connection import connect
@@ -22,8 +24,10 @@ from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime.brief_repr import attributes_of, has_repr
 from concoord_ray.runtime.pickling.values.exceptions import RemoteTraceback
 
-#: Results are printed in Python's spelling, so users type it too. As a string, "False" would be truthy.
-_PYTHON_CONSTANTS = {"True": True, "False": False, "None": None}
+#: These are accepted in any case, since "False" and "FALSE" would be truthy as strings.
+_BOOLEANS = {"true": True, "false": False}
+#: The byte order marks of UTF-16, as Python decodes them in an argument.
+_UTF_16 = ("\udcff\udcfe", "\udcfe\udcff")
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
@@ -42,6 +46,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     parser.add_argument("method", metavar="METHOD", help="one of those that 'concoord inspect' lists")
     parser.add_argument(
         "arguments",
+        action="store",  # Unchecked: an argument may be empty.
         nargs="*",
         default=[],
         metavar="ARG",
@@ -81,7 +86,7 @@ def parse_arguments(texts: Sequence[str]) -> tuple[list[Any], dict[str, Any]]:
     args = []
     kwargs: dict[str, Any] = {}
     for text in texts:
-        keyword, equals, value = text.partition("=")
+        keyword, equals, value = text.removeprefix(BYTE_ORDER_MARK).partition("=")
         if not (equals and keyword.isidentifier()):
             args.append(_parse_value(text))
         elif keyword in kwargs:
@@ -93,25 +98,41 @@ def parse_arguments(texts: Sequence[str]) -> tuple[list[Any], dict[str, Any]]:
 
 def _parse_value(text: str) -> Any:
     """Parse one argument as JSON, falling back to a string. Raises ConfigurationError if it is ambiguous."""
-    if text in _PYTHON_CONSTANTS:  # "True", "False" and "None", since results are printed in Python's spelling.
-        return _PYTHON_CONSTANTS[text]
+    word = trimmed(text)
+    if word.lower() in _BOOLEANS:
+        return _BOOLEANS[word.lower()]
+    if word == "None":  # Results are printed in Python's spelling, so users type it too.
+        return None
+    if word.startswith(_UTF_16):
+        raise ConfigurationError("An argument is in UTF-16. Save its file as UTF-8.")
     try:
-        value = json.loads(text, parse_constant=_refuse_constant)
+        value = json.loads(word, parse_constant=_refuse_constant)
     except ValueError as error:
-        # The shell has probably removed quotes. Storing the remainder as a string would go unnoticed.
-        if text.startswith(("{", "[", '"')):
-            raise ConfigurationError(
-                f"The argument {text!r} begins like JSON, but is not: {error}. Put JSON into single quotes, as in "
-                f"""'{{"a": 1}}'. If you mean a string, write '{json.dumps(text)}'."""
-            ) from None
-        return text
+        return _as_string(text.removeprefix(BYTE_ORDER_MARK), error)
+    if word.startswith(("{", "[")) and re.search(r"[\udc80-\udcff]", word):  # Bytes that Python could not decode.
+        raise ConfigurationError(f"The JSON in an argument is not in {sys.getfilesystemencoding()}. Convert its file.")
     # Refuse a number that does not print as it was typed: it may be a version such as 3.10, or a commit like 12e4567.
-    if type(value) in (int, float) and repr(value) != text:
+    if type(value) in (int, float) and repr(value) != word:
         raise ConfigurationError(
-            f"The argument {text} would become the number {value!r}, so the method was not called. "
+            f"The argument {word} would become the number {value!r}, so the method was not called. "
             f"{_how_to_write(value)} If you mean a string, write '{json.dumps(text)}'."
         )
     return value
+
+
+def _as_string(text: str, error: ValueError) -> str:
+    """Return an argument that is not JSON. Raises ConfigurationError if it was probably not meant as this string."""
+    word = text.strip()
+    # The shell has probably removed quotes, or a file has a mistake. Storing it as a string would go unnoticed.
+    if word.startswith(("{", "[", '"')):
+        raise ConfigurationError(  # The argument is not quoted, because settings often have secrets.
+            f"""An argument begins like JSON, but is not: {error}. Put JSON into single quotes, as in '{{"a": 1}}'. """
+            f"""If you mean a string, write it as JSON does, as in '"[draft]"'."""
+        ) from None
+    if word.lower() == "null":
+        raise ConfigurationError(f"""Write null for None, or '"{word}"' for the string.""") from None
+    check_no_carriage_return(text, "An argument")
+    return text
 
 
 def _how_to_write(number: float) -> str:

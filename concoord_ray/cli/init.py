@@ -9,8 +9,10 @@ from typing import Any
 
 from concoord_ray.api.ensembles import ensemble
 from concoord_ray.cli.options import add_command, add_settings
+from concoord_ray.cli.parser import OPTIONAL_SETTINGS, add_negations
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.inputs.durations import parse_seconds
 from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.on_ray.cluster.node_disks.disk_scan import count_nodes
 from concoord_ray.on_ray.cluster.node_disks.start_from_disks import has_enough_data
@@ -82,9 +84,14 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "in --storage to continue the ensemble",
     )
     parser.add_argument(
-        "--timeout", type=float, default=600.0, metavar="SECONDS", help="give up after this long; default: %(default)g"
+        "--timeout",
+        type=parse_seconds,
+        default=600.0,
+        metavar="SECONDS",
+        help="give up after this long; default: %(default)g",
     )
     add_settings(parser, "other settings")  # An option for each setting that has none above.
+    add_negations(parser, *OPTIONAL_SETTINGS)
 
 
 def _init(options: argparse.Namespace) -> int:

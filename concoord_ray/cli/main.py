@@ -21,6 +21,7 @@ from importlib import import_module
 from importlib.metadata import version
 from typing import Any, TextIO
 
+from concoord_ray.cli.parser import CommandParser
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
 from concoord_ray.on_ray.ray_private.local_processes import user_clusters
 
@@ -106,7 +107,7 @@ def make_parser(command: str | None = None) -> argparse.ArgumentParser:
     If Ray or dnspython is missing, the help of each subcommand that needs it says what to install. If ``command`` is
     such a subcommand, this raises ConfigurationError instead.
     """
-    parser = argparse.ArgumentParser(
+    parser = CommandParser(
         prog="concoord",
         usage="%(prog)s [-h] [--version] COMMAND ...",
         description="Look after replicated objects, and the ensemble of Ray actors that keeps them.",
@@ -115,7 +116,7 @@ def make_parser(command: str | None = None) -> argparse.ArgumentParser:
         allow_abbrev=False,
     )
     parser.add_argument("--version", action="version", version=f"concoord {version('concoord_ray')}")
-    anywhere = argparse.ArgumentParser(add_help=False)
+    anywhere = CommandParser(add_help=False)
     anywhere.add_argument(
         "--address",
         default="auto",

@@ -10,6 +10,7 @@ from concoord_ray.api.ensembles import resizing
 from concoord_ray.api.operations import draining, restart_members
 from concoord_ray.cli.options import AddCommand, add_command, add_number, add_settings, add_timeout, existing_plan
 from concoord_ray.cli.output import NODE_CHARACTERS
+from concoord_ray.cli.parser import OPTIONAL_SETTINGS, add_negations
 from concoord_ray.config import USER_SETTINGS
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.caller.ray_connection import connect
@@ -62,6 +63,7 @@ def _add_restart(add: AddCommand) -> None:
     parser.add_argument("--new-secret", action="store_true", help=f"give the ensemble a new secret; {losers}")
     add_number(parser, "--timeout", 600.0, (1, 86400), "give up after this long")
     add_settings(parser, "settings")
+    add_negations(parser, *OPTIONAL_SETTINGS)
 
 
 def _restart(options: argparse.Namespace) -> int:

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import argparse
 import os
-import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from datetime import datetime, timedelta, timezone
 from functools import partial
 from typing import Any
 
@@ -29,7 +27,9 @@ from concoord_ray.cli.options import (
     object_name,
 )
 from concoord_ray.cli.output import columns, show
+from concoord_ray.cli.parser import add_negations
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.inputs.moments import parse_moment
 from concoord_ray.logs import printable
 from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.on_ray.cluster.progress import OnProgress
@@ -37,8 +37,6 @@ from concoord_ray.on_ray.cluster.records.settings import variable_of
 from concoord_ray.storage.archive.bucket import checked_url
 from concoord_ray.storage.archive.listing import Contents, list_archives
 
-_AGO = re.compile(r"(\d+(?:\.\d+)?) ?(s|m|min|h|d)(?: ago)?")
-_UNITS = {"s": "seconds", "m": "minutes", "min": "minutes", "h": "hours", "d": "days"}
 #: How many of the newest snapshots ``archive`` prints. ``--json`` shows all.
 _SHOWN_SNAPSHOTS = 5
 
@@ -70,16 +68,6 @@ def progress_bars() -> Iterator[OnProgress]:
         return
     with bars:
         yield advance
-
-
-def parse_moment(text: str) -> datetime:
-    """Parse the value of ``--at``."""
-    try:
-        if ago := _AGO.fullmatch(text.strip()):
-            return datetime.now(timezone.utc) - timedelta(**{_UNITS[ago[2]]: float(ago[1])})
-        return datetime.fromisoformat(re.sub("Z$", "+00:00", text.strip()))
-    except (ValueError, OverflowError):
-        raise argparse.ArgumentTypeError(f"{text!r}: give a time such as 2026-03-01T14:05:00Z, or '10m ago'") from None
 
 
 def _add_at(parser: argparse.ArgumentParser) -> None:
@@ -132,6 +120,7 @@ def _add_recover(add: AddCommand) -> None:
         help="the directory on each node in which to look for data, and to keep them; by default the old ensemble's",
     )
     parser.add_argument("--archive", metavar="URL", help="the archive to write to; by default the old ensemble's")
+    add_negations(parser, "storage", "archive")
     parser.add_argument("--force", action="store_true", help="recover although the ensemble does not need it")
     add_timeout(parser, "give up after this long")
 

@@ -26,8 +26,8 @@ def advise(function: str, ensemble: str, **options: object) -> str:
     words = ["concoord", function, "--ensemble", ensemble]
     for keyword, value in options.items():
         arguments.append(f"{keyword}={'...' if value is ... else repr(value)}")
-        words.append(f"--{keyword.replace('_', '-')}")
-        if value is not True:
+        words.append(f"--{'no-' if value == '' else ''}{keyword.replace('_', '-')}")
+        if value is not True and value != "":
             words.append("..." if value is ... else str(value))
     return f"concoord.{function}({', '.join(arguments)}) (or: {shlex.join(words)})"
 

@@ -19,7 +19,7 @@ SOURCE = "".join(path.read_text(encoding="utf-8") for path in Path(concoord.__fi
 def test_advice_has_the_call_and_the_command() -> None:
     assert advise("recover", "shop", source="a b", at=..., archive="", force=True) == (
         "concoord.recover('shop', source='a b', at=..., archive='', force=True) "
-        "(or: concoord recover --ensemble shop --source 'a b' --at ... --archive '' --force)"
+        "(or: concoord recover --ensemble shop --source 'a b' --at ... --no-archive --force)"
     )
 
 

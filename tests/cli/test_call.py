@@ -76,6 +76,46 @@ def test_a_number_that_would_change_is_refused_with_both_ways_to_write_it(shell:
         assert config.get("release") == expected
 
 
+@pytest.mark.parametrize(
+    ("word", "value"),
+    [
+        ('\ufeff{"a": 1}', {"a": 1}),
+        ('\r\n{"a":\r\n1}\r', {"a": 1}),
+        ("False\r", False),
+        ("FALSE", False),
+        ("None\r", None),
+        ("17\r", 17),
+        ("\ufeffann", "ann"),
+        (" two\nlines ", " two\nlines "),
+        ('"ann\\r"', "ann\r"),
+    ],
+)
+def test_an_argument_from_a_file_is_the_same_as_a_typed_one(word: str, value: Any) -> None:
+    assert repr(parse_arguments([word, f"key={word}"])) == repr(([value], {"key": value}))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [
+        (["config", "set", "k", '\n{"key": "hunter2",}'], "begins like JSON"),
+        (["config", "set", "k", '{"a": "Zo\udceb"}'], "is not in"),
+        (["config", "set", "k", "\udcff\udcfe{}"], "UTF-16"),
+        (["config", "set", "k", "NULL"], "Write null"),
+        (["config", "set", "k\r", "1"], "carriage return"),
+        (["config\r", "set", "k", "1"], "carriage return"),
+        (["orders[17\r]", "approve"], "carriage return"),
+        (["config", "set", "k", "1", "--ensemble", ""], "--ensemble is empty"),
+        (["config", "set", "k", "1", "--address="], "--address is empty"),
+    ],
+)
+def test_a_mistaken_argument_changes_nothing(shell: Shell, orders: Any, arguments: list[str], said: str) -> None:
+    config = concoord.Map.options(name="config").remote()
+    exit_code, _, errors = shell("call", *arguments)
+    assert (exit_code, said in errors, "hunter2" in errors) == (2, True, False)
+    assert (len(config), list(orders.keys())) == (0, [])
+    assert shell("call", "config", "set", "k", "")[0] == 0, "the argument of a method may be empty"
+
+
 def test_a_flag_is_set_and_read(shell: Shell) -> None:
     flags = concoord.Map.options(name="flags").remote()
     assert shell("call", "flags", "set", "beta", "true") == (0, "", "")

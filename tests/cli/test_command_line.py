@@ -17,6 +17,7 @@ from concoord_ray.cli import saved_state
 from concoord_ray.cli.main import SUBCOMMANDS as ALL_SUBCOMMANDS
 from concoord_ray.cli.main import main, make_parser
 from concoord_ray.config import USER_SETTINGS
+from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.cluster.records.settings import config_of
 
 #: Each subcommand with its required arguments.
@@ -187,3 +188,13 @@ def test_recover_resolves_a_relative_storage_path(monkeypatch: pytest.MonkeyPatc
     for more in ([], ["--storage", "data"]):
         assert main(["recover", "--ensemble", "x", *more]) == 0
     assert asked == ["", str(tmp_path / "data")]
+
+
+@pytest.mark.parametrize("command", ["init", "restart", "recover"])
+def test_a_setting_is_emptied_only_by_its_own_flag(command: str) -> None:
+    parser = make_parser(command)
+    for flag in ("--storage", "--archive"):
+        with pytest.raises(ConfigurationError, match=f"{flag} is empty"):
+            parser.parse_args([command, flag, ""])
+    options = parser.parse_args([command, "--no-archive", "--timeout", "120"])
+    assert (options.storage, options.archive, options.timeout) == (None, "", 120)

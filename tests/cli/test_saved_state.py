@@ -2,22 +2,12 @@
 
 from __future__ import annotations
 
-import argparse
-from datetime import datetime, timedelta, timezone
 from pathlib import Path
 
 import pytest
 
 from concoord_ray.cli.main import main
-from concoord_ray.cli.saved_state import parse_moment, progress_bars
-
-
-def test_a_time_is_iso_8601_or_a_duration_ago() -> None:
-    assert parse_moment("2026-03-01T14:05:00Z") == datetime(2026, 3, 1, 14, 5, tzinfo=timezone.utc)
-    before = datetime.now(timezone.utc)
-    assert before <= parse_moment("1.5h ago") + timedelta(minutes=90) <= datetime.now(timezone.utc)
-    with pytest.raises(argparse.ArgumentTypeError, match="10m ago"):
-        parse_moment("noon")
+from concoord_ray.cli.saved_state import progress_bars
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])
