@@ -7,6 +7,7 @@ import logging
 import socket
 import time
 from collections.abc import Iterable
+from functools import partial
 from typing import Any, cast
 
 import dns.exception
@@ -21,6 +22,7 @@ from dns.rdataclass import ANY, IN
 from dns.rdatatype import RdataType
 from typing_extensions import override
 
+from concoord_ray.cli.classic.datagrams import answer_next, record_destinations
 from concoord_ray.cli.classic.dns_records import TTL_S, Publisher, Records, domain_text, service_name
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.net.handshake import Address
@@ -56,6 +58,7 @@ class NameServer(Publisher):
         except ConfigurationError:
             self._stream.close()
             raise
+        record_destinations(self._datagrams)
         #: The TCP connections by their handler tasks, the oldest first, which is the order of eviction.
         self._connections: dict[asyncio.Task[Any], asyncio.Transport] = {}
         self._thread = ServerThread(f"concoord-dns-{self.address.port}", self._serve)
@@ -137,11 +140,12 @@ class NameServer(Publisher):
 
     async def _serve(self, is_closed: asyncio.Event) -> None:
         loop = asyncio.get_running_loop()
-        datagrams, _ = await loop.create_datagram_endpoint(lambda: _Datagrams(self), sock=self._datagrams)
+        loop.add_reader(self._datagrams, answer_next, self._datagrams, partial(self.answer, is_datagram=True))
         server = await asyncio.start_server(self._serve_connection, sock=self._stream)
         await is_closed.wait()
         server.close()
-        datagrams.close()
+        loop.remove_reader(self._datagrams)
+        self._datagrams.close()
         for connection in self._connections.values():
             connection.abort()
         await asyncio.gather(*self._connections)
@@ -169,17 +173,3 @@ class NameServer(Publisher):
 async def _receive(reader: asyncio.StreamReader) -> bytes:
     """Read one length-prefixed DNS message from a TCP connection."""
     return await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))
-
-
-class _Datagrams(asyncio.DatagramProtocol):
-    def __init__(self, server: NameServer) -> None:
-        self._server = server
-
-    @override
-    def connection_made(self, transport: Any) -> None:
-        self._transport: asyncio.DatagramTransport = transport
-
-    @override
-    def datagram_received(self, data: bytes, peer: Any) -> None:
-        if response := self._server.answer(data, peer, is_datagram=True):
-            self._transport.sendto(response, peer)

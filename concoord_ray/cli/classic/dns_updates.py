@@ -12,7 +12,6 @@ import logging
 import re
 import socket
 from abc import ABC, abstractmethod
-from pathlib import Path
 
 import dns.exception
 import dns.message
@@ -30,6 +29,7 @@ from typing_extensions import override
 
 from concoord_ray.cli.classic.dns_records import TXT_PREFIX, Publisher, Records, domain_text, service_name
 from concoord_ray.errors import ConcoordError, ConfigurationError
+from concoord_ray.inputs.paths import local_path
 from concoord_ray.protocol.net.handshake import Address
 
 logger = logging.getLogger(__name__)
@@ -134,7 +134,7 @@ class Master(_RemoteZone):
         try:
             host = socket.getaddrinfo(*self._address, type=socket.SOCK_STREAM)[0][4][0]
             response = dns.query.tcp(message, str(host), port=self._address.port, timeout=_ANSWER_TIMEOUT_S)
-        except (OSError, dns.exception.DNSException) as error:
+        except (OSError, EOFError, dns.exception.DNSException) as error:  # EOFError: it has closed the connection.
             raise ConcoordError(
                 f"{self._server_name} gives no answer: {str(error) or type(error).__name__}."
             ) from error
@@ -149,7 +149,7 @@ class Master(_RemoteZone):
 def read_key(path: str) -> dns.tsig.Key:
     """Read a TSIG key from a file in the format of ``tsig-keygen``. Raises ConfigurationError if it has no key."""
     try:
-        match = _KEY.search(Path(path).read_text(encoding="utf-8"))
+        match = _KEY.search(local_path(path, "--key").read_text(encoding="utf-8"))
         if match is not None:
             return dns.tsig.Key(match["name"], match["secret"], match["algorithm"])
     except (OSError, ValueError, dns.exception.DNSException) as error:

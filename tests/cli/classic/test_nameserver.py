@@ -356,7 +356,7 @@ def test_invalid_arguments_are_refused_in_one_line(capsys: pytest.CaptureFixture
     assert "has counter.Counter, not lock.Lock" in refusal("-n", "locks.example", "-o", "lock.Lock")
     assert "cannot listen on 192.0.2.7" in refusal("-n", "locks.example", "-a", "192.0.2.7")
     for domain in ("", ".", "a..b", "x" * 64, ".".join("x" * 60 for _ in range(4))):
-        assert "domain" in refusal("-n", domain)
+        assert ("domain" if domain else "-n is empty") in refusal("-n", domain)
     assert "-m HOST:PORT" in refusal("-n", "locks.example", "-t", "2")
     assert "no such key" in refusal("-n", "locks.example", "-t", "2", "-m", "127.0.0.1", "--key", "no such key")
     terminal.close()
@@ -476,3 +476,29 @@ def test_route53_writes_the_records_into_its_hosted_zone(aws: Any) -> None:
     aws.create_hosted_zone(Name="example", CallerReference="again")
     with pytest.raises(ConfigurationError, match=r"2 hosted zones .* -m"):
         Route53(DOMAIN).publish(WRITTEN[0])
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="Only Linux has a second loopback address.")
+@pytest.mark.parametrize("host", ["0.0.0.0", "::"])
+def test_an_answer_comes_from_the_address_that_was_asked(host: str) -> None:
+    try:
+        everywhere = NameServer(DOMAIN, host, 0)
+    except ConfigurationError:
+        pytest.skip("This machine has no IPv6.")
+    with contextlib.closing(everywhere):
+        everywhere.publish(records("192.0.2.1"))
+        query = dns.message.make_query(DOMAIN, "A")
+        # Like a resolver, dnspython refuses an answer from another address.
+        answer = dns.query.udp(query, "127.0.0.2", PATIENCE_S, everywhere.address.port, source="127.0.0.1")
+    assert texts(answer) == ["192.0.2.1"]
+
+
+def test_a_primary_that_closes_its_connection_gives_an_error_that_is_retried() -> None:
+    class HangUp(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            self.request.recv(2000)
+
+    with socketserver.TCPServer(("127.0.0.1", 0), HangUp) as primary:
+        threading.Thread(target=primary.handle_request, daemon=True).start()
+        with pytest.raises(ConcoordError, match="gives no answer"):
+            Master(DOMAIN, f"127.0.0.1:{primary.server_address[1]}").publish(records("192.0.2.1"))
