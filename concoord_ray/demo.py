@@ -24,6 +24,7 @@ from typing import Any
 import ray
 
 import concoord_ray as concoord
+from concoord_ray.on_ray.caller.ray_start import demand_token
 
 PERMITS = 2
 WORKERS = 6
@@ -197,6 +198,7 @@ def main() -> int:
     """Run the demo on a new local Ray cluster, and return the exit code."""
     demo = Demo()
     demo.say("starting Ray")
+    demand_token()
     ray.init(
         address="local", num_cpus=WORKERS, include_dashboard=False, log_to_driver=False, logging_level=logging.ERROR
     )

@@ -21,7 +21,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from concoord_ray.cli.classic.private_files import create_token
+from concoord_ray.on_ray.token_files import create_token
 from concoord_ray.runtime.pickling.garbage_collector import gc_disabled
 from tests.executor.state_machine.log import Client, Log
 from tests.runtime.pickling.releases import Load, loader

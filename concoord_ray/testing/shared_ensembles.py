@@ -23,6 +23,7 @@ from concoord_ray.client.pagination import list_all
 from concoord_ray.config import Config
 from concoord_ray.errors import NoSuchObject
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to, detach
+from concoord_ray.on_ray.caller.ray_start import demand_token
 from concoord_ray.on_ray.cluster.records import gcs_entries, settings
 from concoord_ray.protocol.commands import Delete, ListObjects
 
@@ -65,6 +66,7 @@ class SharedEnsembles:
             for setting in set(Config.__struct_fields__) - {"log_level"}:
                 patch.delenv(settings.variable_of(setting), raising=False)
             if not ray.is_initialized():
+                demand_token()
                 self._init_ray(address="local", include_dashboard=False)
                 self._owns_ray = True
             patch.setenv(_DEFAULT, f"{self._prefix}-{size}")  # This variable names the process's default ensemble.

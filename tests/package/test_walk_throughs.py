@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.cli.classic.private_files import create_token
+from concoord_ray.on_ray.token_files import create_token
 from tests.integration.drivers import Driver
 from tests.integration.machines import with_descendants
 from tests.integration.tools.test_tutorial import PROMPT, find_line

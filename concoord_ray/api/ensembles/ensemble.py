@@ -40,6 +40,7 @@ from concoord_ray.on_ray.caller.ensemble_connection import (
     last_saved_in,
     stand_in,
 )
+from concoord_ray.on_ray.caller.ray_start import start_or_join_ray
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
@@ -315,7 +316,7 @@ def _start_ray() -> None:
     """Call ``ray.init``. Print a message first, because it is silent until it finishes."""
     if _has_terminal():
         sys.stderr.write("concoord: starting Ray, or connecting to it.\n")
-    ray.init()
+    start_or_join_ray()
 
 
 def _has_terminal() -> bool:

@@ -17,6 +17,7 @@ from concoord_ray.inputs.quoting import quoted
 from concoord_ray.on_ray.caller.ensemble_connection import ask, ask_any, find_connection
 from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.on_ray.caller.object_proxy import is_proxy
+from concoord_ray.on_ray.caller.ray_start import start_or_join_ray
 from concoord_ray.protocol.commands import Command, ListObjects, Lookup, ObjectInfo
 from concoord_ray.protocol.reports import ListedObject
 from concoord_ray.runtime.class_members import OnClass
@@ -79,7 +80,7 @@ def get(name: str, cls: Any = None, *, namespace: str | None = None, ensemble: s
         return look_up(name, ensemble)
     ensembles = ensembles_in(ensemble or class_options.get("ensemble"))
     if not ray.is_initialized() and executing() is None and find_connection(ensembles[0]) is None:
-        ray.init()
+        start_or_join_ray()
     try:
         handle = _look_up(name, ensembles)
     except NoEnsemble as error:  # A get-or-create program may look up its object before any ensemble runs.

@@ -25,6 +25,7 @@ from concoord_ray.on_ray.caller.ensemble_connection import (
     find_connection,
 )
 from concoord_ray.on_ray.caller.handle import Handle
+from concoord_ray.on_ray.caller.ray_start import start_or_join_ray
 from concoord_ray.on_ray.cluster.records import gcs_entries
 from concoord_ray.on_ray.ray_private.worker import is_forked
 from concoord_ray.protocol.commands import Create, LinkShards, Lookup, ObjectInfo
@@ -110,7 +111,7 @@ def check_ensemble_list(name: str, ensembles: tuple[str, ...]) -> None:
     if not has_ray():  # A local test ensemble or a forked child has no GCS.
         return
     if not ray.is_initialized() and find_connection(ensembles[0]) is None:
-        ray.init()  # This may connect to a cluster that already has the family.
+        start_or_join_ray()  # This may connect to a cluster that already has the family.
     for spread in gcs_entries.find_spreads(name):
         is_conflicting = not set(ensembles).isdisjoint(spread.ensembles) and set(ensembles) != set(spread.ensembles)
         if is_conflicting:

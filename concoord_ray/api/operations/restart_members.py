@@ -41,6 +41,7 @@ from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, 
 from concoord_ray.errors.advice import advise_new_setting
 from concoord_ray.inputs.durations import Duration, as_seconds
 from concoord_ray.on_ray.caller.ensemble_connection import check_has_members, connection_to
+from concoord_ray.on_ray.caller.ray_start import start_or_join_ray
 from concoord_ray.on_ray.cluster import archive_requests, discovery, environment, member_requests, members, named_actors
 from concoord_ray.on_ray.cluster.initial_snapshot import (
     check_retained_calls,
@@ -130,7 +131,7 @@ def restart(
     name = ensemble_or_name(ensemble, name)
     until_s = time.monotonic() + as_seconds(timeout_s)
     if not ray.is_initialized():
-        ray.init()
+        start_or_join_ray()
     ray_nodes.check_is_in_cluster("restart()")
     with _restart_lock(name, until_s):
         return _restart(name, settings, until_s, new_secret=new_secret)

@@ -44,7 +44,9 @@ from concoord_ray.errors import (
     ConfigurationError,
     OtherVersion,
 )
+from concoord_ray.inputs.durations import Duration, as_seconds
 from concoord_ray.on_ray.caller.ensemble_connection import check_has_members, connection_to, detach
+from concoord_ray.on_ray.caller.ray_start import start_or_join_ray
 from concoord_ray.on_ray.cluster import member_requests
 from concoord_ray.on_ray.cluster.initial_snapshot import (
     Restored,
@@ -86,7 +88,7 @@ def recover(
     source: str | Path | None = None,
     at: datetime | None = None,
     force: bool = False,
-    timeout_s: float = 120.0,
+    timeout_s: Duration = 120.0,
     progress: OnProgress = ignore_progress,
     name: str | None = None,
     **settings: Any,
@@ -142,9 +144,9 @@ def recover(
     given = with_environment(settings)
     wall_ns = checked_time(at)
     if not ray.is_initialized():
-        ray.init()
+        start_or_join_ray()
     ray_nodes.check_is_in_cluster("recover()")
-    until_s = time.monotonic() + timeout_s
+    until_s = time.monotonic() + as_seconds(timeout_s)
     gcs.check_same_release(name, "recover()")
     old = gcs.find_plan(name)
     if source is None and at is not None:

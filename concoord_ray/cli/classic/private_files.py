@@ -5,13 +5,11 @@ The token authenticates clients that join an ensemble by address. Anyone who has
 
 from __future__ import annotations
 
-import contextlib
 import os
-import secrets
-import tempfile
 from pathlib import Path
 
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.on_ray.token_files import create_token
 
 #: The permissions of the group and of all others.
 _OTHERS = 0o077
@@ -48,24 +46,6 @@ def users_token() -> str:
     if not token:
         raise ConfigurationError(f"{path} is empty. Delete it to get a new security token, {otherwise}.")
     return token
-
-
-def create_token(path: Path) -> None:
-    """Create the private file ``path`` with a random token, unless it exists. ``path`` has the form ``~/folder/file``.
-
-    The file is linked into place, so in a race the first token wins, and no reader sees a partial file. Raises OSError.
-    """
-    path.parent.mkdir(mode=0o700, exist_ok=True)
-    with tempfile.NamedTemporaryFile("w", dir=path.parent) as new:
-        new.write(secrets.token_hex(32))
-        new.flush()
-        os.fsync(new.fileno())
-        if os.geteuid() == 0:  # Under sudo, give the file and its folder to the home directory's owner.
-            home = path.parents[1].stat()
-            os.chown(path.parent, home.st_uid, home.st_gid, follow_symlinks=False)
-            os.fchown(new.fileno(), home.st_uid, home.st_gid)
-        with contextlib.suppress(FileExistsError):
-            os.link(new.name, path)
 
 
 def private_directory(parent: Path) -> Path:

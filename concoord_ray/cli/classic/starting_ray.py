@@ -12,9 +12,10 @@ import sys
 import tempfile
 from pathlib import Path
 
-from concoord_ray.cli.classic.private_files import create_token, private_directory
+from concoord_ray.cli.classic.private_files import private_directory
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.caller.ray_connection import connect, find_cluster
+from concoord_ray.on_ray.token_files import provide_rays_token
 
 _RAY_PORT = 6379
 
@@ -53,7 +54,7 @@ def start_ray() -> str:
     code by default.
     """
     if os.environ.setdefault("RAY_AUTH_MODE", "token").lower() == "token":
-        _provide_rays_token()
+        provide_rays_token()
     port = _free_port(_RAY_PORT) or _free_port(0)  # Ray's default port if it is free, else any.
     exit_code, output_text = _run_ray(
         "start", "--head", f"--port={port}", "--include-dashboard=false", "--disable-usage-stats"
@@ -62,23 +63,6 @@ def start_ray() -> str:
         reason = output_text.splitlines()[-1] if output_text else f"'ray start' has ended with {exit_code}"
         raise ConfigurationError(f"No Ray cluster runs on this machine, and none can be started: {reason}")
     return f"127.0.0.1:{port}"
-
-
-def _provide_rays_token() -> None:
-    """Create Ray's token file if it is missing, and make it private. Do nothing if the environment names a token.
-
-    Before 2.61, Ray lets every user read the file.
-    """
-    if os.environ.get("RAY_AUTH_TOKEN") or os.environ.get("RAY_AUTH_TOKEN_PATH"):
-        return
-    try:
-        path = Path.home() / ".ray" / "auth_token"
-        if not path.exists():
-            create_token(path)
-        elif path.stat().st_mode & 0o077:
-            path.chmod(0o600)
-    except (OSError, RuntimeError) as error:  # ``Path.home`` raises RuntimeError if there is no home.
-        raise ConfigurationError(f"Ray's token cannot be written: {error}. Fix that, or set RAY_AUTH_TOKEN.") from error
 
 
 def _ray_directory() -> Path:

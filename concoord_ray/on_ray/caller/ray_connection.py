@@ -6,13 +6,14 @@ import contextlib
 import logging
 import os
 import socket
+import sys
 from collections.abc import Iterator
 
 import ray
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.cluster.records import run_plan
-from concoord_ray.on_ray.ray_private.cluster import cluster_address
+from concoord_ray.on_ray.ray_private.cluster import cluster_address, with_entrypoint
 from concoord_ray.on_ray.ray_private.local_processes import user_clusters
 from concoord_ray.protocol.net.handshake import Address
 from concoord_ray.protocol.net.probe import check_tls
@@ -33,7 +34,8 @@ def connect(address: str) -> None:
         check_tls(Address.parse(gcs_address, 0), is_name_checked=True)
     os.environ.setdefault("RAY_BACKEND_LOG_LEVEL", "fatal")  # Silence the log of Ray's C++ code too.
     try:
-        with _muted_stderr():  # Ray's C++ code would print that its logging is off.
+        # Ray's C++ code would print that its logging is off.
+        with _muted_stderr(), with_entrypoint(_command_without_values()):
             ray.init(
                 address=gcs_address, namespace=run_plan.NAMESPACE, log_to_driver=False, logging_level=logging.ERROR
             )
@@ -45,6 +47,12 @@ def connect(address: str) -> None:
             advice = f". To make this machine a node of it: ray start --address={gcs_address}"
         reason = " ".join(str(error).split())
         raise ConfigurationError(f"Cannot join the Ray cluster at {gcs_address}: {reason}{advice}") from error
+
+
+def _command_without_values() -> str:
+    """Return the program with its subcommand. The other arguments may be secrets, as in ``lock x -- env KEY=...``."""
+    subcommand = [word for word in sys.argv[1:2] if word.replace("-", "").isalpha()]
+    return " ".join(sys.argv[:1] + subcommand)
 
 
 @contextlib.contextmanager

@@ -92,6 +92,14 @@ def has_default_cluster() -> bool:
         return False
 
 
+def reload_config() -> None:
+    """Make this process read Ray's variables again, such as ``RAY_AUTH_MODE``. Ray reads them when it is imported.
+
+    If Ray's internals change: nothing. Only past releases need this.
+    """
+    find("ray._raylet", "Config.initialize")("")
+
+
 def gcs_storage() -> bytes | None:
     """Return the GCS's kind of storage, which the head records when it starts, even if no usage statistics are sent.
 
@@ -123,6 +131,25 @@ INSTALLERS = ("pip", "uv", "conda", "py_executable", "image_uri", "container")
 JOB_VARIABLES = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_JOB_ID")
 #: Unless this variable is 0, a driver with ``uv run`` among its ancestors starts its workers by that command.
 UV_VARIABLE = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
+
+
+@contextlib.contextmanager
+def with_entrypoint(text: str) -> Iterator[None]:
+    """Make ``ray.init`` record ``text`` in the cluster's list of jobs, in place of this process's command line.
+
+    If Ray's internals change: the list shows the command line, with any secret in it.
+    """
+    with contextlib.ExitStack() as undo:
+        with contextlib.suppress(*signs_of_change()):
+            utils = find("ray._private", "utils")
+            undo.callback(setattr, utils, "get_entrypoint_name", utils.get_entrypoint_name)
+            utils.get_entrypoint_name = lambda: text
+        yield
+
+
+def knows_entrypoint() -> bool:
+    """Return whether Ray still has the function that ``with_entrypoint`` replaces."""
+    return isinstance(find("ray._private.utils", "get_entrypoint_name")(), str)
 
 
 def variables_of_new_job() -> dict[str, str]:

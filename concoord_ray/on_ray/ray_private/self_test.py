@@ -221,6 +221,7 @@ _PROBES: dict[Callable[[], object], str] = {
     _finds_ports: "members listen at any free port, and not among Ray's worker ports, unless init() is given ports=",
     _finds_directory: "the members' default files are not beside Ray's logs",
     cluster.knows_job_variables: "members may inherit the runtime_env of the job that starts them",
+    cluster.knows_entrypoint: "Ray's list of jobs shows the arguments of the concoord command, with any secret in them",
     _knows_this_worker: "calls are slower, and may hang in a forked child",
     worker.log_file_stem: "the lines that a driver's calls print are not in Ray's log files",
     lambda: not worker.logs_to_driver(): "a driver shows what its calls print even with log_to_driver=False",
