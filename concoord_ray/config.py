@@ -74,6 +74,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     # The archive.
     #: The URL of the archive, where the state outlives the cluster: s3://, gs://, az:// or file://. Empty for none.
     archive: str = ""
+    #: Without ``storage``, a call returns only when the archive has it. That takes one request to the bucket (about
+    #: 50 ms; under constant load about $300 a month on S3), and calls wait in an outage. If True, calls never wait, and
+    #: the loss of the cluster loses those of the last second, or of the whole outage.
+    archive_may_lose_calls: bool = False
     #: How far back a point-in-time restore can go, counting only time in which the ensemble ran. Older data is deleted.
     archive_retention_s: float = 7 * 24 * 3600.0
     #: How long the cluster that owns the archive may be unresponsive, and not write to it, before another cluster may
@@ -161,6 +165,11 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     max_queued_bytes: ClassVar[int] = 256 << 20
 
     @property
+    def archives_synchronously(self) -> bool:
+        """Whether a call returns only when the archive has it. With ``storage``, the disks protect it instead."""
+        return bool(self.archive) and not (self.storage or self.archive_may_lose_calls)
+
+    @property
     def catch_up_page_bytes(self) -> int:
         """How many bytes of the log are sent in one message to a member that is catching up."""
         return min(4 << 20, self.max_frame_bytes // 4)
@@ -212,6 +221,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
                 raise ConfigurationError(f"{name}={count}: an ensemble has at most {MAX_MEMBERS}.")
         for name in self.__struct_fields__:
             value = getattr(self, name)
+            if isinstance(value, bool):
+                continue
             if isinstance(value, float) and not 0 < value < math.inf:
                 raise ConfigurationError(f"{name}={value!r}: give a positive number of seconds.")
             if isinstance(value, int) and value < 1:

@@ -272,6 +272,8 @@ class Heartbeat(_Message, frozen=True, array_like=True, tag=8):
     is_far: bool = False
     #: The leader's ``applied_slot`` a few heartbeats ago.
     recent_slot: int = 0
+    #: Whether ensemble time stands still at ``time_ns``.
+    is_time_stopped: bool = False
 
 
 class Progress(_Message, frozen=True, array_like=True, tag=11):

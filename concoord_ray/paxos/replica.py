@@ -99,6 +99,7 @@ class Replica:
         self._next_heartbeat_s = now_s
         #: The ensemble's replicated clock, for heartbeats to carry. The user of this class sets it before each tick.
         self.time_ns = 0
+        self.is_time_stopped = False
         #: Whether this leader pauses new slots and reads, to measure its link without its own traffic in the way.
         self.is_pausing = False
         #: A description of this replica's link, if that was slow while it led. As a follower it then continues to
@@ -528,6 +529,7 @@ class Replica:
             decided=self.learner.next_slot,
             truncate_below=self.truncation.below,
             time_ns=self.time_ns,  # The next leader continues the ensemble's clock from here.
+            is_time_stopped=self.is_time_stopped,
             applied_slot=self.progress.applied_slot,  # Followers measure their lag against this.
             is_far=self.quorum_check.times.is_far,  # If this link is slow, followers measure theirs for a hand-over.
             recent_slot=self.progress.recent_slot,  # The applied slot a few heartbeats ago: reaching it is keeping up.

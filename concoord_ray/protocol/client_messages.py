@@ -67,12 +67,14 @@ class ShowOutput(_ServiceMessage, frozen=True, array_like=True, tag=35):
 class NotLeader(_ServiceMessage, frozen=True, array_like=True, tag=24):
     """Replica to client: this replica does not lead; ``leader`` is the index of the probable leader, if known.
 
-    A replica sends this message in answer to a request, and whenever one of the two fields changes. ``has_quorum`` is
-    False when this replica knows no leader and reaches no majority of acceptors.
+    A replica sends this message in answer to a request, and whenever one of its fields changes. ``has_quorum`` is False
+    when this replica knows no leader and reaches no majority of acceptors.
     """
 
     leader: int | None
     has_quorum: bool
+    #: Whether no replica serves because the archive accepts no writes.
+    awaits_archive: bool = False
 
 
 class Leading(_ServiceMessage, frozen=True, array_like=True, tag=25):

@@ -21,7 +21,9 @@ import logging
 import os
 import random
 import time
+from bisect import bisect_left
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Any, get_args
 
 from msgspec.structs import replace
@@ -63,6 +65,7 @@ logger = logging.getLogger(__name__)
 _CATCH_UP_S = 5.0
 _FROM_PEERS = frozenset((*get_args(ReplicaMessage), *get_args(StateMessage), Differences))
 _FROM_CLIENTS = frozenset((Request, Read, KeepAlive))
+_SLOT = attrgetter("slot")
 
 
 class ReplicaRole(MessageHandler):
@@ -94,7 +97,7 @@ class ReplicaRole(MessageHandler):
         self._is_flush_scheduled = False
         #: The Ray jobs that lack a dispatcher (the actor that makes objects' Ray calls). Reported, so that one starts.
         self._unserved_jobs: tuple[str, ...] = ()
-        #: The decisions that a new leader does not execute yet, see ``_hold``.
+        #: The decisions that a leader does not execute yet, see ``_hold``.
         self._held: list[Decided] = []
         #: The view and the leadership that were last reported to the registries.
         self._view: View | None = None
@@ -136,7 +139,7 @@ class ReplicaRole(MessageHandler):
         core = ReplicaCore(replica, self._anti_entropy, config, now_s, os.urandom, self.messenger.boot.generation)
         self._core = core
         if config.archive:
-            self._archiver = Archiver(self.messenger, core, self._process)
+            self._archiver = Archiver(self.messenger, core, self._process, self._flush)
         first_state = self.bootstrap.snapshot if saved is None else saved
         if first_state is not None:
             core.state.restore_if_useful(first_state, now_s)
@@ -452,8 +455,8 @@ class ReplicaRole(MessageHandler):
                 self._coalescer.flush()  # Write now, so that the acceptors vote while this step continues.
         if core.state.to_restore is not None:
             self._replace_state(core, supervisor, core.state.to_restore)
-        if self._held or replica.learner.next_slot < replica.leader.adopted_below:  # A new leader may have to wait.
-            decisions = self._hold(decisions, replica)
+        if self._held or core.gate is not None or replica.learner.next_slot < replica.leader.adopted_below:
+            decisions = self._hold(decisions, core)
         if decisions or core.reads.ready:
             reads = core.reads.ready
             core.reads.ready = []
@@ -472,18 +475,23 @@ class ReplicaRole(MessageHandler):
             supervisor.wants_replies = replica.leader.is_leading  # Only a leader answers clients.
             self._announce_changes(core)
 
-    def _hold(self, decisions: Sequence[Decided], replica: Replica) -> Sequence[Decided]:
+    def _hold(self, decisions: Sequence[Decided], core: ReplicaCore) -> Sequence[Decided]:
         """Return the decisions that may be executed now, and queue the rest in ``_held``.
 
         A new leader executes nothing until it has learned all slots of earlier leaders, which may contain fault
-        records. Otherwise it might answer a call that such a record skips (Rule R21).
+        records. Otherwise it might answer a call that such a record skips (Rule R21). With synchronous archiving, a
+        decision also waits for its upload, which starts here.
         """
+        replica = core.replica
         self._held += decisions
+        if self._archiver is not None:
+            self._archiver.upload_if_awaited()
         if replica.is_leader and replica.learner.next_slot < replica.leader.adopted_below:  # Slots adopted in phase 1.
             return ()
         held = self._held
-        self._held = []
-        return held
+        n_ready = len(held) if core.gate is None else bisect_left(held, core.gate.executable_below, key=_SLOT)
+        self._held = held[n_ready:]
+        return held[:n_ready]
 
     def _replace_state(self, core: ReplicaCore, supervisor: Supervisor, snapshot: ChunkedBytes) -> None:
         """Restore a snapshot. If it is a peer's, write a local snapshot soon, since the disk may hold a wrong state."""
@@ -525,7 +533,7 @@ class ReplicaRole(MessageHandler):
             for event in applied.events:
                 match event:
                     case Flushed(slot) if self._archiver is not None:  # A caller wants the earlier slots archived.
-                        self._archiver.writer.flushed_slot = slot
+                        self._archiver.flush(slot)
                     case DispatchersMissing(jobs):  # Ray jobs that need an actor to make their objects' Ray calls.
                         self._unserved_jobs = jobs
                     case FaultRecordsExecuted():  # Take a snapshot, so that no restart runs into the fault again.
@@ -536,7 +544,7 @@ class ReplicaRole(MessageHandler):
         self._process_outputs()
 
     def _flush(self) -> None:
-        """Propose the queued commands, at the end of the event loop iteration or for an alarm."""
+        """Propose the queued commands, at the end of the event loop iteration, for an alarm or after an upload."""
         self._is_flush_scheduled = False
         if self._core is None:
             return

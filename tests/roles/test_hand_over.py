@@ -47,10 +47,11 @@ class Pair:
 
 
 @pytest.fixture
-def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
+def pair(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
     monkeypatch.setattr(upload_policy, "_INTERVAL_S", 0.02)
     monkeypatch.setattr(upload_policy, "_UPLOAD_RETRY_S", 0.01)
     settings: dict[str, Any] = {"archive": f"file://{tmp_path}", "session_ttl_s": 2.0, **NO_ELECTION}
+    settings |= getattr(request, "param", {})
     with members(**settings) as blue, members(after=blue, is_guest=True, **settings) as green:
         yield Pair(blue, green)
 
@@ -83,6 +84,7 @@ def test_a_client_hears_of_progress_from_both_runs_and_is_answered_by_the_second
     assert second.result(PATIENCE_S) == 2
 
 
+@pytest.mark.parametrize("pair", [{"archive_may_lose_calls": True}], indirect=True)
 def test_a_run_that_is_asked_to_end_serves_for_as_long_as_it_cannot_write(pair: Pair) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Bucket, "create", refuse)

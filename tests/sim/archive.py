@@ -17,9 +17,12 @@ from msgspec.structs import replace
 
 from concoord_ray.errors import ArchiveUnavailable, StorageCorrupt
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.client_messages import Reply
+from concoord_ray.protocol.commands import Reading
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.snapshots import SnapshotHeader, encode_header
 from concoord_ray.roles.persistence.archiver import Archiver, run_info
+from concoord_ray.roles.replication.replica_core import ReplicaCore
 from concoord_ray.storage.archive.bucket import Bucket
 from concoord_ray.storage.archive.chain import Chain, key_of
 from concoord_ray.storage.archive.manifest import Manifest, ManifestKind, RunInfo, decode_manifest
@@ -61,6 +64,10 @@ class FencedRunsStop:
 
 class FencedRunsSaveEverything:
     """A fenced run reports that it is over only when it has saved a snapshot that has all its commands."""
+
+
+class RepliesAreArchived:
+    """With synchronous archiving, the chain has every slot of the state from which a reply or a read comes."""
 
 
 class ArchiveCatchesUp:
@@ -199,6 +206,21 @@ class WatchedArchiver(Archiver):
             self.stack.check_saved(self._saved_to)
 
 
+class WatchedCore(ReplicaCore):
+    """Checks each reply against the bucket."""
+
+    def answer(self, reply: Reply | Reading) -> None:
+        n_sent = len(self.outbox.messages)
+        super().answer(reply)
+        stack = WatchedArchiver.stack
+        if len(self.outbox.messages) > n_sent and stack.scenario.config.archives_synchronously:
+            stack.watch.counts["archived replies"] += 1
+            last = next(each for each in reversed(stack.objects.chain) if each.owner.run_id != _RIVAL)
+            if last.next_slot < self.applied_slot:
+                text = f"{self.replica.me} answers from {self.applied_slot} slots, and the archive has {last.next_slot}"
+                raise Broken(RepliesAreArchived(), text)
+
+
 class ArchivedStack(FullStack):
     """A cluster with an archive. By the seed, its run goes on, ends in order, or may be taken over."""
 
@@ -215,11 +237,14 @@ class ArchivedStack(FullStack):
         self._has_rival = self._end_at_s is not None or rng.random() < 0.4
         if self._has_rival and self._end_at_s is None and rng.random() < 0.6:  # Long enough for a takeover.
             self._outage_s = (began_s / 4, began_s / 4 + 1.7)
+        if scenario.config.archives_synchronously:  # No call is answered before the outage ends.
+            self._outage_s = (self._outage_s[0], min(self._outage_s[1], max(storm_s, self._outage_s[0] + 1.7)))
         self._rival = self._new_process(self.world.host(_RIVAL), Member(Role.CLIENT, 99, 99))
         self._is_healed = False
 
     def replacements(self) -> dict[Any, Any]:
-        return {**super().replacements(), Bucket: partial(SimulatedBucket, self), Archiver: WatchedArchiver}
+        watched = {Archiver: WatchedArchiver, ReplicaCore: WatchedCore}
+        return {**super().replacements(), Bucket: partial(SimulatedBucket, self), **watched}
 
     def start(self) -> None:
         super().start()

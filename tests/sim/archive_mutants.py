@@ -10,9 +10,11 @@ from msgspec.structs import replace
 
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.objects import values
+from concoord_ray.paxos.log import NEVER
 from concoord_ray.paxos.messages import View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.roles.messaging.member_directory import ArchiveReport
+from concoord_ray.roles.replication.archive_gate import ArchiveGate
 from concoord_ray.roles.replication.replica_core import ReplicaCore
 from concoord_ray.runtime.context import current
 from concoord_ray.storage.archive import manifest as manifests
@@ -32,17 +34,16 @@ def _sees_no_successor(self: ChainWriter) -> None:
     """A writer ignores another run's manifest."""
 
 
-@mutant(Chain, "append", Kind.ARCHIVE, "WritersKnowTheChain", seeds=60, first_seed=90)
-def _trusts_its_put(original: Any, self: Chain, manifest: Manifest, *more: Any) -> Any:
+@mutant(Chain, "end_after", Kind.ARCHIVE, "WritersKnowTheChain", seeds=60, first_seed=90)
+def _trusts_its_put(original: Any, self: Chain, *arguments: Any, is_put: bool) -> Any:
     """A put under a deleted number counts."""
     with patch.object(Chain, "_is_intact", lambda *_: True):
-        return original(self, manifest, *more)
+        return original(self, *arguments, is_put=is_put)
 
 
-@mutant(Chain, "append", Kind.ARCHIVE, "WritersKnowTheChain OneOwner", seeds=20)
-def _takes_a_taken_number_for_its_own(original: Any, self: Chain, manifest: Manifest, *more: Any) -> ChainEnd:
+@mutant(Chain, "end_after", Kind.ARCHIVE, "WritersKnowTheChain OneOwner", seeds=20)
+def _takes_a_taken_number_for_its_own(self: Chain, manifest: Manifest, *_: Any, **__: Any) -> ChainEnd:
     """A number that is taken counts as written."""
-    original(self, manifest, *more)
     return ChainEnd(manifest, is_intact=True)
 
 
@@ -101,6 +102,38 @@ def _misses_nothing(*_: Any) -> Any:
 def _keeps_the_whole_log(self: ChainWriter, _: Any) -> int:
     """The log is kept for the archive without a limit."""
     return 0 if self.last is None else self.last.next_slot
+
+
+# Synchronous archiving.
+
+
+@mutant(ArchiveGate, "begin_request", Kind.ARCHIVE, "RepliesAreArchived", seeds=10, weekly=False)
+def _executes_during_the_upload(original: Any, self: ArchiveGate, *arguments: Any) -> None:
+    """A slot executes when its upload begins."""
+    original(self, *arguments)
+    self.record_progress(self._replica.learner.next_slot, has_written=True)
+
+
+@mutant(ArchiveGate, "update", Kind.ARCHIVE, "RepliesAreArchived", seeds=60)
+def _serves_before_it_has_written(original: Any, self: ArchiveGate, now_s: float) -> Any:
+    """A new leader serves before it has archived its log."""
+    must_discard = original(self, now_s)
+    self.is_closed &= self.executable_below != NEVER
+    return must_discard
+
+
+@mutant(ReplicaCore, "end", Kind.ARCHIVE, "RepliesAreArchived", seeds=60)
+def _answers_while_it_ends(original: Any, self: ReplicaCore, now_s: float) -> None:
+    """A leader that shuts down or hands over still answers the calls that it has accepted."""
+    routes = dict(self._routes.by_call)
+    original(self, now_s)
+    self._routes.by_call.update(routes)
+
+
+@mutant(ChainWriter, "trusts_put", Kind.ARCHIVE, "RepliesAreArchived", seeds=100)
+def _trusts_a_put_after_a_pause(*_: Any) -> bool:
+    """Calls go on after any put, however long the writer was paused."""
+    return True
 
 
 # Wall time.

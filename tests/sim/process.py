@@ -34,7 +34,7 @@ from concoord_ray.protocol.net import connection, sockets
 from concoord_ray.protocol.net.sockets import is_here
 from concoord_ray.roles.persistence import archiver, log_writer, snapshot_requests
 from concoord_ray.roles.process.stream_writer import write_output
-from concoord_ray.roles.replication import dry_run_snapshots, repair_backoff
+from concoord_ray.roles.replication import archive_gate, dry_run_snapshots, repair_backoff
 from concoord_ray.roles.supervision import rollback_point
 from concoord_ray.storage.archive import upload_policy
 from concoord_ray.storage.disk import acceptor_storage, vote_log
@@ -478,6 +478,8 @@ _TIMES = (
     (upload_policy, "_SNAPSHOT_INTERVAL_S", 0.2),
     (upload_policy, "_CHECK_INTERVAL_S", 1.0),
     (archiver, "_FENCED_RETRY_S", 0.2),
+    (archiver, "_VERIFY_INTERVAL_S", 0.15),
+    (archive_gate, "_SLOW_S", 0.1),
     (upload_policy, "_UPLOAD_RETRY_S", 0.3),
     (upload_policy, "_UPLOAD_BACKOFF", (1,)),
     (rollback_point, "_STANDBY_AGE_S", 0.3),

@@ -169,7 +169,9 @@ def draw(seed: int, kind: Kind) -> Scenario:
     if kind is Kind.CLOCKS:  # No other fault touches the clocks, so that the checks know the right time.
         config = msgspec.structs.replace(scenario.config, archive="s3://simulated", archive_retention_s=1000.0)
         faults = replace(scenario.faults, clock_jump=0.0, clock_drift=0.0, wall_step=0.0, wrong_wall=4.0)
-        return replace(scenario, config=msgspec.structs.replace(config, archive_takeover_s=0.9), faults=faults)
+        # Ensemble time would wait for a synchronous archive, and the checks of expiry measure in true time.
+        config = msgspec.structs.replace(config, archive_takeover_s=0.9, archive_may_lose_calls=True)
+        return replace(scenario, config=config, faults=faults)
     if kind is Kind.IDLE:  # The check measures in true time.
         return replace(scenario, faults=replace(scenario.faults, clock_jump=0.0, clock_drift=0.0))
     if kind is Kind.ORDER and seed % 2 and not scenario.is_calm:  # A few results are too many, so calls are deferred.
@@ -190,6 +192,7 @@ def _with_archive(scenario: Scenario, rng: random.Random) -> Scenario:
     config = msgspec.structs.replace(
         scenario.config,
         archive="s3://simulated",
+        archive_may_lose_calls=scenario.seed % 4 == 3 or scenario.is_calm,  # An outage would make calls fail.
         archive_takeover_s=0.9,
         archive_retention_s=rng.choice((0.4, 1.0, 1000.0)),
         max_log_bytes=rng.choice((6000, 6000, scenario.config.max_log_bytes)),

@@ -108,7 +108,7 @@ class EnsembleStatus:
     #: The number of the current membership (the view), which grows with each reconfiguration. It is -1 before the
     #: first.
     epoch: int
-    #: The leading replica, or None while there is no leader.
+    #: The leading replica, or None while there is no leader, or the leader has to wait for the archive.
     leader: MemberStatus | None
     #: The members that execute calls.
     replicas: tuple[MemberStatus, ...]
@@ -241,7 +241,7 @@ def _status_of(
     furthest = max(reports, key=lambda report: (report.is_leader, report.applied_slot), default=None)
     load = (furthest and furthest.load) or ExecutorLoad()
     archive = archive_requests.best_report(reports)
-    is_handing_over = archive is not None and archive.is_ending  # A run that hands over to its archive serves no calls.
+    is_serving = archive is None or not (archive.is_ending or archive.holds_up_calls)
     near_limits = limit_warnings(reports, plan.config) + (() if furthest is None else furthest.state_warnings)
     drifting = () if furthest is None else tuple(warning.text for warning in furthest.divergences)
     tolerance = observed.tolerance()  # How many nodes or zones may fail. Clamped to 0 below.
@@ -249,7 +249,7 @@ def _status_of(
         name=plan.name,
         id=plan.ensemble,
         epoch=-1 if view is None else view.epoch,
-        leader=next((replica for replica in replicas if replica.is_leader and not is_handing_over), None),
+        leader=next((replica for replica in replicas if replica.is_leader and is_serving), None),
         replicas=replicas,
         acceptors=_with_role(members, Role.ACCEPTOR),
         registries=_with_role(members, Role.REGISTRY),

@@ -122,13 +122,15 @@ def _slow_method_notices(load: ExecutorLoad) -> list[str]:
 def _archive_notices(report: ArchiveReport | None) -> list[str]:
     """Return the notices about an archive that is lagging or failing, or about a run that is handing over.
 
-    They are not warnings, because a warning fails readiness probes, and trouble with the bucket must not stop calls.
+    They are not warnings, because a warning fails readiness probes, and an asynchronous archive must not stop calls.
     """
     if report is None:
         return []
     if report.is_ending:  # ``fenced`` has a text if another run has claimed the archive by force.
         reason = report.fenced or "This run serves no more calls: it hands over to the archive."
         return [f"{reason} {report.error}".strip()]
+    if report.holds_up_calls:
+        return [f"Calls wait until the leader can write to the archive. {report.error}".strip()]
     if report.error or report.is_late:
         return [f"The archive is {report.lag_s:.0f} s behind. {report.error}".strip()]
     return []

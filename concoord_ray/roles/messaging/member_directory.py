@@ -142,6 +142,8 @@ class ArchiveReport(msgspec.Struct, frozen=True, array_like=True):
     last_manifest: bytes = b""
     #: The last manifest's ``code_slot``.
     code_slot: int = 0
+    #: Whether the leader accepts no call, because it has to write to the archive first.
+    holds_up_calls: bool = False
 
     @property
     def is_late(self) -> bool:

@@ -7,16 +7,18 @@ Before its release, a run is **ending**: it has stopped serving, and uploads its
 
 ``archive.upload_policy`` decides what to write, and this module makes the requests. They run in threads, and no step of
 the replica waits for them. A manifest, a snapshot and a deletion may be in flight at once, so that a large snapshot
-does not hold up the log.
+does not hold up the log. With synchronous archiving, the log's requests are reported to the core's **gate**
+(``replication.archive_gate``), where calls wait for them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import shutil
 import time
-from collections.abc import Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from hashlib import blake2b
 from pathlib import Path
@@ -32,10 +34,12 @@ from concoord_ray.protocol.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, 
 from concoord_ray.protocol.version_compatibility import RELEASE
 from concoord_ray.roles.messaging.member_directory import ArchiveReport, Boot, MemberReport, Moved, ProcessInfo
 from concoord_ray.roles.messaging.messenger import Messenger
+from concoord_ray.roles.replication.archive_gate import ArchiveGate
+from concoord_ray.roles.replication.ensemble_clock import MIN_STOP_S
 from concoord_ray.roles.replication.replica_core import ReplicaCore
 from concoord_ray.roles.replication.snapshot_transfer import Snapshot
 from concoord_ray.roles.telemetry.metric_definitions import ARCHIVE_FAILING, ARCHIVE_LAG, EventKind, Meter, log_event
-from concoord_ray.storage.archive.chain import Chain, fenced_name, time_text
+from concoord_ray.storage.archive.chain import Chain, ChainEnd, fenced_name, time_text
 from concoord_ray.storage.archive.manifest import Contact, Manifest, RunInfo, SnapshotRef, Successor, numeric_settings
 from concoord_ray.storage.archive.upload_policy import ChainWriter
 from concoord_ray.storage.disk.data_directories import directory_of
@@ -46,6 +50,11 @@ _PRUNE_INTERVAL_S = 3600.0
 #: A fenced run makes this many attempts to save its state in the bucket, at this interval, before also trying its disk.
 _FENCED_ATTEMPTS = 3
 _FENCED_RETRY_S = 1.0
+#: While calls wait for each manifest, only one in this time is followed by a request that looks for deletions.
+_VERIFY_INTERVAL_S = 1.0
+#: The next upload waits for the callers that the last has answered, for this share of its time, and up to this long.
+_COMMIT_DELAY_SHARE = 0.25
+_MAX_COMMIT_DELAY_S = 0.025
 #: The activities, each of which has at most one request in flight. Log messages use these names.
 _LOG = "log"
 _SNAPSHOT = "snapshot"
@@ -106,8 +115,13 @@ def _delete_released_data(boot: Boot) -> None:
 class Archiver:
     """Makes one replica's requests to the archive while that replica leads, and reports on their outcome."""
 
-    def __init__(self, messenger: Messenger, core: ReplicaCore, process: ProcessInfo) -> None:
-        """Set up archiving, and block log truncation until the first ``tick`` says which slots the archive needs."""
+    def __init__(
+        self, messenger: Messenger, core: ReplicaCore, process: ProcessInfo, resume: Callable[[], None]
+    ) -> None:
+        """Set up archiving, and block log truncation until the first ``tick`` says which slots the archive needs.
+
+        ``resume`` is called whenever the gate may let the core propose or execute more.
+        """
         boot = messenger.boot
         #: None unless this replica leads, or knows that the run is over. Other threads may read it.
         self.report: ArchiveReport | None = None
@@ -115,6 +129,7 @@ class Archiver:
         self._chain = Chain(boot.config.archive, boot.name)
         self._messenger = messenger
         self._core = core
+        self._resume = resume
         #: By activity, such as ``_LOG``: the task in flight, and the error if the last request has failed.
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._errors: dict[str, str] = {}
@@ -128,6 +143,10 @@ class Archiver:
         self._reported_manifest = b""
         #: When the archive was last known to contain every executed slot.
         self._complete_at_s = time.monotonic()
+        self._verified_at_s = -math.inf  # When a request last verified that an appended manifest ends an intact chain.
+        self._commit_delay: asyncio.TimerHandle | None = None
+        #: The ``stopped_s`` of the core's clock at the chain's last clock reading.
+        self._stopped_s = 0.0
         core.replica.truncation.archive_slot = 0
         # A run that starts from the archive may get new data directories, and then deletes those of its predecessors.
         if boot.config.storage and boot.data_name:
@@ -151,6 +170,24 @@ class Archiver:
             self._learn_from_leader(now_s)
             self.report = None
         replica.truncation.archive_slot = writer.needed_slot(replica.learner)
+        self._inform_gate(writer.next_slot)
+
+    def upload_if_awaited(self) -> None:
+        """Start the next request for the log without waiting for a tick, if calls or a ``flush`` wait for it."""
+        if self._core.replica.is_leader and (self._is_awaited or self.writer.is_flush_waiting):
+            self._continue_chain(time.monotonic())
+
+    def flush(self, slot: int) -> None:
+        """Archive the slots below ``slot``, and check that nothing is missing, because a ``flush`` waits for that."""
+        self.writer.flushed_slot = slot
+        self.upload_if_awaited()
+        if self._core.replica.is_leader and not self._core.replica.is_ending:
+            self._check_and_prune(time.monotonic())
+
+    @property
+    def _is_awaited(self) -> bool:
+        gate = self._core.gate
+        return gate is not None and (gate.is_closed or gate.wants_upload)
 
     def _learn_from_leader(self, now_s: float) -> None:
         """On a follower, copy the archive's status from the leader's report, in case this replica leads next."""
@@ -166,6 +203,8 @@ class Archiver:
         self._complete_at_s = now_s - archive.lag_s
         if archive.is_working:  # The ensemble is up, so the archive must not record a leap of wall time as downtime.
             self.writer.may_have_stopped = False
+            if not self._core.clock.is_stopped:
+                self._stopped_s = self._core.clock.stopped_s(now_s)
         if archive.last_manifest:
             self._reported_manifest = archive.last_manifest
 
@@ -176,20 +215,45 @@ class Archiver:
         if _LOG in self._tasks:
             return
         if writer.may_read_end(now_s):  # A new leader must first find the manifest after which it appends.
-            self._start_task(_LOG, self._read_end())
-        elif writer.is_manifest_due(replica, now_s):
+            self._start_log_request(self._read_end(), 0)
+        elif writer.is_manifest_due(replica, now_s, is_awaited=self._is_awaited):
             members = contacts((*self._messenger.directory.members, self._messenger.local_report()))  # Their addresses.
             previous = writer.last
             wall_ns = time.time_ns()
             time_ns = self._core.clock.now_ns(time.monotonic())  # Ensemble time, for point-in-time recovery.
+            stopped_s = self._core.clock.stopped_s(now_s)
+            writer.has_waited = stopped_s - self._stopped_s >= MIN_STOP_S
             manifest, segment = writer.next_manifest(replica, members, now_s, wall_ns, time_ns)
-            self._start_task(_LOG, self._append(previous, manifest, segment))
+            size_bytes = 0 if segment is None else sum(map(len, segment.values))
+            self._start_log_request(self._append(previous, manifest, segment, stopped_s), size_bytes)
+
+    def _start_log_request(self, request: Coroutine[Any, Any, None], size_bytes: int) -> None:
+        self._start_task(_LOG, request)
+        if self._core.gate is not None:
+            self._core.gate.begin_request(size_bytes, time.monotonic())
+
+    def _inform_gate(self, next_slot: int, upload_s: float = 0.0) -> None:
+        """Report the archive's progress to the gate, if there is one. ``upload_s`` is the time that it has taken."""
+        gate = self._core.gate
+        if gate is None:
+            return
+        self._core.archived(next_slot, time.monotonic(), has_written=self.writer.has_written)
+        if gate.expected_commands and self._commit_delay is None:
+            delay_s = min(_COMMIT_DELAY_SHARE * upload_s, _MAX_COMMIT_DELAY_S)
+            step = self._messenger.fail_stop.step
+            self._commit_delay = asyncio.get_running_loop().call_later(delay_s, step, self._end_commit_delay, gate)
+        self._resume()
+
+    def _end_commit_delay(self, gate: ArchiveGate) -> None:
+        self._commit_delay = None
+        gate.expected_commands = 0
+        self._resume()
 
     def _check_and_prune(self, now_s: float) -> None:
         """If due, verify that the archive contains all that a restore needs, and delete data past the retention."""
         writer = self.writer
         if _CHECK not in self._tasks and writer.last and writer.is_check_due(now_s):
-            self._start_task(_CHECK, self._check(writer.last))
+            self._start_task(_CHECK, self._check(writer.last, writer.flushed_slot))
         if _PRUNING not in self._tasks and writer.has_written and now_s >= self._prune_at_s:
             self._prune(now_s)
 
@@ -219,6 +283,8 @@ class Archiver:
         """Stop waiting for the requests in flight."""
         for task in self._tasks.values():
             task.cancel()
+        if self._commit_delay is not None:
+            self._commit_delay.cancel()
 
     def _start_task(self, activity: str, work: Coroutine[Any, Any, None]) -> None:
         task = self._messenger.fail_stop.watch(asyncio.get_running_loop().create_task(work))
@@ -228,6 +294,8 @@ class Archiver:
     def _remove_task(self, activity: str, task: asyncio.Task[None]) -> None:
         if self._tasks.get(activity) is task:  # A new task may have started between this task's end and this callback.
             del self._tasks[activity]
+            if activity == _LOG and not task.cancelled():
+                self._messenger.fail_stop.step(self.upload_if_awaited)
 
     async def _request(self, activity: str, *call: Any) -> Any:
         """Run ``call``, a function and its arguments, in a thread. Return its result, or the exception that it raised.
@@ -239,7 +307,8 @@ class Archiver:
             result = await asyncio.to_thread(*call)
         except Exception as error:
             if activity not in self._errors:
-                calls = "" if self._core.replica.is_ending else " Calls go on."
+                calls = " Calls wait." if activity == _LOG and self._core.gate is not None else " Calls go on."
+                calls = "" if self._core.replica.is_ending else calls
                 self._log(f"{error} The {activity} is tried again.{calls}")
             self._errors[activity] = str(error)
             return error
@@ -250,9 +319,34 @@ class Archiver:
     async def _read_end(self) -> None:
         known = msgspec.msgpack.decode(self._reported_manifest, type=Manifest) if self._reported_manifest else None
         self._handle_chain_end(await self._request(_LOG, self._chain.end, known), None)
+        self._publish_report(time.monotonic())
 
-    async def _append(self, previous: Manifest | None, manifest: Manifest, segment: Segment | None) -> None:
-        self._handle_chain_end(await self._request(_LOG, self._chain.append, manifest, previous, segment), manifest)
+    async def _append(
+        self, previous: Manifest | None, manifest: Manifest, segment: Segment | None, stopped_s: float
+    ) -> None:
+        """Put a manifest, and then verify that it ends the chain. ``stopped_s`` is the clock's, when it was made.
+
+        Waiting calls go on after the put if that is safe, so that they take one request. Most such puts are not
+        verified or published, since the next call would wait for that.
+        """
+        began_s = time.monotonic()
+        result = await self._request(_LOG, self._chain.put, manifest, segment)
+        now_s = time.monotonic()
+        is_routine = False
+        may_answer = self._core.gate is not None and self._core.is_serving and not self.writer.is_asked_to_end
+        if result is True and may_answer and self.writer.trusts_put(now_s, time.time_ns()):
+            self._inform_gate(manifest.next_slot, now_s - began_s)
+            is_routine = segment is not None and now_s - self._verified_at_s < _VERIFY_INTERVAL_S
+        if is_routine:
+            result = ChainEnd(manifest, is_intact=True)
+        elif not isinstance(result, Exception):
+            self._verified_at_s = now_s
+            result = await self._request(_LOG, partial(self._chain.end_after, manifest, previous, is_put=result))
+        self._handle_chain_end(result, manifest)
+        if self.writer.last == manifest and manifest.as_of_ns == manifest.wall_ns:  # It has read the current time.
+            self._stopped_s = stopped_s
+        if not is_routine:
+            self._publish_report(time.monotonic())
 
     def _handle_chain_end(self, result: Any, written: Manifest | None) -> None:
         """Handle the ``result`` of reading or appending to the chain: a ``ChainEnd``, or an exception.
@@ -262,8 +356,11 @@ class Archiver:
         """
         writer = self.writer
         now_s = time.monotonic()
+        if self._core.gate is not None:
+            self._core.gate.end_request(has_failed=isinstance(result, Exception))
         if isinstance(result, Exception):
             writer.record_failure(now_s)
+            self._inform_gate(writer.next_slot)
             return
         before = writer.last
         self._reported_manifest = msgspec.msgpack.encode(replace(result.manifest, members=()))  # For the next leader.
@@ -286,18 +383,20 @@ class Archiver:
             # Part of the log is missing from the archive, so point-in-time recovery has a gap.
             span = f"{time_text(before.as_of_ns)} and {time_text(written.as_of_ns)}"
             self._log(f"{self._chain} goes on from a new snapshot; it cannot restore the times between {span}")
-        self._publish_report(now_s)
+        self._inform_gate(writer.next_slot)
 
     def _publish_report(self, now_s: float) -> None:
         if self._core.replica.is_leader or self.writer.is_over:
             self._update_report(now_s)
             self._messenger.report_to_registries()
 
-    async def _check(self, manifest: Manifest) -> None:
+    async def _check(self, manifest: Manifest, flushed_slot: int) -> None:
         result = await self._request(_CHECK, self._chain.missing, manifest)
         was_intact = self.writer.is_intact
         now_s = time.monotonic()
-        self.writer.record_check(manifest, None if isinstance(result, Exception) else result.values(), now_s)
+        missing = None if isinstance(result, Exception) else result.values()
+        self.writer.record_check(manifest, missing, now_s, flushed_slot)
+        self._inform_gate(self.writer.next_slot)
         if was_intact and not self.writer.is_intact and not self.writer.is_over:
             first_missing = next(iter(result))
             self._log(f"{self._chain.bucket.url_of(first_missing)} has been deleted; {_REPAIR}")
@@ -357,6 +456,9 @@ class Archiver:
         snapshot = None if writer.last is None else writer.last.snapshot
         activities = (_SAVING,) if writer.is_over else (_LOG, _SNAPSHOT, _CHECK)  # A failed pruning loses nothing.
         errors = [self._errors[activity] for activity in activities if self._errors.get(activity)]
+        gate = self._core.gate
+        if gate is not None and gate.outage_since_s is not None:
+            errors.append(f"{self._chain} does not answer.")
         self.report = ArchiveReport(
             next_slot=writer.next_slot,
             snapshot_slot=0 if snapshot is None else snapshot.slot,
@@ -370,6 +472,7 @@ class Archiver:
             is_saved=bool(self._saved_to),
             checked_slot=writer.checked_slot,
             last_manifest=self._reported_manifest,
+            holds_up_calls=gate is not None and gate.is_closed,
             code_slot=0 if writer.last is None else writer.last.code_slot,
         )
 

@@ -15,6 +15,8 @@ A **read**, such as a ``@readonly`` call, needs no slot: the leader confirms wit
 then reads (``reads``). A command above 256 kB is attached to its messages instead of being copied into them
 (``net.frames.Attached``).
 
+With ``archive=`` alone, the leader uploads a decided slot before it executes it (``archive_gate``).
+
 **Repeated timers** have no waiting caller, so they get dedicated slots, and yield to calls (``timer_slices``).
 
 **Snapshots** are taken for the disk (``snapshot_schedule``), to test that the state can be pickled

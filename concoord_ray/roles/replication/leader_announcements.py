@@ -1,4 +1,4 @@
-"""Notify clients of the leader, and of why their calls wait: for a quorum, a slow method, or another cluster."""
+"""Notify clients of the leader, and of why their calls wait: for a quorum, the archive, a method or a hand-over."""
 
 from __future__ import annotations
 
@@ -21,15 +21,19 @@ class LeaderAnnouncement(msgspec.Struct, frozen=True, gc=False):
     leader_index: int | None = None
     #: False if this replica knows no leader, and reaches no majority of the acceptors either.
     has_quorum: bool = True
+    #: Whether the leader waits for the archive.
+    awaits_archive: bool = False
 
     @classmethod
-    def seen_by(cls, replica: Replica, now_s: float) -> LeaderAnnouncement:
+    def seen_by(cls, replica: Replica, now_s: float, *, awaits_archive: bool) -> LeaderAnnouncement:
         """Return the leadership as a replica's consensus sees it now."""
         leader = replica.election.leader
+        may_serve = not (replica.is_ending or awaits_archive)
         return cls(
-            is_serving=replica.is_leader and not replica.is_ending,
-            leader_index=None if leader is None or replica.is_ending else leader.index,
+            is_serving=replica.is_leader and may_serve,
+            leader_index=leader.index if leader is not None and may_serve else None,
             has_quorum=leader is not None or replica.has_quorum(now_s),
+            awaits_archive=awaits_archive,
         )
 
 
@@ -58,7 +62,8 @@ class Announcer:
         """Notify one client of the leader, because the client is new or has called the wrong replica."""
         leadership = self.leadership
         if not leadership.is_serving:
-            self._outbox.send(client, NotLeader(leadership.leader_index, leadership.has_quorum))
+            message = NotLeader(leadership.leader_index, leadership.has_quorum, leadership.awaits_archive)
+            self._outbox.send(client, message)
             return
         self._outbox.send(client, Leading(RELEASE, LAST_RELEASE))
         if self._slow_method:

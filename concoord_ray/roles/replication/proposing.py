@@ -34,6 +34,7 @@ from concoord_ray.protocol.batches import ENTROPY_BYTES, Batch
 from concoord_ray.protocol.commands import Entry, encode_message
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.roles.replication.anti_entropy import AntiEntropy
+from concoord_ray.roles.replication.archive_gate import ArchiveGate
 from concoord_ray.roles.replication.backlog_and_batch_sizes import Backlog
 from concoord_ray.roles.replication.ensemble_clock import EnsembleClock
 from concoord_ray.roles.replication.leadership_transfer import Stall
@@ -66,6 +67,7 @@ class Batcher:
         anti_entropy: AntiEntropy,
         fault_records: QuarantineProposer,
         stall: Stall,
+        gate: ArchiveGate | None,
         entropy: Callable[[int], bytes],
         generation: int,
     ) -> None:
@@ -82,6 +84,7 @@ class Batcher:
         self._anti_entropy = anti_entropy
         self._fault_records = fault_records  # Says which fault records are due.
         self._stall = stall  # Says whether the executor is stuck.
+        self._gate = gate  # With synchronous archiving, it says when a slot would join the next upload.
         self._entropy = entropy  # Returns random bytes, which seed user code's randomness in a slot.
         self._min_token = generation  # Fencing tokens begin here, above those from before a recovery.
 
@@ -139,10 +142,12 @@ class Batcher:
 
         A leader whose state diverges from the digests in the log must resolve that first (Rule R27).
         """
+        if self._gate is not None and not self._gate.admits_slot:
+            return False
         return self._may_propose() and not self._anti_entropy.differences
 
     def _may_propose_commands(self) -> bool:
-        """Return whether another slot of commands may be proposed now. Three rules can delay it:
+        """Return whether another slot of commands may be proposed now. Four rules can delay it:
 
         - The slots in flight are limited in bytes. A large slot uses all the bandwidth, so none follows until it is
           decided.
@@ -151,8 +156,11 @@ class Batcher:
           calls.
         - A new leader first executes its adopted slots. Otherwise new calls could follow an adopted slot with a fault,
           and the fault record would have to assume that those calls may have been answered.
+        - With synchronous archiving, the commands of one upload are proposed together.
         """
         replica = self._replica
+        if self._gate is not None and len(self._backlog.waiting) < self._gate.expected_commands:
+            return False
         if replica.progress.applied_slot < replica.leader.adopted_below:
             return False
         if replica.leader.are_acceptors_close and self._backlog.should_linger():

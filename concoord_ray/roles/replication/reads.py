@@ -5,7 +5,8 @@ A read waits for three things, one after another:
 1. **A confirmation round** that began after the read had arrived, in which a majority of the acceptors confirms the
    leader's ballot. Otherwise a leader that does not know that it is deposed would answer from an old state.
 2. **The barrier** (the read index): the log must contain every slot that the leader had adopted or learned when the
-   round began. For a read pipelined behind writes, it must also contain the slots that the leader had proposed.
+   round began. For a read pipelined behind writes, it must also contain the slots that the leader had proposed. With
+   synchronous archiving, a slot that is not archived yet has answered no call, so no read waits for it.
 3. **Capacity.** A read may run later, on a newer state, so results are produced only as fast as they can be sent
    (backpressure). The number of running reads is limited so that their results total about ``_READ_RESULTS_BYTES``. If
    a client's connection is full, its reads wait until it drains, and do not hold up other clients' reads.
@@ -34,6 +35,7 @@ import msgspec
 from concoord_ray.config import Config
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import Entry, Reading
+from concoord_ray.roles.replication.archive_gate import ArchiveGate
 from concoord_ray.roles.replication.reply_routes import CallId
 
 #: The size that the results of the running reads should have in total.
@@ -60,10 +62,13 @@ class _Round(msgspec.Struct, frozen=True, gc=False):
 class Reads:
     """The reads that the leader has accepted and not yet answered. They are bounded in number and size."""
 
-    def __init__(self, replica: Replica, config: Config, has_capacity_for: Callable[[CallId], bool]) -> None:
+    def __init__(
+        self, replica: Replica, config: Config, gate: ArchiveGate | None, has_capacity_for: Callable[[CallId], bool]
+    ) -> None:
         """``has_capacity_for`` returns whether the result of a read could be sent now."""
         self._replica = replica
         self._config = config
+        self._gate = gate
         self._has_capacity_for = has_capacity_for
         #: The size of each read that is not answered, and the sum of these.
         self.unanswered: dict[CallId, int] = {}
@@ -133,7 +138,10 @@ class Reads:
             self._dispatch_reads()
         if self._awaiting_round and self._round is None and replica.may_confirm:
             barrier = replica.read_barrier
-            if self._follows_writes:  # The writes are proposed by now. A read that overtook them would be refused.
+            if self._gate is not None:
+                # Waiting for a pipelined read's writes would delay all reads. Its client repeats it after them.
+                barrier = min(barrier, self._gate.executable_below)
+            elif self._follows_writes:  # The writes are proposed by now. A read that overtook them would be refused.
                 barrier = max(barrier, replica.leader.next_slot)
                 self._follows_writes = False
             self._round = _Round(replica.confirm(now_s), barrier, self._awaiting_round)

@@ -43,6 +43,7 @@ from concoord_ray.protocol.executor_results import Differences
 from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.roles.replication.admission import Admission, SizeLimit
 from concoord_ray.roles.replication.anti_entropy import AntiEntropy
+from concoord_ray.roles.replication.archive_gate import ArchiveGate
 from concoord_ray.roles.replication.backlog_and_batch_sizes import Backlog, size_of
 from concoord_ray.roles.replication.ensemble_clock import EnsembleClock
 from concoord_ray.roles.replication.leader_announcements import Announcer, LeaderAnnouncement
@@ -82,6 +83,9 @@ class ReplicaCore:
         self.quarantined: tuple[Quarantine, ...] = ()  # The quarantined objects, for the status.
         self._config = config
         self._ticked_at_s = now_s
+        #: With synchronous archiving, it keeps the leader from executing a slot that the archive lacks.
+        self.gate = ArchiveGate(replica, self.clock, config) if config.archives_synchronously else None
+        self._leads = False  # Whether this replica led, and was not ending, at the last check.
 
         # Keeping this replica's state equal to its peers'.
         self.state = StateReplacement(replica, config)
@@ -101,7 +105,7 @@ class ReplicaCore:
         # The path of a call from its arrival to the log or the executor.
         self._size_limit = SizeLimit(config, now_s)
         self._backlog = Backlog(config)  # The commands that are accepted, and not yet executed.
-        self.reads = Reads(replica, config, self._routes.has_capacity_for)
+        self.reads = Reads(replica, config, self.gate, self._routes.has_capacity_for)
         self._admission = Admission(
             config,
             learner=replica.learner,
@@ -120,6 +124,7 @@ class ReplicaCore:
             anti_entropy=anti_entropy,
             fault_records=self.state.fault_records,
             stall=self.stall,
+            gate=self.gate,
             entropy=entropy,
             generation=generation,
         )
@@ -232,6 +237,7 @@ class ReplicaCore:
             self.replica.receive(source, message, now_s)
             if isinstance(message, Heartbeat) and source == self.replica.election.leader:
                 self.clock.set(message.time_ns, now_s)  # Follow the leader's clock, to continue it after a failover.
+                self.clock.set_stopped(now_s, is_stopped=message.is_time_stopped)
                 self.state.lag.record_heartbeat(message.applied_slot, now_s)
         self._check_leadership(now_s)
 
@@ -241,9 +247,10 @@ class ReplicaCore:
             self.announcer.notify_leadership(client)
             if type(message) is KeepAlive:
                 self.announcer.notify_hand_over(client, message, now_s)  # Ask the client to wait out a hand-over.
-        elif not self.replica.leader.is_leading:
+        elif not self.replica.leader.is_leading or (self.gate is not None and self.gate.is_closed):
             self.announcer.notify_leadership(client)
-            if type(message) is KeepAlive and message.session == NO_SESSION:  # A probe for a live leader.
+            is_probe = type(message) is KeepAlive and message.session == NO_SESSION  # It looks for a live leader.
+            if is_probe and not self.clock.is_stopped:  # A leader that waits for the archive hands over by itself.
                 self.replica.receive_probe(now_s)  # The client hears no leader. If that goes on, start an election.
         elif type(message) is Request or type(message) is Read:
             if client.role is _CLIENT:  # A call that a gateway sends does not show that the session's process lives.
@@ -348,6 +355,14 @@ class ReplicaCore:
         """Record the fault that blocks the executor, or None if it is not blocked. Call it before each ``tick``."""
         self.state.fault_records.stopped_at(fault, now_s, self.anti_entropy.differences)
 
+    # The archive.
+
+    def archived(self, next_slot: int, now_s: float, *, has_written: bool) -> None:
+        """With synchronous archiving, let the slots below ``next_slot`` execute, and begin or stop serving."""
+        if self.gate is not None:
+            self.gate.record_progress(next_slot, has_written=has_written, n_commands=len(self._backlog))
+            self._check_leadership(now_s)
+
     # Time and leadership.
 
     def tick(self, now_s: float) -> None:
@@ -357,11 +372,14 @@ class ReplicaCore:
         self._ticked_at_s = now_s
         self._size_limit.tick(now_s)  # Lets the peak call size in the status expire.
         self.replica.time_ns = self.clock.now_ns(now_s)  # Heartbeats carry this time to the followers.
+        self.replica.is_time_stopped = self.clock.is_stopped
         self.replica.tick(now_s)
         self.state.tick(now_s)  # Fetch or serve snapshots; step down if a peer got past a crash that blocks this one.
         self.anti_entropy.tick(self.replica, self.state.fault_records.fault, now_s)
         self.stall.tick(now_s)  # This and the next may hand the leadership to a faster replica.
         self._slow_link.tick(now_s)
+        if self.gate is not None:
+            self.gate.hand_over_if_due(now_s)
         self._check_leadership(now_s)
         self.batcher.propose_overdue_digests(now_s)  # Followers need this leader's digests to detect divergence.
         if self.is_serving and now_s >= self.leases.next_expiry_s:
@@ -383,22 +401,28 @@ class ReplicaCore:
 
     def _check_leadership(self, now_s: float) -> None:
         """If the leadership has changed, begin or stop serving, and notify the clients."""
-        leadership = LeaderAnnouncement.seen_by(self.replica, now_s)
-        announced = self.announcer.leadership
-        if leadership == announced:
-            return
-        if leadership.is_serving and not announced.is_serving:
-            self._begin_serving(now_s)
-        elif announced.is_serving and not leadership.is_serving:
+        replica = self.replica
+        awaits_archive = False
+        if self.gate is not None:
+            if self.gate.update(now_s):
+                self._stop_serving()
+            awaits_archive = self.gate.is_closed if replica.is_leader else self.clock.is_stopped
+        leads = replica.is_leader and not replica.is_ending
+        if leads and not self._leads:
+            self.batcher.begin_leading()
+            self.anti_entropy.begin_leading(now_s)
+        elif self._leads and not leads:
             self._stop_serving()
-        self.announcer.announce(leadership)
+        self._leads = leads
 
-    def _begin_serving(self, now_s: float) -> None:
-        self.batcher.begin_leading()
-        self.leases.renew_all(now_s)  # The clients' renewals went to the previous leader.
-        # The leases in a recovered state have length 0, so their sessions end before the first call.
-        self._expire_sessions(now_s)
-        self.anti_entropy.begin_leading(now_s)
+        leadership = LeaderAnnouncement.seen_by(replica, now_s, awaits_archive=awaits_archive)
+        if leadership == self.announcer.leadership:
+            return
+        if leadership.is_serving and not self.is_serving:
+            self.leases.renew_all(now_s)  # The clients' renewals went to the previous leader, or were refused.
+            # The leases in a recovered state have length 0, so their sessions end before the first call.
+            self._expire_sessions(now_s)
+        self.announcer.announce(leadership)
 
     def _stop_serving(self) -> None:
         """Discard all unanswered calls. Their clients retry them with the next leader."""

@@ -22,6 +22,7 @@ from concoord_ray.protocol.commands import REFUSED, Call, Entry, Outcome, Quaran
 from concoord_ray.protocol.decoding import decode_batch, decode_command
 from concoord_ray.roles.messaging.member_directory import Boot
 from concoord_ray.roles.process.memory_monitor import MemoryUse
+from concoord_ray.roles.replication.ensemble_clock import MIN_STOP_S
 from concoord_ray.roles.replication.replica_core import ReplicaCore
 from concoord_ray.roles.replication.reply_routes import ToClient
 from concoord_ray.roles.telemetry import metric_definitions as metrics
@@ -84,6 +85,7 @@ class ReplicaMonitor:
         #: To detect clock jumps: the last wall time minus ensemble time, and whether any leader has been seen running.
         self._offset_ns: int | None = None
         self._has_seen_leader = False
+        self._stopped_s = 0.0  # The clock's ``stopped_s`` at the last check.
         self._jumps: tuple[_Jump, ...] = ()  # The recent clock jumps, for the status.
         #: Status notices, with their ensemble times, about objects that ended with unfinished calls. Followers record
         #: them too, as they may lead later. The one extra entry reveals that the list has overflowed.
@@ -163,7 +165,8 @@ class ReplicaMonitor:
 
         Operators need to know, since user code sees this clock, and a restore to a given time relies on it. A jump is a
         change in the offset of wall time from ensemble time. A period in which all replicas were stopped increases the
-        offset too. So a forward jump counts only if this process has seen a leader running before.
+        offset too. So a forward jump counts only if this process has seen a leader running before, and if
+        ensemble time has not waited for the archive.
         """
         replica = core.replica
         if self._jumps and now_s - self._jumps[0].noticed_at_s > _JUMP_NOTICE_S:
@@ -174,11 +177,14 @@ class ReplicaMonitor:
             return
         offset_ns = wall_ns - core.clock.now_ns(now_s)
         jump_ns = 0 if self._offset_ns is None else offset_ns - self._offset_ns
-        if jump_ns < -SKEW_NS or (jump_ns > SKEW_NS and self._has_seen_leader):
+        stopped_s = core.clock.stopped_s(now_s)
+        has_run = self._has_seen_leader and stopped_s - self._stopped_s < MIN_STOP_S
+        if jump_ns < -SKEW_NS or (jump_ns > SKEW_NS and has_run):
             text = f"{jump_text(jump_ns)} to {time_text(wall_ns)}, on the node of replica {replica.me.index}"
             self._jumps = (*self._jumps, _Jump(now_s, text))[-_MAX_JUMP_NOTICES:]
             log_event(EventKind.CLOCK_JUMP, self._boot.name, text)
         self._offset_ns = offset_ns
+        self._stopped_s = stopped_s
         self._has_seen_leader = True
 
     def read_slow_log(self, slow_log: SlowLog) -> None:

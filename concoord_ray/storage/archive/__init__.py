@@ -19,9 +19,11 @@ The rules:
   and the log in the manifests from that snapshot's ``first_manifest`` on.
 - A6. Retention deletes snapshots before manifests. After a put, the writer checks that the previous manifest's snapshot
   is still there. Otherwise a writer that was paused for long could put a manifest under a number that retention has
-  freed, and mistake that manifest for the end of the chain.
-- A7. Calls never wait for the archive. Replicas retain the log that is not uploaded yet, up to a limit. Beyond that
-  limit, the chain continues from a new snapshot, and has a **gap**.
+  freed, and mistake that manifest for the end of the chain. Calls wait for that check only after such a pause.
+- A7. With ``archive=`` alone, archiving is **synchronous**: no reply shows state that the archive lacks
+  (``replication.archive_gate``). With ``storage=`` or ``archive_may_lose_calls``, calls never wait for the archive.
+  Replicas then retain the log that is not uploaded yet, up to a limit. Beyond that limit, the chain continues from a
+  new snapshot, and has a **gap**.
 - A8. The owner checks regularly, and for each ``flush``, that everything that a restore needs exists. If anything has
   been deleted, it continues from a new snapshot. But if another run has started a new chain first, the owner deletes
   the manifest that it has put into that chain, and is fenced.
@@ -36,15 +38,16 @@ The rules:
 **One cluster** writes and ends like this:
 
 1. ``upload_policy`` is pure, and decides what the leader writes next; ``persistence.archiver`` makes the requests in
-   threads. The writer reads the replica's log, so nothing is added to the path of a call, and any leader can continue.
+   threads. The writer reads the replica's log, so any leader can continue.
 2. If a manifest's number is taken, the writer reads the end of the ``chain``. A manifest of its own run is from a
    deposed leader, or from a write whose response was lost. A manifest of another run fences the writer.
 3. A run ends by a stop-sign to its **last view**, whose leaders serve no calls. So the log fixes the final state,
    whichever replica leads or restarts. In an orderly end the leader then uploads that state, and writes the release.
 4. The next start restores the last manifest's state. Its claim comes last, just before the first view is decided.
 
-Calls never wait for the archive, so it is no lease: a run that is cut off from both the bucket and its successor
-continues to serve. Its generation is far below its successor's, so fencing tokens still distinguish them.
+An asynchronous archive is no lease: a run that is cut off from both the bucket and its successor continues to serve.
+Its generation is far below its successor's, so fencing tokens still distinguish them. With a synchronous archive such a
+run acknowledges no write, and stops reading when its next heartbeat fails.
 
 **Between clusters**, the pure ``ownership.next_step`` decides every start, recovery, hand-over and takeover.
 ``handover.observer`` supplies the facts, and ``handover.controller`` takes the step. ``init``, ``take_over`` and

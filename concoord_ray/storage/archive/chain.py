@@ -201,11 +201,17 @@ class Chain:
 
     def append(self, manifest: Manifest, previous: Manifest | None, segment: Segment | None = None) -> ChainEnd:
         """Try to append ``manifest``, with the log ``segment``. Return the chain's end, perhaps another writer's."""
-        with_log = manifest if segment is None else replace(manifest, log=encode_segment(segment))
-        is_written = self._create(with_log)
+        return self.end_after(manifest, previous, is_put=self.put(manifest, segment))
+
+    def put(self, manifest: Manifest, segment: Segment | None) -> bool:
+        """Take the first step of ``append``, which is one request. Return False if the manifest's number is taken."""
+        return self._create(manifest if segment is None else replace(manifest, log=encode_segment(segment)))
+
+    def end_after(self, manifest: Manifest, previous: Manifest | None, *, is_put: bool) -> ChainEnd:
+        """Take the second step of ``append``: return the chain's end, given the result of ``put``."""
         # A writer that was paused may succeed under a number that retention has freed. But then the snapshot that
         # ``previous`` names is gone too (Rule A6). In any doubtful case, list the chain to find its real end.
-        if is_written and previous is not None and self._is_intact(previous):
+        if is_put and previous is not None and self._is_intact(previous):
             return ChainEnd(manifest, is_intact=True)
         end = self.end()
         # If the archive was deleted and another run has started a new chain, remove our manifest from it (Rule A8).

@@ -11,7 +11,8 @@ does a slot with compiled code, which no other version of Python could replay. A
 snapshot at once.
 
 The writer has no separate log. It reads the replica's log, and tells the replica which slots not to drop yet
-(``needed_slot``). So the writer adds no work to a call, and the next leader can continue from its own copy of the log.
+(``needed_slot``). So the next leader can continue from its own copy of the log. With synchronous archiving the writer
+uploads slots before they execute, and ``replication.archive_gate`` says when.
 """
 
 from __future__ import annotations
@@ -185,9 +186,7 @@ class ChainWriter:
         self.progress_at_s: float | None = None
         #: The cluster that the release is to name.
         self.hands_over_to: Successor | None = None
-        #: Everything that a restore of this slot needs was verified to exist, after the slot had been archived.
-        self.checked_slot = NO_STATE
-        #: A user's ``flush`` waits until ``checked_slot`` has reached this slot, so a check is due until then.
+        #: A user's ``flush`` waits until ``checked_slot`` has reached this slot, so a manifest and a check are due.
         self.flushed_slot = 0
         self.next_snapshot = NextSnapshot()  # The snapshot that is being taken or uploaded.
         self._run = run
@@ -196,9 +195,13 @@ class ChainWriter:
         self._missing_manifest = 0
         self._checked_at_s = -math.inf  # When the archive was last checked for externally deleted objects.
         self._has_check_failed = False
+        self._checked_slot = NO_STATE  # What ``checked_slot`` will be once the archive has reached it.
+        #: The chain had no later manifest than ``last`` at this time, by the monotonic clock and the wall clock.
+        self._was_end_at_s = -math.inf
+        self._was_end_at_ns = 0
         #: Whether the last attempt to write a manifest, or to read the end of the chain, has failed.
         self._has_failed = False
-        #: Whether executed slots were left over because the last manifest was full.
+        #: Whether slots were left over because the last manifest was full.
         self._has_more = False
         self._written_at_s = -math.inf  # When the last write began, or a request last failed.
         self._unarchived_log = _LogSize()  # Measures the log that is retained for the archive.
@@ -207,6 +210,8 @@ class ChainWriter:
         #: Whether all replicas may have been stopped since the chain's last clock reading, so that a leap of wall time
         #: is downtime and not a clock jump. True until this process has seen a leader write a reading.
         self.may_have_stopped = True
+        #: Whether ensemble time has waited for the archive since the chain's last clock reading. That is a stop too.
+        self.has_waited = False
 
     # Ownership.
 
@@ -246,6 +251,16 @@ class ChainWriter:
         """Whether nothing that a restore of the last manifest needs is known to be missing."""
         return self.last is None or self.last.first_manifest > self._missing_manifest
 
+    @property
+    def checked_slot(self) -> int:
+        """The archive has the slots below this one, and nothing that they need was deleted before their ``flush``."""
+        return min(self._checked_slot, self.next_slot)
+
+    @property
+    def is_flush_waiting(self) -> bool:
+        """Whether a ``flush`` waits for slots that the archive lacks."""
+        return self.next_slot < self.flushed_slot
+
     def follow(self, applied_slot: int) -> None:
         """Discard the known end of the chain, because another replica may lead and write."""
         self.flushed_slot = applied_slot  # A follower may have skipped a flush, by taking a snapshot from a peer.
@@ -272,8 +287,11 @@ class ChainWriter:
         """Return whether to read the end of the chain from the bucket now."""
         return self.last is None and now_s - self._written_at_s >= _INTERVAL_S
 
-    def is_manifest_due(self, replica: Replica, now_s: float) -> bool:
-        """Return whether a manifest is due: as a retry, a heartbeat or a release, or for new slots or a snapshot."""
+    def is_manifest_due(self, replica: Replica, now_s: float, *, is_awaited: bool = False) -> bool:
+        """Return whether a manifest is due: as a retry, a heartbeat or a release, or for new slots or a snapshot.
+
+        ``is_awaited`` says that calls wait for the archive.
+        """
         since_s = now_s - self._written_at_s
         if self.last is None or self.is_over:  # ``last`` is None until a new leader has read the chain's end.
             return False
@@ -287,8 +305,13 @@ class ChainWriter:
         if has_snapshot and (replica.is_ending or self.wanted_slot):  # A release or a request waits for the snapshot.
             return True
         # New slots count only if the replica's log continues the chain. Otherwise a snapshot has to come first.
-        has_slots = self._continues(replica.learner) and applied_slot > self.last.next_slot
-        return (has_slots or has_snapshot) and (since_s >= _INTERVAL_S or self._has_more)  # Batch for an interval.
+        has_slots = self._continues(replica.learner) and self._ready_slot(replica) > self.last.next_slot
+        is_urgent = is_awaited or self.is_flush_waiting or self._has_more
+        return (has_slots or has_snapshot) and (is_urgent or since_s >= _INTERVAL_S)  # Else batch for an interval.
+
+    def _ready_slot(self, replica: Replica) -> int:
+        """Return the slot up to which the log is to be archived: as far as it is decided, or else executed."""
+        return replica.learner.next_slot if self._config.archives_synchronously else replica.progress.applied_slot
 
     def _is_due_for_end(self, replica: Replica, now_s: float) -> bool:
         """Return whether a manifest is due because the run is about to stop serving, has stopped, or can be released.
@@ -303,15 +326,14 @@ class ChainWriter:
     ) -> tuple[Manifest, Segment | None]:
         """Return the next manifest to write, and the segment of the log that goes into it, if any.
 
-        The segment has only executed slots, since no client has had a reply from a later slot. The manifest also gets
-        clock readings, for point-in-time recovery: ``time_ns`` is the replicated (ensemble) time at ``wall_ns``. It
-        becomes the release if it names a snapshot of the run's final state.
+        The manifest also gets clock readings, for point-in-time recovery: ``time_ns`` is the replicated (ensemble) time
+        at ``wall_ns``. It becomes the release if it names a snapshot of the run's final state.
         """
         last = self.last
         assert last is not None
-        applied_slot = replica.progress.applied_slot
+        ready_slot = self._ready_slot(replica)
         manifest = last.following(ManifestKind.LOG, self._run, wall_ns)
-        snapshot = self.next_snapshot.to_name(applied_slot)  # An uploaded snapshot that is not yet named, if any.
+        snapshot = self.next_snapshot.to_name(replica.progress.applied_slot)  # Uploaded, but in no manifest yet.
 
         readings = []
         can_read_log = self._continues(replica.learner)  # Whether the replica's log reaches back to an intact chain.
@@ -320,19 +342,19 @@ class ChainWriter:
             manifest = replace(manifest, next_slot=snapshot.slot, follows_gap=snapshot.slot > last.next_slot)
             readings.append(ClockReading(snapshot.slot, snapshot.wall_ns))
             can_read_log = snapshot.slot >= replica.learner.first_slot
-        values = self._executed_values(replica, manifest.next_slot) if can_read_log else ()
+        values = self._ready_values(replica, manifest.next_slot) if can_read_log else ()
         segment = Segment(self._run.ensemble, manifest.next_slot, values)
 
         readings += readings_in(segment)
         # The current time is a reading only if no slot with an older stamp is still to come.
-        if can_read_log and segment.next_slot >= max(applied_slot, replica.leader.next_slot):
+        if can_read_log and segment.next_slot >= max(ready_slot, replica.leader.next_slot):
             readings.append(ClockReading(segment.next_slot, wall_ns, time_ns))
         # Once the chain has this leader's current time, or a slot that this leader has proposed, a later leap of wall
         # time can only be a clock jump, and not downtime.
         if self.has_written and (last.as_of_ns == last.wall_ns or last.next_slot > replica.leader.adopted_below):
             self.may_have_stopped = False
         manifest = replace(
-            manifest.with_readings(readings, may_have_stopped=self.may_have_stopped),
+            manifest.with_readings(readings, may_have_stopped=self.may_have_stopped or self.has_waited),
             next_slot=segment.next_slot,
             members=members,
             code_slot=segment.next_slot if any(map(has_compiled_code, values)) else last.code_slot,
@@ -346,18 +368,29 @@ class ChainWriter:
         if _has_final_state(replica, manifest) and (self.is_intact or manifest.snapshot is snapshot):
             manifest = replace(manifest, kind=ManifestKind.RELEASE, successor=self.hands_over_to)
         self._written_at_s = now_s
-        self._has_more = bool(values) and manifest.next_slot < applied_slot
+        self._has_more = bool(values) and manifest.next_slot < ready_slot
         return manifest, segment if values else None
 
-    def _executed_values(self, replica: Replica, first_slot: int) -> tuple[bytes, ...]:
-        """Return the values of the executed slots from ``first_slot`` on, as many as fit into one manifest."""
+    def _ready_values(self, replica: Replica, first_slot: int) -> tuple[bytes, ...]:
+        """Return the values to archive from ``first_slot`` on, as many as fit into one manifest."""
+        ready_slot = self._ready_slot(replica)
         page = replica.learner.page(first_slot, _RETRY_BYTES if self._has_failed else _MANIFEST_BYTES)
-        return tuple(decided.value for decided in page if decided.slot < replica.progress.applied_slot)
+        return tuple(decided.value for decided in page if decided.slot < ready_slot)
 
     def _effort_bytes(self, values: tuple[bytes, ...]) -> int:
         """Return what a manifest with these values adds to the cost of a restore. Even an empty one adds something."""
         min_bytes = self._config.snapshot_log_bytes
         return sum(map(len, values)) + len(values) * (min_bytes // _SLOTS) + min_bytes // _MANIFESTS
+
+    def trusts_put(self, now_s: float, wall_ns: int) -> bool:
+        """Return whether a put that has just succeeded must have extended the chain (Rule A6).
+
+        It has if there was no time for another writer to use its number, and for retention to free that again. Both
+        clocks have to say so, since the monotonic clock stops while a machine is suspended.
+        """
+        limit_s = min(self._config.archive_takeover_s, self._config.archive_retention_s) / 2
+        is_recent = now_s - self._was_end_at_s < limit_s and wall_ns - self._was_end_at_ns < limit_s * 1e9
+        return is_recent and self.has_written and self.is_intact
 
     def record_end(self, last: Manifest, *, is_intact: bool, was_writing: bool) -> None:
         """Record the chain's last manifest, as found by a read or an attempted write, and update the progress.
@@ -369,6 +402,8 @@ class ChainWriter:
         self._has_failed = False
         if not is_intact:
             self._missing_manifest = max(self._missing_manifest, last.first_manifest)
+        self._was_end_at_s = self._written_at_s if was_writing else -math.inf
+        self._was_end_at_ns = last.wall_ns
         self.has_written |= was_writing and self.successor is None
         # During a hand-over, clients keep waiting only while there is progress. Repeated failed uploads end that wait.
         if was_writing and not self.is_over and self.next_snapshot.failed_uploads < _AWAITED_UPLOADS:
@@ -404,16 +439,22 @@ class ChainWriter:
             return False
         if self._has_check_failed:
             return since_s >= _INTERVAL_S
-        return since_s >= _CHECK_INTERVAL_S or self.checked_slot < self.flushed_slot <= self.next_slot
+        return since_s >= _CHECK_INTERVAL_S or self._checked_slot < self.flushed_slot
 
-    def record_check(self, manifest: Manifest, missing: Collection[int] | None, now_s: float) -> None:
-        """Record the check of ``manifest``: the numbers of the missing manifests, or None if the check has failed."""
+    def record_check(
+        self, manifest: Manifest, missing: Collection[int] | None, now_s: float, flushed_slot: int = 0
+    ) -> None:
+        """Record the check of ``manifest``: the numbers of the missing manifests, or None if the check has failed.
+
+        ``flushed_slot`` is as of the check's start. The check runs beside the upload of those slots, whose own put
+        shows that they exist.
+        """
         self._checked_at_s = now_s
         self._has_check_failed = missing is None
         if missing:
             self._missing_manifest = max(self._missing_manifest, *missing)
         elif missing is not None:
-            self.checked_slot = manifest.next_slot
+            self._checked_slot = max(manifest.next_slot, flushed_slot)
 
     # Snapshots.
 
@@ -425,12 +466,12 @@ class ChainWriter:
         if not self.next_snapshot.may_begin(now_s, is_ending=replica.is_ending):  # One is in progress, or backing off.
             return
         applied_slot = replica.progress.applied_slot
-        if applied_slot < max(last.next_slot, replica.learner.first_slot, 1):  # This replica has to catch up first.
-            return
+        if self._ready_slot(replica) < last.next_slot or applied_slot < max(replica.learner.first_slot, 1):
+            return  # This replica has to catch up first.
         if self._is_snapshot_due(replica, last, now_s):
             ref = SnapshotRef(
                 first_manifest=last.number + 1,
-                slot=applied_slot,
+                slot=max(applied_slot, last.next_slot),  # A restore reads no log from ``last`` or earlier manifests.
                 run_id=self._run.run_id,
                 size_bytes=0,  # This and ``wall_ns`` are filled in once the snapshot is taken.
                 wall_ns=0,
@@ -465,8 +506,8 @@ class ChainWriter:
     def needed_slot(self, log: Learner) -> int:
         """Return the first slot that the replica must retain in its log, because it is not archived yet.
 
-        Returns ``NEVER`` if the archive needs no slots, or too many: a full log would stop the calls, which must never
-        wait for the archive (Rule A7).
+        Returns ``NEVER`` if the archive needs no slots, or too many: a full log would stop the calls, which must not
+        wait for an asynchronous archive (Rule A7).
         """
         if self.is_over:
             return NEVER

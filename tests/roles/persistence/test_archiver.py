@@ -1,4 +1,4 @@
-"""The shipped roles with an archive in a directory. The simulator has the faults; these tests have the real files."""
+"""The shipped roles with an asynchronous archive. The simulator has the faults; these tests have the real files."""
 
 from __future__ import annotations
 
@@ -107,7 +107,9 @@ def archived(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest
     monkeypatch.setattr(upload_policy, "_UPLOAD_RETRY_S", 0.02)
     monkeypatch.setattr(archiver, "_FENCED_RETRY_S", 0.02)
     monkeypatch.setattr(registry, "_PUSH_INTERVAL_S", 0.02)
-    with members(archive=f"file://{tmp_path}", **getattr(request, "param", {})) as ensemble:
+    with members(
+        archive=f"file://{tmp_path}", archive_may_lose_calls=True, **getattr(request, "param", {})
+    ) as ensemble:
         yield Archived(ensemble, tmp_path)
 
 
@@ -388,3 +390,12 @@ def test_a_second_cluster_with_other_tls_settings_is_told_so(
     assert "none of its members answers here (This process uses TLS" in look.explain(
         Reason.SILENCE, DesiredState.STAND_BY
     )
+
+
+def test_a_flush_does_not_wait_for_the_interval(archived: Archived, monkeypatch: pytest.MonkeyPatch) -> None:
+    archived.flush()
+    monkeypatch.setattr(upload_policy, "_INTERVAL_S", 1000.0)
+    for count in (1, 2):
+        archived.add(1)
+        archived.flush(5.0)  # Less than the time between two heartbeats.
+        assert archived.count() == count

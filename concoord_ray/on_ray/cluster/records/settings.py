@@ -41,6 +41,7 @@ _CHANGEABLE = (
     "log_to",
     "log_level",
     "archive",
+    "archive_may_lose_calls",
     "archive_retention_s",
     "archive_takeover_s",
 )
@@ -69,6 +70,8 @@ def with_environment(arguments: Mapping[str, Any]) -> dict[str, Any]:
 def parse(name: str, text: str, source: str) -> Any:
     """Parse and validate a setting's text. Raises ConfigurationError that names the variable or option ``source``."""
     kind = type(getattr(_DEFAULTS, name))
+    if kind is bool:
+        return _parse_switch(text, source)
     try:
         if name == "label_selector" and not text.startswith("{"):
             terms = re.split(r",(?![^(]*\))", text)  # A comma inside of ``in(a,b)`` does not end a term.
@@ -223,13 +226,15 @@ def for_restart(run: Run, given: Mapping[str, Any]) -> Run:
 def read_switch(name: str) -> bool | None:
     """Return the value of a variable that is on or off, or None if it is not set. Raises ConfigurationError."""
     text = os.environ.get(variable_of(name), "").strip()
-    if not text:
-        return None
+    return _parse_switch(text, variable_of(name)) if text else None
+
+
+def _parse_switch(text: str, source: str) -> bool:
     if text.lower() in ("1", "true", "yes", "on"):
         return True
     if text.lower() in ("0", "false", "no", "off"):
         return False
-    raise ConfigurationError(f"{variable_of(name)}={text!r}: give 0 or 1.")
+    raise ConfigurationError(f"{source}={text!r}: give 0 or 1.")
 
 
 def check_implicit_start(name: str) -> None:
