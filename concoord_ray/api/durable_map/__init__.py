@@ -1,5 +1,6 @@
 """``durable_map``: run a function on many items, and keep the results through any failure.
 
 ``durable_maps`` is the client side, and ``map_object`` the replicated class. ``map_workers`` runs the items,
-``map_hashes`` recognizes the items and the function in a later run, and ``map_progress`` displays the progress.
+and ``map_progress`` displays the progress. In a later run, ``map_hashes`` recognizes the items and the function's
+arguments, ``map_source`` its variables, and ``map_code`` its code. ``map_handles`` keeps the objects that they use.
 """

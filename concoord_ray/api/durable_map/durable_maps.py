@@ -6,11 +6,13 @@ it). The client polls three append-only streams of records: results, *claims* (i
 failures. It submits its unclaimed items in *chunks*, one per Ray call, which run as tasks or on a *pool* of actors.
 
 A *signature* (a function's name and hashes of its bound arguments) detects a changed function between runs, and a
-*digest* stored with each result detects a changed item. Bound *data* (arrays, models, mappings) has a second signature.
+*digest* stored with each result detects a changed item. Bound *data* (arrays, models, mappings) has a second signature,
+and the function's *source* has hashes of its code and of the variables that it reads.
 """
 
 from __future__ import annotations
 
+import bisect
 import functools
 import hashlib
 import importlib.util
@@ -23,7 +25,7 @@ import reprlib
 import sys
 import uuid
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
-from itertools import islice
+from itertools import islice, zip_longest
 from numbers import Integral, Real
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, TypeVar, overload
@@ -32,8 +34,10 @@ import cloudpickle
 import ray
 
 from concoord_ray.api.durable_map import map_workers
+from concoord_ray.api.durable_map.map_handles import HeldHandles
 from concoord_ray.api.durable_map.map_hashes import BoundData, MapItems, digest_of, has_changed, signature_of
 from concoord_ray.api.durable_map.map_progress import ProgressDisplay
+from concoord_ray.api.durable_map.map_source import source_of
 from concoord_ray.api.ensembles.ensemble import attach_or_init
 from concoord_ray.api.names import ensembles_in
 from concoord_ray.api.objects.decorator import replicated
@@ -116,6 +120,9 @@ def durable_map(
     new call's function and environment. So the call is safe to retry after any error, although each retry applies
     ``redo`` again.
 
+    Results are reused only for the same computation. The one exception is a fix: while items are unfinished or have
+    failed, the function's code may change, and a warning then says how many results came from the earlier code.
+
     An item may run twice if its worker or its cluster is lost. Results are kept in the replicas' memory, so keep them
     small. Progress is printed to ``sys.stderr``. ``concoord.delete(name)`` stops the job and discards its results.
 
@@ -125,9 +132,7 @@ def durable_map(
             instance, and call it with the items.
         items: The inputs.
         name: The name of the job, which is the name of its replicated object.
-        key: A function that returns a hashable key for an item. By default, the item is its own key. An item that
-            changes but keeps its key keeps its old result. If the change is in a plain value, such as a number or a
-            string, a warning is logged at the end.
+        key: A function that returns a hashable key for an item. By default, the item is its own key.
         redo: Items, or their keys, whose results should be discarded and recomputed. True discards all the job's
             results. False reuses the results even if the function or the items have changed.
         max_in_flight: The maximum number of Ray calls that run at once. The default follows the cluster's CPUs.
@@ -141,10 +146,11 @@ def durable_map(
 
     Raises:
         ItemsFailed: If some items failed, once all items have finished. The error has the other results. If no actor of
-            a pool can start, the constructor's exception is raised instead.
-        ObjectExists: If the name belongs to another kind of object, or to a job that has results or running items from
-            a function with a different name or different bound arguments. A warning names any arguments that cannot be
-            compared.
+            a pool can start, the constructor's exception is raised instead. If an actor fails to shut down, all its
+            items count as failed.
+        ObjectExists: If the name belongs to another kind of object, or to a job whose results are of another
+            computation: an item has changed but kept its key, or the function has another name, other code, other bound
+            arguments or other variables. All results are kept. A warning names any arguments that cannot be compared.
         UnreadableValue: If this process cannot unpickle a result.
         NoSuchObject: If the job is deleted during the call.
 
@@ -160,8 +166,13 @@ def durable_map(
     settings, data = _settings_for(function, map_items.classes, timeout)
     settings |= _limit_settings(max_in_flight)
     settings["retries"] = int(retries)
-    handle = _begin_run(name, settings, data, redo=to_redo, has_items=bool(map_items.labels))
+    cls: Any = replicated(type(_CLASS_NAME, (_object_module().MapOfChunks,), {**settings, "__module__": MAP_MODULE}))
+    handle, is_new = _create_or_get(name, cls)
     caller = _MapCaller(name, handle, map_items, int(chunksize), settings, accepts_changes=redo is False)
+    if not is_new:
+        if map_items.labels and not isinstance(to_redo, bool):
+            caller.refuse_other_results(to_redo)
+        _begin_run(name, handle, cls, data, redo=to_redo, has_items=bool(map_items.labels))
     return caller.finish(data.uncompared)
 
 
@@ -244,7 +255,8 @@ def _settings_for(
     timeout_s = None if timeout is None else float(timeout)
     runner = map_workers.ChunkRunner(unwrapped, item_classes, timeout_s, options)
     # A test's in-process ensemble never pickles the function, so that mocks work. Its ``settings_id`` is then random.
-    code = runner.pack() if stand_in() is None else uuid.uuid4().bytes
+    held_handles = HeldHandles()
+    code = runner.pack(held_handles.reduce) if stand_in() is None else uuid.uuid4().bytes
     # Ray gets only the options that apply to a whole chunk. The runner itself implements ``retry_exceptions``.
     ray_options = {key: value for key, value in options.items() if key not in _NOT_FOR_CHUNKS and value is not None}
     crash_retries = ray_options.get("max_task_retries" if is_pool else "max_retries", _CRASH_RETRIES)
@@ -257,7 +269,8 @@ def _settings_for(
     held = {"num_cpus": 0 if is_pool else 1} | ray_options
     wrap = map_workers.class_for if is_pool else map_workers.task_for
     wrapped = wrap(runner, getattr(inner, "__name__", type(inner).__name__))
-    inputs = code, ray_options, list(map_workers.classes_of_script()), RELEASE, ray.__version__
+    source = source_of(unwrapped)
+    inputs = code, source, ray_options, list(map_workers.classes_of_script()), RELEASE, ray.__version__
     name, hashes = signature_of(unwrapped)
     data = BoundData(unwrapped)
     settings = {
@@ -268,6 +281,8 @@ def _settings_for(
         "is_pool": is_pool,
         "signature": (name, hashes),
         "data_signature": (name, data.hashes),
+        "source": source,
+        "handles": held_handles.take(),
         "resources": repr([ray_options.get(key) for key in _RESOURCES]),  # Compared between runs.
         "holds_resources": any(map(held.get, _HELD_RESOURCES)),
         "crash_retries": crash_retries,
@@ -304,18 +319,11 @@ def _object_module() -> Any:
     return module
 
 
-def _begin_run(name: str, settings: dict[str, Any], data: BoundData, *, redo: bytes | bool, has_items: bool) -> Any:
-    """Create the map's object, or start a new run in the existing object by upgrading it. Return the handle.
-
-    ``redo`` holds the keys of results to discard. True discards all results, and False keeps them even for a changed
-    function. If the previous run stored no hashes of its bound data, those arguments are added to ``data.uncompared``,
-    for a warning that a change would go undetected.
-    """
-    attributes = {**settings, "__module__": MAP_MODULE}
-    cls: Any = replicated(type(_CLASS_NAME, (_object_module().MapOfChunks,), attributes))
+def _create_or_get(name: str, cls: Any) -> tuple[Any, bool]:
+    """Return the handle of the map's object, and whether this call has created it."""
     while True:
         try:
-            return cls.options(name=name).remote()
+            return cls.options(name=name).remote(), True
         except ObjectExists:
             pass
         try:
@@ -326,28 +334,42 @@ def _begin_run(name: str, settings: dict[str, Any], data: BoundData, *, redo: by
     info = handle.concoord_info()
     if (info.about.module, info.class_name) != (MAP_MODULE, _CLASS_NAME):
         raise ObjectExists(f"The name {name!r} is that of a {info.class_name}. Give durable_map another name.")
+    return handle, False
+
+
+def _begin_run(name: str, handle: Any, cls: Any, data: BoundData, *, redo: bytes | bool, has_items: bool) -> None:
+    """Start a new run in an existing map, by upgrading it to ``cls``.
+
+    ``redo`` holds the keys of results to discard. True discards all results, and False keeps them even for a changed
+    function. If the previous run stored no hashes of its bound data, those arguments are added to ``data.uncompared``,
+    for a warning that a change would go undetected.
+    """
     # A call without items is not checked for a changed function, so do not install its function for other clients.
     if not has_items:
         handle.begin(redo=redo)
-        return handle
+        return
     # An earlier release stored no hashes of bound data.
-    if data.hashes and _known_data(handle) is None:
+    if data.hashes and _ask(handle, "known_data") is None:
         data.uncompared.update(data.hashes)
     try:
         upgrade_routinely(handle, cls, operator.methodcaller("begin", redo=redo))  # ``begin`` is the migration.
     except ObjectExists as change:  # ``begin`` found that the function differs from the previous run's.
-        raise ObjectExists(
-            f"The map {name!r} has results or running items of {change}. Nothing has changed. Give this run another "
-            f"name; or pass redo=False to keep those results as this function's; or pass redo=True, once, to delete "
-            f"them all and start over."
-        ) from None
-    return handle
+        raise _other_function_error(name, str(change)) from None
 
 
-def _known_data(handle: Any) -> Any:
+def _other_function_error(name: str, change: str) -> ObjectExists:
+    return ObjectExists(
+        f"The map {name!r} has results or running items of {change}. Nothing has changed. Give this run another "
+        f"name; or pass redo=False to keep those results as this function's; or pass redo=True, once, to delete "
+        f"them all and start over."
+    )
+
+
+def _ask(handle: Any, method: str, *args: Any) -> Any:
+    """Call a method of the map. Return None if it lacks the method, since an earlier release began its last run."""
     try:
-        return handle.known_data()
-    except AttributeError:  # The map was saved by 1.0.0rc1 or 0.9.0.
+        return getattr(handle, method)(*args)
+    except AttributeError:
         return None
 
 
@@ -387,6 +409,10 @@ class _MapCaller:
         #: The signature that the object's function must have for its results to be used. None accepts any function.
         self._signature = settings["signature"] if items.labels and not accepts_changes else None
         self._data_signature = settings["data_signature"]
+        self._source = settings["source"]
+        #: By key, the digests that were found to match this client's items before its run began.
+        self._verified: dict[bytes, bytes] = {}
+        self._held_handles = HeldHandles()
         self._status = _RunStatus()  # As of the last poll.
         self._reset()
 
@@ -404,6 +430,43 @@ class _MapCaller:
         self._added: set[bytes] = set()
         #: The keys, digests and end offset of each result record that has yet to be checked for changed items.
         self._uncompared: list[tuple[list[bytes], list[bytes], int]] = []
+        #: The end offset of each result record, once for each of this client's results in it.
+        self._result_ends: list[int] = []
+
+    def refuse_other_results(self, redo: bytes) -> None:
+        """Raise ObjectExists if the map has results for items that have changed, or only results of other code.
+
+        This runs before the new run begins, so a refusal changes nothing. ``redo`` has the keys that will be discarded.
+        """
+        module = _object_module()
+        is_edited = module.has_other_code(_ask(self._handle, "known_source"), self._source)
+        if self._items.label_of is None and not is_edited:
+            return
+        redone = set(module.split_keys(redo + self._read_unflushed()[0]))
+        stored = {key: digest for key, digest in self._stored_digests().items() if key not in redone}
+        if is_edited and len(stored) == len(self._labels):  # No item is left, so the edit is no fix.
+            raise _other_function_error(self._name, f"{self._data_signature[0]} with other code")
+        items = self._items.by_label
+        self._refuse_changed(key for key, old in stored.items() if old and has_changed(items[self._labels[key]], old))
+        self._verified = stored
+
+    def _stored_digests(self) -> dict[bytes, bytes]:
+        """Return the stored digest of each of this client's items that has a result; empty for one without a digest."""
+        module = _object_module()
+        digests: dict[bytes, bytes] = {}
+        run, start, unparsed = 0, 0, bytearray()
+        while True:
+            (page, _, _), status = self._handle.read(run, [start, 0, 0])
+            if status["run"] != run:  # The page is the first of another run.
+                run, start, unparsed, digests = status["run"], 0, bytearray(), {}
+            if not page:
+                return digests
+            start += len(page)
+            unparsed += page
+            for joined, data in iter(functools.partial(module.take_record, unparsed), None):
+                keys = module.split_keys(joined)
+                found = map_workers.digests_in(data, len(keys)) if self._items.label_of is not None else []
+                digests |= {key: old for key, old in zip_longest(keys, found, fillvalue=b"") if key in self._labels}
 
     def finish(self, uncompared_arguments: set[str]) -> dict[Any, Any]:
         """Submit the items without a result, and poll until all finish. Return the results, or raise ItemsFailed.
@@ -437,20 +500,47 @@ class _MapCaller:
                 if self._add_unclaimed():  # False if another client got ahead: then read again at once.
                     self._handle.wait(_POLL_S)
                 self._read()
-        self._warn_of_changed_items()  # Deferred to the end, so that hashing the items does not delay the start.
+        self._refuse_changed(key for key, _, _ in self._changed_items())  # Those that were running at the start.
         if self._status.n_bad_ends:  # The number of actors that did not exit cleanly.
-            logger.warning(
-                "%d of the actors of %r have failed while they ended, or were killed after %d s. Output that they had "
-                "not flushed may be lost.",
-                self._status.n_bad_ends,
-                self._name,
-                _object_module().ENDING_S,
-            )
+            self._fail_unflushed()
+        self._warn_of_earlier_code()
         results = self._items.labelled(self._results)
         if self._tracebacks:
             failures = self._items.labelled(self._tracebacks)
             raise ItemsFailed(_failure_text(self._name, failures, len(self._labels)), failures, results)
         return results
+
+    def _read_unflushed(self) -> tuple[bytes, str]:
+        """Return the keys of the items whose actors have failed as they ended, and the last such error."""
+        keys = b""
+        while True:
+            page, error = _ask(self._handle, "unflushed", len(keys)) or (b"", "")
+            if not page:
+                return keys, error
+            keys += page
+
+    def _fail_unflushed(self) -> None:
+        """Count the items as failed whose output may have been lost. The next run computes them again."""
+        keys, error = self._read_unflushed()
+        text = (
+            f"The item has finished, but its output may be lost: its actor has failed as it ended, or was killed after "
+            f"{_object_module().ENDING_S:g} s. If the output is complete, pass redo=False to keep the results. {error}"
+        )
+        for key in self._results.keys() & _object_module().split_keys(keys):
+            del self._results[key]
+            self._tracebacks[key] = text
+
+    def _warn_of_earlier_code(self) -> None:
+        ranges = _ask(self._handle, "earlier_results", self._status.run) if self._results else None
+        ends = self._result_ends
+        if count := sum(bisect.bisect(ends, end) - bisect.bisect(ends, start) for start, end in ranges or ()):
+            logger.warning(
+                "%s of the %s results of %r came from the earlier code, before the function was edited. Pass "
+                "redo=True, once, to compute all again; or redo=False, once, if they are still right.",
+                f"{count:,}",
+                f"{len(ends):,}",
+                self._name,
+            )
 
     def _log_first_failure(self) -> None:
         key, traceback = next(iter(self._tracebacks.items()))
@@ -476,9 +566,12 @@ class _MapCaller:
                     self._uncompared.append((keys, digests, end))
                 try:
                     # Unpickle a record only if it has any of this client's keys.
-                    self._results |= self._select_values(keys, functools.partial(pickle.loads, data))
+                    values = self._select_values(keys, functools.partial(pickle.loads, data))
                 except Exception as error:  # Unpickling runs user code, which may raise anything.
                     self._unreadable |= dict.fromkeys(keys, error)
+                else:
+                    self._results |= values
+                    self._result_ends += [end] * len(values)
             for keys, data, _ in failures:
                 self._tracebacks |= self._select_values(keys, functools.partial(_load_tracebacks, data, len(keys)))
             for keys, _, _ in (*results, *claims) if self._unclaimed else ():
@@ -487,19 +580,25 @@ class _MapCaller:
         if self._unreadable:
             self._raise_unreadable()
         if self._accepts_changes:
-            self._accept_changed_items()  # Stores their new digests, so that later runs do not warn.
+            self._accept_changed_items()  # Stores their new digests, so that later runs accept them.
 
     def _on_status(self, status: _RunStatus) -> None:
         self._check_same(status.signature, self._signature)
         if status.run != self._status.run:
             # This needs a separate call: the previous release's clients reject unknown fields in the status.
-            self._check_same(_known_data(self._handle), self._data_signature)
+            self._check_same(_ask(self._handle, "known_data"), self._data_signature)
+            if self._signature is not None:
+                theirs = _ask(self._handle, "known_source")
+                self._refuse_takeover(_object_module().describe_edit(self._signature[0], theirs, self._source))
             self._reset()
         self._status = status
 
     def _check_same(self, theirs: Any, ours: Any) -> None:
         if self._signature is not None and theirs not in (None, ours):
-            change = _object_module().describe_change(theirs, ours)
+            self._refuse_takeover(_object_module().describe_change(theirs, ours))
+
+    def _refuse_takeover(self, change: str) -> None:
+        if change:
             raise ObjectExists(
                 f"Another caller has taken over the map {self._name!r}, and runs {change}. Give each its own name."
             )
@@ -533,23 +632,19 @@ class _MapCaller:
         while self._uncompared:
             keys, digests, end = self._uncompared.pop()
             for key, old, offset in zip(keys, digests, map_workers.digest_offsets(end, len(keys)), strict=True):
-                if key in self._labels and key not in self._added:
+                if key in self._labels and key not in self._added and self._verified.get(key) != old:
                     item = self._items.by_label[self._labels[key]]
                     if has_changed(item, old):
                         yield key, offset, digest_of(item)
 
-    def _warn_of_changed_items(self) -> None:
-        """Warn of reused results whose items have changed since, although their keys are the same."""
-        if keys := {key: None for key, _, _ in self._changed_items()}:
-            changed = self._items.labelled(keys)
-            logger.warning(
-                "%s of the %s items of %r differ from those that had their keys before, and have got the old results: "
-                "%s. Pass redo=False, once, if those results are still right; or %s.",
-                f"{len(changed):,}",
-                f"{len(self._labels):,}",
-                self._name,
-                _first_of(changed),
-                _recompute_advice(changed),
+    def _refuse_changed(self, keys: Iterable[bytes]) -> None:
+        """Raise ObjectExists if there are any ``keys``: those of the items that have changed since their results."""
+        if changed_keys := dict.fromkeys(keys):
+            changed = self._items.labelled(changed_keys)
+            raise ObjectExists(
+                f"{len(changed):,} of the {len(self._labels):,} items of {self._name!r} differ from those that had "
+                f"their keys before: {_first_of(changed)}. All results are kept. Pass redo=False, once, if those are "
+                f"still right; or {_recompute_advice(changed)}."
             )
 
     def _accept_changed_items(self) -> None:
@@ -560,6 +655,8 @@ class _MapCaller:
     def _add_unclaimed(self) -> bool:
         """Submit the unclaimed items. Return False if another client's claims or run must be read first."""
         for keys, chunks in self._pages_to_add():
+            if handles := self._held_handles.take():
+                self._handle.hold(handles)
             joined = b"".join(keys)
             if not self._handle.add(self._status.run, self._starts[1], joined, b"".join(chunks), len(chunks)):
                 return False
@@ -591,7 +688,7 @@ class _MapCaller:
 
     def _make_chunk(self, keys: list[bytes]) -> bytes:
         items = [self._items.by_label[self._labels[key]] for key in keys]
-        data = map_workers.dump_values(items, self._items.classes)
+        data = map_workers.dump_values(items, self._items.classes, self._held_handles.reduce)
         if self._items.label_of is not None:
             data = map_workers.with_digests(data, list(map(digest_of, items)))
         record: bytes = _object_module().make_record(b"".join(keys), data)

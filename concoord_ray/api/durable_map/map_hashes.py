@@ -18,9 +18,12 @@ import logging
 import marshal
 import math
 import pickle
+import re
 import reprlib
 import sys
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from decimal import Decimal
 from enum import Enum
 from numbers import Integral, Number
 from pathlib import PurePath
@@ -35,6 +38,8 @@ from concoord_ray.api.shipped import MultiLock
 from concoord_ray.client.handle_base import HandleBase
 from concoord_ray.on_ray.caller.handle import Method
 from concoord_ray.on_ray.caller.object_proxy import is_proxy
+from concoord_ray.runtime.pickling.class_versions.pinned_packages import NEVER_SENT
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import is_installed
 from concoord_ray.runtime.pickling.digests.array_and_table_parts import READERS, reader_of
 from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
 from concoord_ray.runtime.pickling.sampled_walk import hash_tokens
@@ -45,15 +50,18 @@ _ITEMS_PER_HASHER = 1000
 #: The plain types that are compared by their ``str``.
 _KNOWN_BY_TEXT = (str, Number, PurePath, UUID, range, dt.date, dt.time, dt.timedelta)
 #: A placeholder for a value such as a client, which may differ between two equivalent runs.
-_NOT_PLAIN = "<not plain>"
+NOT_PLAIN = "<not plain>"
 #: The modules whose mappings, such as ``os.environ``, differ in each process.
 _OF_PROCESS = ("os", "multiprocessing.managers")
 #: A digest is a hash of the item's value followed by a hash of its pickle. Zeros mark a missing hash.
 _HASH_BYTES = DIGEST_BYTES // 2
 _NO_HASH = bytes(_HASH_BYTES)
+#: An item that is not plain is not pickled. This prefix marks a hash of its data in place of the hash of its pickle.
+_OF_DATA = bytes(_HASH_BYTES // 2)
 #: Later versions of ``marshal`` also write which values are shared or interned, and equal items may differ in that.
 _MARSHAL_VERSION = 2
 _NEED_NO_CONVERSION = frozenset({int, str, bytes, type(None)})
+_is_installed = functools.cache(is_installed)
 
 
 class MapItems:
@@ -157,12 +165,43 @@ def _by_label(items: list[Any], label_of: Callable[[Any], Any] | None) -> dict[A
                 f"The result of durable_map is a dict, so each item needs a hashable key ({error}). Give it a key= "
                 f"that returns one, as in key=lambda row: row['id']."
             ) from None
-        if first is not item and not _are_equal(first, item):
+        if first is not item and not _is_same_input(first, item):
+            reason = "are equal as keys of a dict" if label_of is None else "have the key"
             raise ValueError(
-                f"Two different items have the key {reprlib.repr(label)}, so only one would get a result. Give "
-                f"durable_map a key= that tells them apart."
+                f"Two different items {reason} {reprlib.repr(label)}, so only one would get a result. Give "
+                f"durable_map a key= that tells them apart{', such as key=repr' if label_of is None else ''}."
             )
     return by_label
+
+
+def _is_same_input(first: Any, second: Any) -> bool:
+    """Return whether two items are duplicates. Equal items need not be, as ``True`` and 1 are not."""
+    if not _are_equal(first, second):
+        return False
+    if type(first) is type(second) and type(first) in _NEED_NO_CONVERSION:
+        return True
+    hasher = ExactHasher(lambda _: "", normalize=_as_input, ignores_json_trip=True)
+    try:
+        return hasher.hashed([first]) == hasher.hashed([second])
+    except NoFingerprint:  # Nothing tells them apart.
+        return True
+
+
+def _as_input(value: Any) -> Any:
+    """Return what to compare for a part of an item: all that ``==`` ignores, except for the type of a number."""
+    if isinstance(value, bool) or _is_a(value, "numpy", "bool_"):
+        return bool(value)
+    if isinstance(value, float) and (math.isnan(value) or (not value and math.copysign(1, value) < 0)):
+        return [float, repr(float(value))]
+    if isinstance(value, (Decimal, PurePath, dt.datetime, dt.time)):
+        return [type(value), _text_of(value)]
+    return _normalized(value)
+
+
+def _text_of(value: Any) -> str:
+    """Return ``str(value)``, and mark the second of two equal local times, such as 02:30 when summer time ends."""
+    is_repeated = isinstance(value, (dt.datetime, dt.time)) and value.fold and value.utcoffset() is None
+    return f"{value} again" if is_repeated else str(value)
 
 
 def _are_equal(first: Any, second: Any) -> bool:
@@ -177,20 +216,43 @@ def digest_of(item: Any) -> bytes:
     """Return the digest with which ``has_changed`` checks an item in a later run."""
     of_value = _hash_of_value(item)
     if of_value == _NO_HASH:  # Do not pickle it: an array may be large, and Ray would pin a ref's value forever.
-        return _hash_of_plain_parts(item) + _NO_HASH
+        return _hash_of_plain_parts(item) + _hash_of_data(item)
     return of_value + _hash_of_pickle(item)
 
 
 def has_changed(item: Any, digest: bytes) -> bool:
-    """Return whether an item differs from the one with this digest. Only their plain parts count."""
+    """Return whether an item differs from the one with this digest. Only their plain parts and data count."""
     of_value = digest[:_HASH_BYTES]
     of_pickle = digest[_HASH_BYTES:]
+    if of_pickle != _NO_HASH and of_pickle.startswith(_OF_DATA):
+        return _hash_of_data(item) != of_pickle
     # Fast path: most items are unchanged, and pickles are much faster to compare. But equal items' pickles may differ.
     if of_value == _NO_HASH or (of_pickle != _NO_HASH and of_pickle == _hash_of_pickle(item)):
         return False
     if (current := _hash_of_value(item)) == _NO_HASH:
         current = _hash_of_plain_parts(item)
     return current not in (of_value, _NO_HASH)
+
+
+def _hash_of_data(item: Any) -> bytes:
+    """Return a hash of an item with its arrays, tables and instances of the user's classes; ``_NO_HASH`` if none."""
+    has_data = False
+
+    def normalize(part: Any) -> Any:
+        nonlocal has_data
+        if _is_a(part, "pandas", "Series"):  # A row of a table. Its own hash differs between versions of pandas.
+            return {str(label): cell for label, cell in part.items()}
+        comparable = as_comparable(part)
+        if comparable is NOT_PLAIN and is_users_module(type(part).__module__) and not is_service(part):
+            comparable = getattr(part, "__dict__", NOT_PLAIN)
+        has_data = has_data or (comparable is not NOT_PLAIN and _as_plain(part) is NOT_PLAIN)
+        return comparable
+
+    try:
+        hashed = ExactHasher(qualified_name, normalize=normalize).hashed([item])
+    except NoFingerprint:
+        return _NO_HASH
+    return (_OF_DATA + strong_hash_of(hashed))[:_HASH_BYTES] if has_data else _NO_HASH
 
 
 def _hash_of_pickle(item: Any) -> bytes:
@@ -214,11 +276,11 @@ def _hash_of_plain_parts(item: Any) -> bytes:
         parts = _plain_parts(item)
     except RecursionError:  # It contains itself.
         return _NO_HASH
-    return _NO_HASH if parts is _NOT_PLAIN else _hash_of_value(parts)
+    return _NO_HASH if parts is NOT_PLAIN else _hash_of_value(parts)
 
 
 def _plain_parts(value: Any) -> Any:
-    """Strip a value's non-plain parts, so that the rest can still be hashed. A list keeps ``_NOT_PLAIN`` for them."""
+    """Strip a value's non-plain parts, so that the rest can still be hashed. A list keeps ``NOT_PLAIN`` for them."""
     if _is_a(value, "pandas", "Series"):
         value = {str(label): part for label, part in value.items()}  # Strings sort several times as fast as dates.
     elif _is_a(value, "numpy", "bool_"):  # Another run may have Python's bool here.
@@ -226,7 +288,7 @@ def _plain_parts(value: Any) -> Any:
     plain = _as_plain(value)
     if type(plain) is dict:
         parts = {key: _plain_parts(part) for key, part in plain.items() if _is_plain(key)}
-        return {key: part for key, part in parts.items() if part is not _NOT_PLAIN}
+        return {key: part for key, part in parts.items() if part is not NOT_PLAIN}
     if type(plain) is set:
         return set(filter(_is_plain, plain))
     return [_plain_parts(part) for part in plain] if type(plain) is list else plain
@@ -265,7 +327,9 @@ def _canonical(value: Any) -> Any:
         return keys if is_sortable else _canonical(keys), _canonical([value[key] for key in keys])
     if kind is set:
         return (sorted(map(_as_bytes, value)),)
-    if (plain := _as_plain(value)) is _NOT_PLAIN:
+    if isinstance(value, (dt.datetime, dt.time)):
+        return _text_of(value)
+    if (plain := _as_plain(value)) is NOT_PLAIN:
         raise NoFingerprint("it is not plain")
     return _canonical(plain)
 
@@ -283,7 +347,7 @@ def _normalized(value: Any) -> Any:
     return "".join([value]) if kind.__module__ == "numpy" and isinstance(value, str) else value
 
 
-def _unbound(function: Any) -> tuple[Any, dict[str, Any]]:
+def unbound(function: Any) -> tuple[Any, dict[str, Any]]:
     """Unwrap nested ``functools.partial``s. Return the inner function, and the bound arguments by parameter name."""
     args: tuple[Any, ...] = ()
     keywords: dict[str, Any] = {}
@@ -300,10 +364,10 @@ def _unbound(function: Any) -> tuple[Any, dict[str, Any]]:
 
 def signature_of(function: Any) -> tuple[str, dict[str, bytes]]:
     """Return the ``map_object.Signature`` of a function or a class. Saved maps have it, so it must never change."""
-    function, arguments = _unbound(function)
+    function, arguments = unbound(function)
     hashes = {}
     for name, value in arguments.items():
-        if _as_plain(value) is not _NOT_PLAIN:
+        if _as_plain(value) is not NOT_PLAIN:
             with contextlib.suppress(NoFingerprint):  # A value that contains itself is not plain either.
                 hashes[name] = hash_tokens((ExactHasher(qualified_name, normalize=_as_plain).hashed(value),))
     return _name_of(function), hashes
@@ -314,7 +378,7 @@ class BoundData:
 
     def __init__(self, function: Any) -> None:
         """Hash the data in each bound argument, and record which arguments cannot be fully compared between runs."""
-        function, arguments = _unbound(function)
+        function, arguments = unbound(function)
         #: A hash of each argument that has data, by the parameter's name.
         self.hashes: dict[str, bytes] = {}
         #: The names of the arguments with a part that neither this hash nor the signature covers.
@@ -335,14 +399,14 @@ class BoundData:
     def _as_builtin(self, name: str, part: Any) -> Any:
         """Return the value to hash for a part of the argument ``name``. Record if it is data, or is not comparable."""
         builtin = _as_plain(part)
-        if builtin is _NOT_PLAIN and (builtin := _as_data(part)) is not _NOT_PLAIN:
+        if builtin is NOT_PLAIN and (builtin := _as_data(part)) is not NOT_PLAIN:
             self._with_data.add(name)
-        if (builtin is _NOT_PLAIN or _loses_information(part, builtin)) and not _is_service(part):
+        if (builtin is NOT_PLAIN or _loses_information(part, builtin)) and not is_service(part):
             self.uncompared.add(name)
         return builtin
 
 
-def _is_service(value: Any) -> bool:
+def is_service(value: Any) -> bool:
     """Return whether a value is a handle, its method, a proxy or a logger, which carry no data to compare."""
     services = HandleBase, Method, MultiLock, ActorHandle, ActorMethod, logging.Logger, logging.LoggerAdapter
     return is_proxy(value) or isinstance(value, services)
@@ -356,23 +420,45 @@ def _loses_information(value: Any, builtin: Any) -> bool:
         return "${" in repr(builtin)
     if isinstance(value, Mapping) and not isinstance(value, dict) and type(builtin) is dict:
         return len(builtin) < len(getattr(value, "__dict__", ()))  # Only some of its attributes were hashed.
-    if inspect.isroutine(value):  # Only its name is hashed, which omits a lambda's code and any captured state.
-        is_closure = bool(getattr(value, "__closure__", None)) and "<locals>" in value.__qualname__
-        return builtin == "<lambda>" or is_closure or _has_state(value)
+    if inspect.isroutine(value):  # ``map_source`` covers its code and its closure, but not all of its instance.
+        return _has_state(value)
     return hasattr(type(value), "model_extra") and bool(value.model_extra)  # Pydantic's extra fields are not hashed.
 
 
 def _has_state(function: Any) -> bool:
     """Return whether a function is an instance with contents, or a method of one, such as ``model.predict``."""
     owner = getattr(function, "__self__", function)
-    if _is_service(owner):
+    if is_service(owner):
         return False
     # Functions, classes and modules have names. An instance without a ``__dict__``, such as an array, has contents.
     return owner is not None and not hasattr(owner, "__name__") and getattr(owner, "__dict__", None) != {}
 
 
+def as_comparable(value: Any) -> Any:
+    """Convert one level of a variable or an item, which is plain or data, to a builtin. Else return ``NOT_PLAIN``."""
+    if is_service(value):
+        return NOT_PLAIN
+    if isinstance(value, (dt.datetime, dt.time)):
+        return _text_of(value)
+    if isinstance(value, re.Pattern):
+        return [value.pattern, value.flags]
+    if isinstance(value, (bytearray, deque)):
+        return list(value) if isinstance(value, deque) else bytes(value)
+    plain = _as_plain(bool(value) if _is_a(value, "numpy", "bool_") else value)
+    return _as_data(value) if plain is NOT_PLAIN else plain
+
+
+def is_users_module(name: str) -> bool:
+    """Return whether a module is the user's own: it is neither installed nor a part of Python."""
+    package = name.partition(".")[0]
+    if package == "__main__" or package in NEVER_SENT:
+        return package == "__main__"
+    file = getattr(sys.modules.get(name), "__file__", None) or getattr(sys.modules.get(package), "__file__", None)
+    return not _is_installed(file) if file else package not in sys.stdlib_module_names
+
+
 def _as_data(value: Any) -> Any:
-    """Convert an array, model or mapping to a form that hashes alike in every process; else return ``_NOT_PLAIN``."""
+    """Convert an array, model or mapping to a form that hashes alike in every process; else return ``NOT_PLAIN``."""
     if _is_a(value, "numpy", "dtype") or _is_a(value, "torch", "dtype") or _is_a(value, "torch", "device"):
         return str(value)
     if _is_a(value, "numpy", "ndarray") and value.dtype == object:  # Its buffer holds pointers, so hash its items.
@@ -393,8 +479,8 @@ def _as_data(value: Any) -> Any:
         # Do not read its items: they may be the files of a store to which the function writes. Also ignore
         # attributes that cannot hold items, such as the time at which a configuration was loaded.
         attributes = getattr(value, "__dict__", {})
-        return {name: part for name, part in attributes.items() if isinstance(part, (Mapping, list))} or _NOT_PLAIN
-    return _NOT_PLAIN
+        return {name: part for name, part in attributes.items() if isinstance(part, (Mapping, list))} or NOT_PLAIN
+    return NOT_PLAIN
 
 
 def _name_of(function: Any) -> str:
@@ -406,12 +492,12 @@ def _name_of(function: Any) -> str:
 
 
 def _as_plain(value: Any) -> Any:
-    """Convert one level of a value to a comparable Python builtin without module names, or return ``_NOT_PLAIN``.
+    """Convert one level of a value to a comparable Python builtin without module names, or return ``NOT_PLAIN``.
 
     Module names are omitted, so that hashes still match if the code moves, as from a script to a module.
     """
     if is_proxy(value):  # A replicated object's proxy passes ``isinstance``, but may change while the map runs.
-        return _NOT_PLAIN
+        return NOT_PLAIN
     if isinstance(value, Enum):
         return [value.name, value.value]
     value = _normalized(value)  # So that 1, 1.0 and NumPy's 1 hash alike.
@@ -431,4 +517,4 @@ def _as_plain(value: Any) -> Any:
         return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value) if field.compare}
     if isinstance(value, (argparse.Namespace, SimpleNamespace)) or hasattr(type(value), "model_dump"):
         return vars(value)  # ``model_dump`` marks a Pydantic model.
-    return _NOT_PLAIN
+    return NOT_PLAIN

@@ -56,6 +56,8 @@ _MOST_IN_FLIGHT = 50_000
 
 #: The name of a function, and a hash of each of its plain bound arguments, by the parameter's name.
 Signature = tuple[str, dict[str, bytes]]
+#: The hashes of a function's code, by their kind, and of the variables that it reads, by their names (``map_source``).
+Source = tuple[dict[str, bytes], dict[str, bytes]]
 
 
 def describe_change(old: Signature, new: Signature) -> str:
@@ -66,6 +68,20 @@ def describe_change(old: Signature, new: Signature) -> str:
         return f"the function {old_name}, and not {new_name}"
     changed = [name for name in old_hashes | new_hashes if old_hashes.get(name) != new_hashes.get(name)]
     return f"{old_name} with another value for {', '.join(changed)}"
+
+
+def has_other_code(old: Source | None, new: Source) -> bool:
+    """Return whether a function's code was edited. It was not if any kind of hash is equal, or none is comparable."""
+    matches = [old[0][kind] == hashed for kind, hashed in new[0].items() if old is not None and kind in old[0]]
+    return bool(matches) and not any(matches)
+
+
+def describe_edit(name: str, old: Source | None, new: Source, *, may_be_fix: bool = False) -> str:
+    """Say how the sources of the function ``name`` differ, or return "". With ``may_be_fix``, its code may differ."""
+    old_variables = {} if old is None else old[1]
+    if changed := [variable for variable, hashed in new[1].items() if old_variables.get(variable, hashed) != hashed]:
+        return f"{name} with another value for {', '.join(changed)}"
+    return f"{name} with other code" if has_other_code(old, new) and not may_be_fix else ""
 
 
 def make_record(keys: bytes, data: bytes) -> bytes:
@@ -162,6 +178,12 @@ class _MapProgress:
 class _ActorPool:
     """The actors that are not running a chunk. Each is unplaced, then loads the user's instance, idles, and exits."""
 
+    #: By actor, the keys of the items that it has finished. Their output may be buffered until the actor has ended.
+    finished_by: dict[Any, bytearray] | None = None
+    #: The keys of the items whose actors have failed to end cleanly, and the last such error.
+    unflushed = b""
+    flush_error = ""
+
     def __init__(self, on_change: Callable[[], None]) -> None:
         """Track the actors that run no chunk. ``on_change`` reruns the scheduler when an actor's state changes."""
         self._on_change = on_change
@@ -247,6 +269,7 @@ class _ActorPool:
 
     def _note_early_death(self, actor: Any, n_failures_before: int, error: BaseException) -> None:
         kill(actor)
+        self._take_finished(actor)
         if self._n_failures == n_failures_before:  # Actors that die together, as in a node failure, count once.
             self._note_failure(f"{type(error).__name__}: {error}", b"")
 
@@ -273,9 +296,18 @@ class _ActorPool:
     def note_death(self, actor: Any) -> None:
         """Discard an actor that died while running a chunk."""
         kill(actor)  # Ray may take a minute to detect a lost node, and may then lack the capacity to restart it.
+        self._take_finished(actor)
         self.forget_failures()  # The dead actor may have held the memory that other actors needed to start.
         while self.idle:  # Idle actors may have died too, so check each before giving it the chunk.
             self._load(self.idle.pop())
+
+    def note_finished(self, actor: Any, keys: bytes) -> None:
+        """Record that an actor has finished these items."""
+        self.finished_by = self.finished_by or {}
+        self.finished_by.setdefault(actor, bytearray()).extend(keys)
+
+    def _take_finished(self, actor: Any) -> bytes:
+        return bytes((self.finished_by or {}).pop(actor, b""))
 
     def end(self, actor: Any, *, is_constructed: bool = True) -> None:
         """Let an actor finish its call, dispose of its instance, and exit. Kill it if that takes too long."""
@@ -287,9 +319,13 @@ class _ActorPool:
     def _note_closed(self, actor: Any, outcome: Any, *, is_constructed: bool) -> None:
         self.ending.pop(actor).cancel()
         actor.__ray_terminate__.remote()
-        has_failed = outcome.exception() is not None
+        error = outcome.exception()
+        keys = self._take_finished(actor)
+        if error is not None and keys:
+            self.unflushed += keys
+            self.flush_error = f"{type(error).__name__}: {error}"
         if is_constructed:
-            self.n_bad_ends += has_failed
+            self.n_bad_ends += error is not None
             self.forget_failures()
         self._on_change()
 
@@ -305,6 +341,9 @@ class MapOfChunks:
     signature: Signature = "", {}
     #: The signature of bound arrays, models and mappings. A map saved by 1.0.0rc1 or 0.9.0 lacks it.
     data_signature: Signature = "", {}
+    source: Source = {}, {}
+    #: The handles of unnamed objects that ``task`` uses, which keep those alive.
+    handles: tuple[Any, ...] = ()
     #: The resources that ``task`` requests, as text; and whether it holds any, so that Ray limits its concurrency.
     resources = ""
     holds_resources = False
@@ -321,6 +360,15 @@ class MapOfChunks:
 
     #: A run, and its ``data_signature``. A run started by 1.0.0rc1 does not update this, so it may be stale.
     _data_of_run: tuple[int, Signature | None] = 0, None
+    #: Likewise a run, and its ``source``, which releases before 1.0.0rc5 do not update.
+    _source_of_run: tuple[int, Source | None] = 0, None
+    #: Whether this run has discarded the failures or the queue of an unfinished run, and has added no item yet.
+    _was_stopped = False
+    #: The ranges of ``_results`` that earlier code has computed, and the last run that had such code.
+    _earlier: tuple[tuple[int, int], ...] = ()
+    _last_earlier_run = -1
+    #: The handles of unnamed objects in the items.
+    _held: tuple[Any, ...] = ()
 
     def __init__(self) -> None:
         self.progress = _MapProgress(0, 0)
@@ -329,6 +377,7 @@ class MapOfChunks:
         #: run's.
         self._signature = self.signature
         self._data_of_run = self._run, self.data_signature  # Likewise, the hashes of its bound arrays and models.
+        self._source_of_run = self._run, self.source
         #: The records that callers read: of results, of claims, which have no data, and of failures.
         self._results = bytearray()
         self._claims = bytearray()
@@ -357,18 +406,28 @@ class MapOfChunks:
     def begin(self, *, redo: bytes | bool) -> None:
         """Start a run. ``redo`` holds the keys of results to discard. True discards all; False accepts a new function.
 
-        Raises ObjectExists if results or attempts of another function remain. This runs as the upgrade's ``migrate``,
-        so ``self.signature`` is already the new function's, and an error undoes the upgrade.
+        Raises ObjectExists if results or attempts of another function remain. Only its code may differ, as a fix, while
+        items are unfinished. This runs as the upgrade's ``migrate``, so ``self.signature`` is already the new
+        function's, and an error undoes the upgrade.
         """
-        if redo:
-            self._forget(None if redo is True else set(split_keys(redo)))
+        has_failed = self._failures or self._pool_failure or self._pool.unflushed
+        drops_items = bool(has_failed or self.progress.n_waiting or self._was_stopped or redo)
+        if self.known_source() is None:  # An earlier release has begun the last run, and has not kept these up to date.
+            self._earlier = ()
+            self._pool.finished_by = None
+        if redo is not False and (redo or self._pool.unflushed):
+            self._forget(None if redo is True else set(split_keys((redo or b"") + self._pool.unflushed)))
         valid = [attempt for number, attempt in self._running.items() if number not in self._void]
         if redo is not False and (self._results or valid):
-            for old, new in (self._signature, self.signature), (self.known_data(), self.data_signature):
-                if old is not None and old != new:
-                    raise concoord.ObjectExists(describe_change(old, new))
+            self._refuse_other_function(may_be_fix=drops_items or bool(valid))
+        if redo is False or has_other_code(self.known_source(), self.source):
+            self._earlier = () if redo is False else ((0, len(self._results)),)
+            self._last_earlier_run = -1 if redo is False else self._run
+        self._was_stopped = drops_items
+        self._pool.unflushed = b""
         self._signature = self.signature
         self._run += 1
+        self._source_of_run = self._run, self.source
         self._data_of_run = self._run, self.data_signature
         self._drop_waiting_chunks()  # Clients add them again, if they still want them.
         self.progress = _MapProgress(self.progress.n_done, self.progress.n_running)
@@ -379,6 +438,17 @@ class MapOfChunks:
         self._n_cpus = self.first_n_cpus
         asyncio.get_running_loop().call_soon(self._wind_up_last_run)  # A ``migrate`` cannot call Ray itself.
 
+    def _refuse_other_function(self, *, may_be_fix: bool) -> None:
+        for old, new in (self._signature, self.signature), (self.known_data(), self.data_signature):
+            if old is not None and old != new:
+                raise concoord.ObjectExists(describe_change(old, new))
+        if edit := describe_edit(self._signature[0], self.known_source(), self.source, may_be_fix=may_be_fix):
+            raise concoord.ObjectExists(edit)
+
+    def hold(self, handles: tuple[Any, ...]) -> None:
+        """Keep the unnamed objects of these handles alive, for as long as the map exists."""
+        self._held = tuple(dict.fromkeys((*self._held, *handles)))
+
     def add(self, run: int, claims_bytes: int, keys: bytes, chunks: bytes, n_chunks: int) -> bool:
         """Claim ``keys``, and queue the records of their ``chunks``.
 
@@ -388,6 +458,7 @@ class MapOfChunks:
         if (run, claims_bytes) != (self._run, len(self._claims)):
             return False
         self._claims += make_record(keys, b"")
+        self._was_stopped = False
         self._added += chunks
         self._n_added += n_chunks
         self.progress.n_waiting += len(keys) // KEY_BYTES
@@ -426,6 +497,23 @@ class MapOfChunks:
         run, signature = self._data_of_run
         return signature if run == self._run else None
 
+    @concoord.readonly
+    def known_source(self) -> Source | None:
+        """Return the ``source`` that the results are attributed to, or None if it is unknown."""
+        run, source = self._source_of_run
+        return source if run == self._run else None
+
+    @concoord.readonly
+    def earlier_results(self, run: int) -> tuple[tuple[int, int], ...]:
+        """Return the ranges of offsets of the results that were computed before a fix of the code."""
+        return self._earlier if run == self._run else ()
+
+    @concoord.readonly
+    def unflushed(self, start: int) -> tuple[bytes, str]:
+        """Return a page of the keys whose output an actor may have lost as it ended, and the error."""
+        end = start + self.page_bytes - self.page_bytes % KEY_BYTES
+        return self._pool.unflushed[start:end], self._pool.flush_error
+
     def accept(self, run: int, digests: dict[int, bytes]) -> None:
         """Overwrite the digests of changed items at these offsets in the results, which are valid for one run."""
         if run == self._run and max(digests) < len(self._results):  # A restore may have rolled back some results.
@@ -450,13 +538,28 @@ class MapOfChunks:
         records = self._results  # Rebuild the results, and recount them, from the keys that remain.
         self._results = bytearray()
         self.progress.n_done = 0
+        earlier = deque(self._earlier)
+        self._earlier = ()
         if keys is None:
             return
+        size_bytes = len(records)
         for of_record, data in iter(partial(take_record, records), None):
+            end = size_bytes - len(records)
+            while earlier and earlier[0][1] < end:
+                earlier.popleft()
             kept = [_NO_KEY if key in keys else key for key in split_keys(of_record)]
             if n_kept := len(kept) - kept.count(_NO_KEY):
-                self._results += make_record(b"".join(kept), data)
+                self._store(b"".join(kept), data, is_earlier=bool(earlier) and earlier[0][0] < end)
                 self.progress.n_done += n_kept
+
+    def _store(self, keys: bytes, results: bytes, *, is_earlier: bool) -> None:
+        """Append a record of results. ``is_earlier`` says that the code has been fixed since it computed them."""
+        start = len(self._results)
+        self._results += make_record(keys, results)
+        if is_earlier:
+            is_adjacent = self._earlier and self._earlier[-1][1] == start
+            *others, (first, _) = self._earlier if is_adjacent else (*self._earlier, (start, start))
+            self._earlier = (*others, (first, len(self._results)))
 
     def _drop_waiting_chunks(self) -> None:
         self._repeats.clear()
@@ -608,7 +711,9 @@ class MapOfChunks:
             self._fail(attempt.chunk.only(failed), attempt.run, tracebacks, summaries)
             done = done.only(sorted(set(done.positions).difference(failed)))
         if n_done := len(done.positions):
-            self._results += make_record(done.chosen_keys, results)
+            self._store(done.chosen_keys, results, is_earlier=attempt.run <= self._last_earlier_run)
+            if attempt.actor is not None:
+                self._pool.note_finished(attempt.actor, done.chosen_keys)
             self.progress.note_end(n_done, 0, [])
 
     def _take_error(self, attempt: _Attempt, error: BaseException) -> None:

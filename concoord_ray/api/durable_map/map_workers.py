@@ -7,6 +7,7 @@ not depend on later releases. A *digest* is an item's hash, stored with its resu
 
 from __future__ import annotations
 
+import contextlib
 import faulthandler
 import gc
 import io
@@ -18,7 +19,7 @@ import sys
 import threading
 import traceback
 import zlib
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import Future, wait
 from functools import partial
 from typing import Any
@@ -39,11 +40,24 @@ DIGEST_BYTES = 16
 _HAS_DIGESTS = b"#"
 
 
-class _ChunkPickler(_cloudpickle.Pickler):  # type: ignore[misc]
+#: Returns how to pickle a handle, or None for any other value (``map_handles``).
+_ReduceHandle = Callable[[Any], Any]
+
+
+class _Pickler(_cloudpickle.Pickler):  # type: ignore[misc]
+    def __init__(self, file: io.BytesIO, reduce_handle: _ReduceHandle | None) -> None:
+        super().__init__(file)
+        self._reduce_handle = reduce_handle
+
+    def reducer_override(self, obj: Any) -> Any:
+        return (self._reduce_handle and self._reduce_handle(obj)) or super().reducer_override(obj)
+
+
+class _ChunkPickler(_Pickler):
     """Pickles some classes of ``__main__`` by name, so that the next run loads its own class, not an old copy."""
 
-    def __init__(self, file: io.BytesIO, names: Collection[str]) -> None:
-        super().__init__(file)
+    def __init__(self, file: io.BytesIO, names: Collection[str], reduce_handle: _ReduceHandle | None) -> None:
+        super().__init__(file, reduce_handle)
         self._names = names
 
     def reducer_override(self, obj: Any) -> Any:
@@ -69,10 +83,10 @@ class _ItemUnpickler(pickle.Unpickler):
         return (lambda place: self._classes.get(place) or found(place)) if found is pkgutil.resolve_name else found
 
 
-def dump_values(values: list[Any], names: Collection[str]) -> bytes:
+def dump_values(values: list[Any], names: Collection[str], reduce_handle: _ReduceHandle | None = None) -> bytes:
     """Pickle items or results. ``names`` are those of the script's classes that the reader has."""
     buffer = io.BytesIO()
-    _ChunkPickler(buffer, names).dump(values)
+    _ChunkPickler(buffer, names, reduce_handle).dump(values)
     return buffer.getvalue()
 
 
@@ -125,10 +139,11 @@ class ChunkRunner:
         self._code += (Exception if retried is True else tuple(retried),)
         self._max_retries = options.get("max_retries")
 
-    def pack(self) -> bytes:
+    def pack(self, reduce_handle: _ReduceHandle) -> bytes:
         """Pickle the code now, and return it. A worker that cannot load it then fails its items with the reason."""
-        packed: bytes = _cloudpickle.dumps(self._code)
-        self._code = packed
+        buffer = io.BytesIO()
+        _Pickler(buffer, reduce_handle).dump(self._code)
+        packed = self._code = buffer.getvalue()
         return packed
 
     def unpack(self) -> Any:
@@ -278,6 +293,36 @@ def task_for(runner: ChunkRunner, name: str) -> Any:
     return run
 
 
+def _flush_files_of(instance: Any) -> None:
+    """Flush the files among an instance's attributes. If they were only finalized, Python would ignore their errors."""
+    for file in list(getattr(instance, "__dict__", {}).values()):
+        if isinstance(file, io.IOBase) and not file.closed and file.writable():
+            file.flush()
+
+
+@contextlib.contextmanager
+def _raising_failed_finalizers() -> Iterator[None]:
+    """Raise the first OSError of a ``__del__`` that runs in this block, which Python would only print."""
+    errors: list[OSError] = []
+    thread = threading.current_thread()
+    previous = sys.unraisablehook
+
+    def hook(unraisable: Any) -> None:
+        if isinstance(unraisable.exc_value, OSError) and threading.current_thread() is thread:
+            errors.append(unraisable.exc_value)
+        else:
+            previous(unraisable)
+
+    sys.unraisablehook = hook
+    try:
+        yield
+    finally:
+        if sys.unraisablehook is hook:  # In a local ensemble, other actors are threads of this process.
+            sys.unraisablehook = previous
+    if errors:
+        raise errors[0]
+
+
 def class_for(runner: ChunkRunner, name: str) -> Any:
     """Return an undecorated actor class with this name, which wraps an instance of the user's class and runs chunks."""
 
@@ -308,6 +353,7 @@ def class_for(runner: ChunkRunner, name: str) -> Any:
             try:
                 if hasattr(self.instance, "__ray_shutdown__"):
                     self.instance.__ray_shutdown__()
+                _flush_files_of(self.instance)
             except Exception:
                 traceback.print_exc()
                 raise
@@ -315,8 +361,9 @@ def class_for(runner: ChunkRunner, name: str) -> Any:
                 # First collect garbage cycles that refer to the instance. If it were collected with them, its files
                 # could be finalized in any order, and lose buffered data.
                 gc.collect()
-                self.instance = None
-                gc.collect()
+                with _raising_failed_finalizers():
+                    self.instance = None
+                    gc.collect()
 
     PoolActor.__name__ = PoolActor.__qualname__ = name
     return PoolActor

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import datetime as dt
+import gc
 import io
 import itertools
 import logging
@@ -14,11 +16,13 @@ from collections import Counter, UserDict
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
-from functools import partial, wraps
+from decimal import Decimal
+from functools import partial
 from operator import itemgetter
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import numpy as np
 import pandas as pd
@@ -132,7 +136,7 @@ def test_callers_join_the_work_and_an_old_failure_gets_the_new_code() -> None:
         assert (version, item) != ("old", 1)
         return version
 
-    first = in_background(lambda item: work("old", item), range(6), max_in_flight=2)
+    first = in_background(lambda item: work("old", item), range(6), max_in_flight=2, redo=False)
     until(lambda: len(runs) == 2)
     second = in_background(lambda item: work("new", item), [0, 1, 2, 7], max_in_flight=3)
     until(lambda: len(runs) == 3 and "3 running, 4 waiting" in text())
@@ -154,7 +158,8 @@ def test_a_run_with_a_timeout_or_other_resources_does_not_wait_for_ever(
     second = (
         in_background(fixed, [1], timeout=0.2) if change == "timeout" else in_background(fixed.options(num_cpus=2), [1])
     )
-    assert hurried(ensemble, second).result() == first.result(60) == {1: "fixed"}
+    assert hurried(ensemble, second).result() == {1: "fixed"}
+    assert "has taken over" in str(first.exception(60))
     gate.set()
 
 
@@ -169,7 +174,8 @@ def test_the_next_run_is_free_of_a_constructor_that_hangs(ensemble: LocalEnsembl
     first = in_background(type("Model", (as_class(abs),), {"__init__": hang}), [1])
     assert is_loading.wait(60)
     second = in_background(as_class(lambda _: "fixed"), [1])
-    assert hurried(ensemble, second).result() == first.result(60) == {1: "fixed"}
+    assert hurried(ensemble, second).result() == {1: "fixed"}
+    assert "has taken over" in str(first.exception(60))
     gate.set()
 
 
@@ -265,7 +271,7 @@ def test_each_remedy_for_results_that_cannot_be_read_costs_no_other_chunk(key: A
         run(lambda item: ApiError(status=500) if item in (2, 5) else "old", items)
     until(lambda: "6 done" in text())
     with pytest.raises(concoord.UnreadableValue, match=r"4 of the results.*leave out") as raised:
-        run(lambda _: "new", items)
+        run(lambda _: "new", items, redo=False)
     assert list(run(lambda _: "new", [0, 1]).values()) == ["old"] * 2
     advised = eval(str(raised.value).partition("redo=")[2].rstrip("."))
     assert list(run(lambda _: "new", items, redo=advised).values()) == ["old"] * 2 + ["new"] * 4
@@ -437,13 +443,13 @@ def test_the_hash_of_an_array_stays_what_saved_maps_have() -> None:
 
 
 def test_a_map_that_resumes_names_the_arguments_that_it_has_not_compared(caplog: pytest.LogCaptureFixture) -> None:
-    function = partial(score, factor=2, client=object(), mixed=[np.ones(2), object()], rank=lambda: 0, env=os.environ)
+    function = partial(score, factor=2, client=object(), mixed=[np.ones(2), object()], env=os.environ)
     for items, redo in ([1], None), ([2], None), ([1], True), ([1], False):
         concoord.durable_map(function, items, name="map", redo=redo)
     assert not caplog.messages
     assert concoord.durable_map(function, [1, 2], name="map") == {1: 2, 2: 4}
     (message,) = caplog.messages
-    assert "earlier results: client, env, mixed, rank. " in message
+    assert "earlier results: client, env, mixed. " in message
     assert BoundData(partial(UserDict(a=1).get, default=UserDict(a=1).get)).uncompared == {"self", "default"}
     model = pydantic.create_model("Open", __config__=pydantic.ConfigDict(extra="allow"))
     assert BoundData(partial(score, bare=model(), extended=model(rate=1))).uncompared == {"extended"}
@@ -476,8 +482,8 @@ def test_a_function_that_carries_values_is_named_as_not_compared() -> None:
 
         return scale
 
-    carriers = {"closure": scaling_by(2), "lookup": {"a": 1}.get, "product": np.ones(2).dot}
-    others = {"function": score, "builtin": len, "wrapped": wraps(score)(scaling_by(2)), "of_class": dict.fromkeys}
+    carriers = {"lookup": {"a": 1}.get, "product": np.ones(2).dot}
+    others = {"function": score, "builtin": len, "closure": scaling_by(2), "of_class": dict.fromkeys}
     arguments: dict[str, Any] = {**carriers, **others}
     assert BoundData(partial(score, **arguments)).uncompared == set(carriers)
     function: Any
@@ -581,7 +587,7 @@ def test_redo_replaces_only_the_results_that_it_names(tmp_path: Path, capsys: py
 
 def test_an_item_that_is_running_is_redone_too() -> None:
     gate = threading.Event()
-    first = in_background(lambda _: gate.wait(60), [1, 2])
+    first = in_background(lambda _: gate.wait(60), [1, 2], redo=False)
     until(lambda: concoord.list_objects() and "2 running" in text())
     assert concoord.durable_map(lambda _: "new", [1], name="map", redo=[1]) == {1: "new"}
     gate.set()
@@ -594,7 +600,7 @@ def test_a_key_names_an_item_its_result_and_its_failure() -> None:
         run([{"id": "a", "n": 1}, {"id": "b", "n": 0}, {"id": "a", "n": 1}])
     assert (raised.value.results, list(raised.value.failures)) == ({"a": 6}, ["b"])
     rows = [{"id": "a", "n": 2}, {"id": "b", "n": 3}]
-    assert run(rows) == {"a": 6, "b": 2}
+    assert run(rows[1:]) == {"b": 2}
     assert run(rows, redo=rows[:1]) == {"a": 3, "b": 2}
 
 
@@ -610,26 +616,24 @@ def test_redo_takes_keys_too() -> None:
     assert redone([("ab", 1), ("a", 2)], itemgetter(0), ["ab"]) == ["ab"]
 
 
-def test_changed_items_get_one_warning_and_each_remedy_ends_it(caplog: pytest.LogCaptureFixture) -> None:
-    def run(texts: str, **keywords: Any) -> tuple[str, list[str]]:
-        caplog.clear()
+def test_changed_items_are_refused_and_each_remedy_does_what_it_says() -> None:
+    def run(texts: str, **keywords: Any) -> str:
         rows = enumerate(texts)
         results = concoord.durable_map(lambda row: row[1], rows, name="map", key=itemgetter(0), chunksize=3, **keywords)
-        return "".join(results.values()), caplog.messages
+        return "".join(results.values())
 
-    assert run("abcd") == ("abcd", [])
-    results, (warning,) = run("abXcd")
-    assert results == "abcdd"
-    assert warning.startswith("2 of the 5 items of 'map' differ")
-    assert warning.endswith("redo=[2, 3].")
-    assert run("abXcd", redo=[2, 3]) == ("abXcd", [])
-    assert run("aYXcZ", redo=False) == run("aYXcZ", redo=[0]) == ("abXcd", [])
-    assert run("abXcZ")[1][0].endswith("redo=[1].")
+    assert run("abcd") == "abcd"
+    version = concoord.get("map").concoord_info().version
+    with pytest.raises(concoord.ObjectExists, match=r"2 of the 5 items of 'map' differ.*redo=\[2, 3\]\.$"):
+        run("abXcd", redo=[0])
+    assert (concoord.get("map").concoord_info().version, "4 done" in text()) == (version, True)
+    assert run("abXcd", redo=[2, 3]) == "abXcd"
+    assert run("aYXcZ", redo=False) == run("aYXcZ", redo=[0]) == "abXcd"
+    with pytest.raises(concoord.ObjectExists, match=r"redo=\[1\]\.$"):
+        run("abXcZ")
 
 
-def test_an_item_is_compared_although_it_was_running_or_another_of_its_chunk_has_failed(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_an_item_is_compared_although_it_was_running_or_another_of_its_chunk_has_failed() -> None:
     gate = threading.Event()
 
     def work(row: tuple[int, int]) -> int:
@@ -641,10 +645,9 @@ def test_an_item_is_compared_although_it_was_running_or_another_of_its_chunk_has
     second = in_background(work, [(1, 1), (2, 3), (3, 6)], key=itemgetter(0))
     until(lambda: "4 running" in text())
     gate.set()
-    assert second.result(60) == {1: 6, 2: 3, 3: 1}
+    with pytest.raises(concoord.ObjectExists, match=r"redo=\[2\]\."):
+        second.result(60)
     assert isinstance(first.exception(60), concoord.ItemsFailed)
-    (warning,) = caplog.messages
-    assert warning.endswith("redo=[2].")
 
 
 def test_only_plain_parts_are_compared_and_by_their_values() -> None:
@@ -682,12 +685,15 @@ def test_an_edit_is_noticed_beside_a_part_that_is_not_plain(odd: Any) -> None:
     assert has_changed(row | {"text": "b"}, digest_of(row))
 
 
-def test_an_edited_row_of_a_table_warns(caplog: pytest.LogCaptureFixture) -> None:
-    for texts, n_warnings in ("ab", 0), ("ab", 0), ("ac", 1):
-        table = pd.DataFrame({"text": list(texts), "count": [1, pd.NA], "vector": [np.arange(2), np.arange(3)]})
-        concoord.durable_map(len, table.iterrows(), name="map", key=itemgetter(0))
-        assert len(caplog.messages) == n_warnings
-    assert "1 of the 2 items" in caplog.text
+def test_an_edited_row_of_a_table_is_refused() -> None:
+    def run(texts: str, size: int) -> Any:
+        table = pd.DataFrame({"text": list(texts), "count": [1, pd.NA], "vector": [np.arange(2), np.arange(size)]})
+        return concoord.durable_map(len, table.iterrows(), name="map", key=itemgetter(0))
+
+    assert run("ab", 3) == run("ab", 3)
+    for edit in ("ac", 3), ("ab", 4):
+        with pytest.raises(concoord.ObjectExists, match="1 of the 2 items"):
+            run(*edit)
     for same in pd.Series({"is_new": True}), {"is_new": np.True_}:
         assert not has_changed(same, digest_of({"is_new": True}))
 
@@ -697,10 +703,54 @@ def test_items_that_differ_only_in_an_array_cannot_share_a_key() -> None:
         MapItems([(1, np.zeros(2)), (1, np.ones(2))], itemgetter(0))
 
 
-def test_parts_that_are_not_plain_never_warn(caplog: pytest.LogCaptureFixture) -> None:
-    for value in (np.zeros(2), io.StringIO("a")), (np.ones(2), io.StringIO("b")):
-        concoord.durable_map(len, enumerate(value), name="map", key=itemgetter(0))
-    assert not caplog.messages
+class Document:
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+
+NIGHT = dt.datetime.fromisoformat("2025-10-26 02:30")
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (np.zeros(2), np.ones(2)),
+        ({"vector": np.zeros(2)}, {}),
+        (Document("a"), Document("b")),
+        (bytearray(b"a"), bytearray(b"b")),
+        (NIGHT, NIGHT.replace(fold=1)),
+    ],
+)
+def test_an_item_is_compared_by_its_data(old: Any, new: Any) -> None:
+    assert has_changed(new, digest_of(old))
+    assert not has_changed(pickle.loads(pickle.dumps(old)), digest_of(old))
+
+
+def test_a_client_in_an_item_is_not_compared() -> None:
+    assert not has_changed([np.ones(2), io.StringIO("a")], digest_of([np.ones(2), io.StringIO("b")]))
+
+
+@pytest.mark.parametrize(
+    "items",
+    [
+        [NIGHT, NIGHT.replace(fold=1)],
+        [("a", NIGHT.replace(tzinfo=ZoneInfo("Europe/Paris"), fold=fold)) for fold in (0, 1)],
+        [dt.datetime.fromisoformat(f"2025-01-01 {time}") for time in ("12:00+00:00", "13:00+01:00")],
+        [1, True],
+        [0.0, -0.0],
+        [Decimal("1.0"), Decimal("1.00")],
+    ],
+)
+def test_equal_items_that_are_different_inputs_are_not_merged(items: list[Any]) -> None:
+    with pytest.raises(ValueError, match=r"Two different items .* key=repr"):
+        concoord.durable_map(repr, items, name="map")
+    assert list(concoord.durable_map(repr, items, name="map", key=repr).values()) == list(map(repr, items))
+
+
+def test_duplicates_are_merged() -> None:
+    items = [1, 1.0, np.int64(1), "a", np.str_("a"), NIGHT, NIGHT.replace(), Path("a"), Path("./a"), (1, 2), (1.0, 2)]
+    assert list(MapItems(items, None).by_label) == [1, "a", NIGHT, Path("a"), (1, 2)]
+    assert len(MapItems([{"a": 1, "b": [2]}, {"b": [2], "a": 1}], len).by_label) == 1
 
 
 @pytest.mark.parametrize("key", [None, itemgetter(0)])
@@ -709,13 +759,12 @@ def test_a_row_with_nan_may_be_listed_twice(key: Any) -> None:
     assert list(concoord.durable_map(len, rows, name="map", key=key).values()) == [2]
 
 
-def test_pages_fit_into_small_frames(caplog: pytest.LogCaptureFixture) -> None:
+def test_pages_fit_into_small_frames() -> None:
     with local(max_frame_bytes=1 << 20):
         for redo, letter in (None, "a"), (False, "b"), (None, "b"):
             rows = [(number, letter * size) for number, size in enumerate([200_000, 400_000] * 4)]
             results = concoord.durable_map(lambda row: row[1], rows, name="map", key=itemgetter(0), redo=redo)
             assert results == {number: "a" * len(letters) for number, letters in rows}
-    assert not [message for message in caplog.messages if "differ" in message]
 
 
 def test_a_path_with_its_mtime_runs_again_when_the_file_changes(tmp_path: Path) -> None:
@@ -761,14 +810,39 @@ def test_a_pools_instances_are_disposed_of_before_the_map_returns(tmp_path: Path
     assert (tmp_path / "lines").read_text().split() == [*map(str, range(20)), "end"]
 
 
-def test_an_actor_that_takes_too_long_to_end_is_killed_with_a_warning(
-    ensemble: LocalEnsemble, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_an_actor_that_takes_too_long_to_end_is_killed_and_fails_its_items(ensemble: LocalEnsemble) -> None:
     gate = threading.Event()
     slow = type("Model", (as_class(abs),), {"__ray_shutdown__": lambda _: gate.wait(600)})
-    assert hurried(ensemble, in_background(slow, [-1])).result() == {-1: 1}
-    assert "1 of the actors of 'map'" in caplog.text
+    assert "its output may be lost" in str(hurried(ensemble, in_background(slow, [-1])).exception())
     gate.set()
+
+
+@pytest.mark.parametrize("way", ["__ray_shutdown__", "__del__", "file"])
+@pytest.mark.parametrize(("redo", "runs_again"), [(None, [2, 3]), (False, [])])
+def test_a_failed_last_flush_fails_the_items_of_its_actor(way: str, redo: Any, runs_again: list[int]) -> None:
+    runs: list[int] = []
+    errors: list[OSError] = []
+
+    def work(item: int) -> None:
+        runs.append(item)
+
+    def flush(_: Any) -> None:
+        if errors:
+            raise errors.pop()
+
+    def open_file(self: Any) -> None:
+        self.file = type("File", (io.StringIO,), {"flush": flush})()
+
+    members = {"__init__": open_file} if way == "file" else {way: flush}
+    run = partial(concoord.durable_map, type("Model", (as_class(work),), members), name="map")
+    run([1])
+    errors.append(OSError("No space left on device"))
+    with pytest.raises(concoord.ItemsFailed, match=r"(?s)2 of the 3 items .*No space left") as raised:
+        run([1, 2, 3], max_in_flight=1)
+    assert list(raised.value.results) == [1]
+    runs.clear()
+    assert list(run([1, 2, 3], max_in_flight=1, redo=redo)) == [1, 2, 3]
+    assert runs == runs_again
 
 
 @pytest.mark.parametrize("slow_step", ["loading", "running"])
@@ -822,6 +896,31 @@ def test_an_item_may_lose_three_actors(n_losses: int, monkeypatch: pytest.Monkey
 
 
 # What stays after a run.
+
+
+@pytest.mark.parametrize("place", ["function", "item"])
+def test_an_unnamed_object_lives_as_long_as_the_map_that_has_its_handle(
+    place: str, ensemble: LocalEnsemble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def exists() -> bool:
+        gc.collect()
+        concoord.Counter.options(name="other", get_if_exists=True).remote().increment()  # Reports dropped handles.
+        return object_id in ensemble._clock.replicas[0].machine.objects.by_id
+
+    seen = concoord.Counter.remote()
+    object_id = seen.concoord_info().object_id
+    if place == "function":
+        with monkeypatch.context() as patch:  # A local ensemble would not pickle the function.
+            patch.setattr(durable_maps, "stand_in", lambda: None)
+            patch.setattr(durable_maps.map_workers, "count_cpus", lambda: 1)
+            concoord.durable_map(partial(lambda counter, _: counter.increment(), seen), [1], name="map")
+    else:
+        concoord.durable_map(lambda counter: counter.increment(), [seen], name="map", key=lambda _: 1)
+    assert seen.increment() == 2
+    del seen
+    assert exists()
+    concoord.delete("map")
+    until(lambda: not exists())
 
 
 def is_dispatcher_needed() -> bool:

@@ -34,11 +34,14 @@ def _golden_stories() -> list[tuple[str, str]]:
 GOLDEN = _golden_stories()
 #: What ``make test`` plays. A call of ``durable_map`` takes as long as a whole story without one.
 _QUICK = [(file, story) for file, story in GOLDEN if file.startswith(f"{LAST_RELEASE}-") and "durable_map" not in story]
+#: Before 1.0.0rc5, a map returned the old results of changed items, with a warning.
+_CHANGED_ITEMS = re.compile(r"(durable_map\(.* key=.*\n)    returns .*\n    logs: WARNING\n")
 
 
 def read(file: str, story: str) -> tuple[bytes, str]:
     with zipfile.ZipFile(FOLDER / file) as golden:
-        return golden.read(f"{story}.backup"), golden.read(f"{story}.txt").decode()
+        transcript = golden.read(f"{story}.txt").decode()
+        return golden.read(f"{story}.backup"), _CHANGED_ITEMS.sub(r"\1    raises ObjectExists\n", transcript)
 
 
 def first_difference(backup: bytes, transcript: str) -> str:

@@ -147,7 +147,7 @@ SCRIPT = """
                 file.write(f"{shard.number} {os.getpid()}\\n")
             while shard.number >= 6 and not pathlib.Path(folder, "open").exists():
                 time.sleep(0.05)
-            assert is_fixed or shard.number != 2
+            assert shard.number != 2
             return Shard(-shard.number)
 
     results = concoord.durable_map(Model, map(Shard, range(12)), name="ingest", max_in_flight=2)
@@ -160,12 +160,13 @@ def test_a_map_goes_on_without_its_driver_and_the_next_run_has_the_fix(drivers: 
         return list(map(int, (tmp_path / "runs").read_text().split()[column::2]))
 
     (tmp_path / "runs").touch()
-    first = drivers.start(SCRIPT, folder=str(tmp_path), is_fixed=False)
+    first = drivers.start(SCRIPT, folder=str(tmp_path))
     until(lambda: len(runs(0)) == 8, 120)
     first.kill()
     (tmp_path / "open").touch()
     until(lambda: "11 done, 1 failed" in concoord.inspect("ingest").text)
-    assert drivers.run(SCRIPT, folder=str(tmp_path), is_fixed=True, timeout_s=120) == ["True"]
+    fixed = SCRIPT.replace("assert shard.number != 2", "pass")
+    assert drivers.run(fixed, folder=str(tmp_path), timeout_s=120) == ["True"]
     assert Counter(runs(0)) == Counter([*range(12), 2])
     until(lambda: all(map(has_ended, runs(1))))
 
