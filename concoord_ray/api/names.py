@@ -13,7 +13,7 @@ import ray
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.inputs.quoting import quoted
 from concoord_ray.on_ray.cluster.records import gcs_entries
-from concoord_ray.on_ray.cluster.records.settings import variable_of
+from concoord_ray.on_ray.cluster.records.settings import read_variable
 from concoord_ray.on_ray.ray_private.worker import is_forked, is_worker
 
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
@@ -26,7 +26,7 @@ def or_default(name: str | None = None) -> str:
     # Workers do not see the variables that a test sets in its driver, so the fixtures also store the name in the GCS.
     asks_gcs = is_worker() and not is_forked() and _may_be_in_test()
     test_ensemble = _find_job_default() if asks_gcs else None
-    return test_ensemble or os.environ.get(variable_of("ensemble")) or "default"
+    return test_ensemble or read_variable("ensemble") or "default"
 
 
 def ensemble_or_name(ensemble: str | None, name: str | None) -> str:

@@ -37,6 +37,7 @@ from concoord_ray.api.ensembles.health import await_leader_reply
 from concoord_ray.api.ensembles.replica_snapshots import snapshot_of_any
 from concoord_ray.api.names import ensemble_or_name
 from concoord_ray.client.client_thread import Client
+from concoord_ray.config import Config
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, OtherVersion, QuorumLost
 from concoord_ray.errors.advice import advise_new_setting
 from concoord_ray.inputs.durations import Duration, as_seconds
@@ -54,7 +55,7 @@ from concoord_ray.on_ray.cluster.placement import ray_nodes
 from concoord_ray.on_ray.cluster.records import gcs, run_plan
 from concoord_ray.on_ray.cluster.records.gcs import Phase, Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
-from concoord_ray.on_ray.cluster.records.settings import config_of
+from concoord_ray.on_ray.cluster.records.settings import checked_settings
 from concoord_ray.on_ray.handover import claiming
 from concoord_ray.on_ray.handover.controller import create_controller
 from concoord_ray.on_ray.ray_private.cluster import session_directory
@@ -204,8 +205,8 @@ def _next_plan(old: Run, settings: dict[str, Any], *, new_secret: bool) -> Plan:
     run_id = run_plan.new_run_id()
     # A resize is recorded only in the layout (the members' placement), so take the target size from there.
     size = {} if old.layout is None else (old.layout.wanted or old.layout.size)._asdict()
-    given = {setting: value for setting, value in settings.items() if value is not None}
-    config = config_of(**(asdict(before) | size | given))
+    given = checked_settings(settings)  # The old settings stay as they are, even those that would be refused as input.
+    config = Config(**(asdict(before) | size | given))
     if is_older(RELEASE, old.release):  # ``RELEASE`` is this process's package version.
         raise OtherVersion(f"{plan.name!r} has release {old.release}, whose state {RELEASE} cannot read.")
     if config.archive != before.archive or config.max_frame_bytes < before.max_frame_bytes:

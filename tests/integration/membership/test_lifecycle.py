@@ -110,7 +110,7 @@ def test_invalid_settings_are_refused_before_anything_starts() -> None:
         ({"no_such_setting": 1}, "no_such_setting"),
         ({"replicas": "3"}, "int"),
         ({"storage": "file:///data"}, "storage"),
-        ({"storage": 5}, "storage=5: give the path of a directory"),
+        ({"storage": 5}, "storage=5: give a path"),
         ({"acceptors": 2**70}, "at most 99"),
         ({"name": 5}, "ensemble=5: use 1 to 64 letters"),
         ({"name": "white space"}, "ensemble='white space'"),

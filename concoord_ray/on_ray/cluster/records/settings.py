@@ -21,11 +21,14 @@ from concoord_ray import logs
 from concoord_ray.config import USER_SETTINGS, Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.errors.advice import advise
-from concoord_ray.inputs.durations import as_seconds
+from concoord_ray.inputs.durations import as_seconds, parse_seconds
+from concoord_ray.inputs.paths import local_path
+from concoord_ray.inputs.quoting import quoted
+from concoord_ray.inputs.text import trimmed
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.gcs_entries import explain_waiting_start
 from concoord_ray.protocol.net.handshake import Address
-from concoord_ray.storage.archive.bucket import checked_url
+from concoord_ray.storage.archive.bucket import checked_url, is_url
 
 logger = logging.getLogger(__name__)
 
@@ -45,6 +48,8 @@ _CHANGEABLE = (
     "archive_retention_s",
     "archive_takeover_s",
 )
+#: How a setting of each type is written as text.
+_SPELLINGS = {int: "a whole number", float: "a number of seconds, or a duration such as 10m", tuple: "LOW-HIGH"}
 #: The name of one of Ray's labels, and a term of a label selector: nothing, ``a``, ``!a``, ``in(a,b)`` or ``!in(a,b)``.
 _WORD = r"[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?"
 _LABEL = re.compile(rf"(?:[A-Za-z0-9.-]{{1,253}}/)?{_WORD}")
@@ -56,20 +61,31 @@ def variable_of(name: str) -> str:
     return f"CONCOORD_{name.upper()}"
 
 
+def read_variable(name: str) -> str:
+    """Return the text of a setting's environment variable, which is empty if it is not set."""
+    return trimmed(os.environ.get(variable_of(name), ""))
+
+
 def with_environment(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return the checked settings. A setting whose argument is missing or None is read from its variable, if set."""
-    _check_names(arguments)
-    given = {name: _checked(name, value) for name, value in arguments.items() if value is not None}
+    given = checked_settings(arguments)
     for name in Config.__struct_fields__:
-        text = os.environ.get(variable_of(name), "").strip()
+        text = read_variable(name)
         if text and name not in given and name != "log_level":  # Each process reads CONCOORD_LOG_LEVEL for itself.
             given[name] = parse(name, text, variable_of(name))
     return given
 
 
+def checked_settings(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments that are not None, in the form that ``Config`` stores. Raises ConfigurationError."""
+    _check_names(arguments)
+    return {name: _checked(name, value) for name, value in arguments.items() if value is not None}
+
+
 def parse(name: str, text: str, source: str) -> Any:
     """Parse and validate a setting's text. Raises ConfigurationError that names the variable or option ``source``."""
     kind = type(getattr(_DEFAULTS, name))
+    text = trimmed(text)
     if kind is bool:
         return _parse_switch(text, source)
     try:
@@ -78,12 +94,16 @@ def parse(name: str, text: str, source: str) -> Any:
             value: Any = dict(term.strip().split("=") for term in terms)
         elif name == "ports":
             value = tuple(map(int, text.split("-")))
+        elif kind is float:
+            value = parse_seconds(text)
         else:
             value = json.loads(text) if kind is dict else kind(text)
     except ValueError as error:
-        wanted = {int: "a whole number", float: "a number", tuple: "LOW-HIGH"}.get(kind, "a JSON object")
+        if name == "runtime_env":  # It may have secrets. The error says only where the mistake is.
+            raise ConfigurationError(f"{source}: give a JSON object. {error}.") from None
+        wanted = _SPELLINGS.get(kind, "a JSON object")
         wanted += ", or terms such as disk=ssd,zone=in(a,b)" if name == "label_selector" else ""
-        raise ConfigurationError(f"{source}={text!r}: give {wanted}.") from error
+        raise ConfigurationError(f"{source}={quoted(text)}: give {wanted}.") from error
     try:
         return _checked(name, value)
     except ConfigurationError as error:
@@ -128,15 +148,18 @@ def _with_type_of_default(name: str, value: Any) -> Any:
     if (kind is float and type(value) is int) or (kind is dict and isinstance(value, Mapping)):
         value = kind(value)
     if type(value) is not kind:
-        raise ConfigurationError(f"{name}={value!r}: give a value of type {kind.__name__}.")
+        given = f"{name} is a {type(value).__name__}" if name == "runtime_env" else f"{name}={quoted(value)}"
+        raise ConfigurationError(f"{given}: give a value of type {kind.__name__}.")
     return value
 
 
 def _check_labels(name: str, value: Any) -> None:
     if name == "failure_domain" and value and not _LABEL.fullmatch(value):
-        raise ConfigurationError(f"{name}={value!r}: give the name of a label, such as 'ray.io/availability-zone'.")
+        raise ConfigurationError(
+            f"{name}={quoted(value)}: give the name of a label, such as 'ray.io/availability-zone'."
+        )
     if name == "label_selector" and not all(_is_condition(label, term) for label, term in value.items()):
-        raise ConfigurationError(f"{name}={value!r}: give labels, each with 'a', '!a', 'in(a,b)' or '!in(a,b)'.")
+        raise ConfigurationError(f"{name}={quoted(value)}: give labels, each with 'a', '!a', 'in(a,b)' or '!in(a,b)'.")
 
 
 def _is_condition(label: Any, term: Any) -> bool:
@@ -149,22 +172,38 @@ def _port_range(value: Any) -> tuple[int, ...]:
             return ()
         case [int(low), int(high)] if 0 < low <= high < 1 << 16:
             return low, high
-    raise ConfigurationError(f"ports={value!r}: give the lowest and the highest port, such as (7000, 7099).")
+    raise ConfigurationError(f"ports={quoted(value)}: give the lowest and the highest port, such as (7000, 7099).")
 
 
 def _runtime_env(value: dict[str, Any]) -> Any:
     """Validate a ``runtime_env``, and return it as plain data with absolute paths, for use from another directory."""
     try:
-        plain = json.loads(json.dumps(value, default=os.fspath))
+        plain = _with_absolute_paths(json.loads(json.dumps(value, default=os.fspath)))
         RuntimeEnv(**plain)
     except Exception as error:  # Ray's checks raise various errors, also those of jsonschema.
-        raise ConfigurationError(f"runtime_env: give what Ray takes, as plain data and paths: {error}") from error
+        reason = _without_strings(str(error), value)
+        raise ConfigurationError(f"runtime_env: give what Ray takes, as plain data and paths: {reason}") from None
+    return plain
 
+
+def _without_strings(text: str, data: Any) -> str:
+    """Return a text without the values in ``data`` that it quotes, which may be secrets. Their keys stay."""
+    if isinstance(data, (Mapping, list, tuple)):
+        for item in data.values() if isinstance(data, Mapping) else data:
+            text = _without_strings(text, item)
+    elif str(data):
+        spellings = "|".join(map(re.escape, (repr(data), str(data))))
+        text = re.sub(rf"(?<!\w)(?:{spellings})(?!\w)", "***", text)
+    return text
+
+
+def _with_absolute_paths(plain: dict[str, Any]) -> dict[str, Any]:
     def absolute(path: Any) -> Any:
-        return str(Path(path).absolute()) if isinstance(path, str) and Path(path).exists() else path
+        is_path = isinstance(path, str) and (path.startswith("~") or Path(path).exists())  # Or a URL, or a name.
+        return str(local_path(path, "runtime_env").absolute()) if is_path else path
 
     paths = {key: absolute(plain[key]) for key in ("working_dir", "pip", "uv", "conda") if key in plain}
-    if plain.get("py_modules"):
+    if isinstance(plain.get("py_modules"), list):
         paths["py_modules"] = [absolute(module) for module in plain["py_modules"]]
     return plain | paths
 
@@ -172,14 +211,11 @@ def _runtime_env(value: dict[str, Any]) -> Any:
 def _directory(storage: Any) -> str:
     if storage in (None, ""):
         return ""
-    if not isinstance(storage, (str, Path)):
-        raise ConfigurationError(f"storage={storage!r}: give the path of a directory, or '' for none.")
-    storage = str(storage)
-    if "://" in storage:
+    if is_url(storage):
         raise ConfigurationError(
-            f"storage={storage!r}: give a directory on the disk of every node. A URL goes into archive= (--archive)."
+            f"storage={quoted(storage)}: give a directory on every node's disk. A URL goes into archive= (--archive)."
         )
-    return str(Path(storage).expanduser().absolute())
+    return str(local_path(storage, "storage").absolute())
 
 
 def check_agreement(run: Run, given: Mapping[str, Any]) -> None:
@@ -225,7 +261,7 @@ def for_restart(run: Run, given: Mapping[str, Any]) -> Run:
 
 def read_switch(name: str) -> bool | None:
     """Return the value of a variable that is on or off, or None if it is not set. Raises ConfigurationError."""
-    text = os.environ.get(variable_of(name), "").strip()
+    text = read_variable(name)
     return _parse_switch(text, variable_of(name)) if text else None
 
 
@@ -234,7 +270,7 @@ def _parse_switch(text: str, source: str) -> bool:
         return True
     if text.lower() in ("0", "false", "no", "off"):
         return False
-    raise ConfigurationError(f"{source}={text!r}: give 0 or 1.")
+    raise ConfigurationError(f"{source}={quoted(text)}: give 0 or 1.")
 
 
 def check_implicit_start(name: str) -> None:
