@@ -30,6 +30,7 @@ import asyncio
 import secrets
 import time
 from collections.abc import Callable
+from functools import partial
 
 import msgspec
 from typing_extensions import override
@@ -41,6 +42,7 @@ from concoord_ray.client.calls import is_refused_as, unpack
 from concoord_ray.client.calls_awaiting_refs import HeldCalls
 from concoord_ray.client.ended_tasks import TasksWithGrants
 from concoord_ray.client.gateway_connection import GatewayConnection
+from concoord_ray.client.large_results import ResultDownload
 from concoord_ray.client.leader_connection import LeaderConnection
 from concoord_ray.client.loss_errors import (
     NO_LOSS,
@@ -56,6 +58,7 @@ from concoord_ray.client.pending_call import (
     AWAITS_LOSS,
     CANCELLING,
     DONE,
+    MAY_SAVE,
     NEW,
     NO_RESULT,
     PARKS,
@@ -96,6 +99,7 @@ from concoord_ray.protocol.commands import (
     HandleRef,
     Keep,
     Keeping,
+    ReadResult,
     SetLease,
     decode_refusal,
     encode_message,
@@ -497,8 +501,8 @@ class CallTracker(LeaderConnection):
                 self.sessions.expired(outcome, reaches_caller=False)  # A background ``Acknowledge`` has no caller.
         elif not isinstance(outcome, Reply):
             self._on_failed(call, outcome)
-        elif call.readonly and type(call.command) is Call and is_refused_as(outcome, ProtocolViolation):
-            call.send_through_log()  # The read has to store something, or an upgrade has changed its method.
+        elif call.readonly and outcome.outcome is REFUSED and self._needs_log(call, outcome):
+            call.send_through_log()
             self._requeue(call)
         elif call.readonly and call.is_pipelined and (self._order.is_early(call) or _is_out_of_order(outcome)):
             call.was_early = True
@@ -511,6 +515,34 @@ class CallTracker(LeaderConnection):
             # Only now may the cancelled call be acknowledged: the log has revoked its grant.
             if type(call.command) is Cancel and not call.command.timed_out:
                 self._finish(self._cancelling.pop((outcome.session, call.command.seq)))
+
+    def _needs_log(self, read: PendingCall, refusal: Reply) -> bool:
+        """Return whether a refused read of a method should be retried through the log."""
+        if type(read.command) is not Call:
+            return False
+        if is_refused_as(refusal, FrameTooLarge):  # Only a cached result can be read in pieces.
+            return not read.flags & MAY_SAVE and self.requests.refusal_of(ReadResult(0, 0)) is None
+        return is_refused_as(refusal, ProtocolViolation)  # It has to store something, or an upgrade has changed it.
+
+    def _download_result(self, call: PendingCall, notice: Reply) -> None:
+        """Read the result of an executed call in pieces. The call stays ``SENT``, but later calls need not wait."""
+        key = notice.session, notice.seq
+        self._sent[key] = call
+        call.is_downloading = True
+        self._order.remove(call)
+        self.timeouts.stop_timers(call)
+        done = partial(self._on_downloaded, call)
+        ResultDownload(notice, send=self._send, is_wanted=lambda: key in self._sent, done=done).request_piece()
+
+    def _on_downloaded(self, call: PendingCall, outcome: CallOutcome) -> None:
+        del self._sent[outcome.session, outcome.seq]
+        if isinstance(outcome, Reply):
+            self.answered(call, outcome)
+        elif call.flags & RELEASES:
+            call.end(outcome)
+            self._finish(call)
+        else:
+            self.cancel(call, outcome.error)
 
     def _on_executed(self, call: PendingCall, reply: Reply) -> None:
         """End an executed call with its result or exception, and unblock the calls that were ordered after it."""
@@ -553,6 +585,9 @@ class CallTracker(LeaderConnection):
         """
         if reply.output:
             self.show_output(reply.output)  # What the method has printed on the leader.
+        if decode_refusal(reply.payload).has_pieces:
+            self._download_result(call, reply)
+            return
         if is_refused_as(reply, SessionExpired):
             held_nothing = self.sessions.expired(reply, reaches_caller=call.outcome is None)
             if held_nothing and not call.session and not self.timeouts.has_timed_out(call):

@@ -113,6 +113,12 @@ class CallTimeouts:
         """Return whether ``time_out`` has sent a ``Cancel`` for a call. A retry under a new seq would evade that."""
         return call in self._timed_out
 
+    def stop_timers(self, call: PendingCall) -> None:
+        """Exempt an executed call from its timeouts while its result is in transit, or that result would be lost."""
+        self._timed_out.pop(call, None)
+        for timer in filter(None, (call.timer, call.wait_timer)):
+            timer.cancel()
+
     def tick(self, now_s: float) -> None:
         """Abandon the calls whose cancellation the log has not confirmed in time."""
         if self._requests.leadership.is_handing_over(now_s):

@@ -14,9 +14,10 @@ from collections.abc import Callable
 from concoord_ray.client.calls import has_handles, portable
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.client.process_watching import start_time
-from concoord_ray.client.request_retries import Failed
+from concoord_ray.client.request_retries import CallOutcome, Failed
 from concoord_ray.errors import FrameTooLarge
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.net.sockets import is_here
 from concoord_ray.roles.messaging.messenger import Messenger
 from concoord_ray.roles.messaging.wire import Post, RefUpdate, WatchProcess
@@ -103,10 +104,11 @@ class GatewayConnection:
 
         If the result contains handles of replicated objects, ``send_by_ray`` is called instead, and must deliver it by
         a Ray call of ``GatewayRole.post``. Ray counts the references that keep those objects alive only in Ray calls.
+        A result that exceeds a frame goes that way too.
         """
 
         def ended(call: PendingCall) -> None:
-            if send_by_ray is not None and call.outcome is not None and has_handles(call.outcome):
+            if send_by_ray is not None and call.outcome is not None and self._needs_ray(call.outcome):
                 self._sent_by_ray.add(key)
                 send_by_ray()
             else:
@@ -119,6 +121,10 @@ class GatewayConnection:
             call.on_end = ended
         else:
             ended(call)
+
+    def _needs_ray(self, outcome: CallOutcome) -> bool:
+        is_large = isinstance(outcome, Reply) and len(outcome.payload) > self.boot.config.max_payload_bytes
+        return is_large or has_handles(outcome)
 
     def tick(self, now_s: float, *, is_busy: bool) -> None:
         """Report new and resolved refs to the gateway, and disconnect if this process has been idle for a while."""

@@ -107,6 +107,8 @@ class PendingCall:
     entry: Entry | None = None
     #: Whether a replica may have received the entry over the fast path.
     sent_by_fast_path = False
+    #: Whether the ensemble has executed the call, and its large result is still in transit.
+    is_downloading = False
     #: The reply, or the reason why there is none. If the caller of a release has stopped waiting, this is set while
     #: the release is still ``SENT``.
     outcome: CallOutcome | None = None
@@ -190,7 +192,9 @@ class PendingCall:
     def may_have_run(self, requests: RequestSender) -> bool:
         """Return whether a leader may have executed the call, as sent by the fast path or by ``requests``."""
         entry = self.entry
-        return self.sent_by_fast_path or (entry is not None and requests.may_have_run(entry.session, entry.seq))
+        if self.sent_by_fast_path or self.is_downloading:
+            return True
+        return entry is not None and requests.may_have_run(entry.session, entry.seq)
 
     def send_through_log(self) -> None:
         """Turn the call of a ``@readonly`` method into a command for the log."""

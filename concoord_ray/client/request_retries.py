@@ -63,6 +63,7 @@ from concoord_ray.protocol.commands import (
     Acknowledge,
     Command,
     Entry,
+    ReadResult,
     decode_refusal,
     encode_message,
 )
@@ -238,7 +239,7 @@ class RequestSender:
             has_predecessors_set=type(message) is Read and not follows,
             is_pipelined=message.entry.may_defer,  # Exactly the pipelined entries allow deferral.
         )
-        if self._waiting:
+        if self._waiting and type(command) is not ReadResult:  # The queue may wait for that result's acknowledgement.
             self.save_acks(message.entry)  # Send them separately: earlier requests may need the cache space they free.
             self._queue_for_retry(key, pending)
         else:

@@ -243,10 +243,11 @@ class FrameTooLarge(ConcoordError):
 
 
 class ResultTooLarge(ConcoordError):
-    """The call **was executed**, but its result is larger than ``max_frame_bytes``, and was discarded.
+    """The call **was executed**, but its result is not available because of its size.
 
-    The call's changes remain. A retry executes the method again, unless the call has an idempotency key. A retry with a
-    key also raises this error if the first call's result was evicted because of ``max_idempotency_bytes``.
+    This is raised for the result of a Ray task that a method awaits, if it exceeds half of ``max_frame_bytes``; for a
+    library's generator that does not end; and for a retry with an idempotency key whose first result was not kept.
+    The call's changes remain. A retry executes the method again, unless the call has an idempotency key.
     """
 
 

@@ -473,6 +473,13 @@ class Acknowledge(_Command, frozen=True, array_like=True, tag=8):
     """
 
 
+class ReadResult(_Command, frozen=True, array_like=True, tag=110):
+    """Read: return a ``ResultPiece`` of the cached reply to call ``seq`` of the entry's own session."""
+
+    seq: int
+    offset: int
+
+
 class Lookup(_Command, frozen=True, array_like=True, tag=9):
     """Read: return the object called ``name``, or the one with ``object_id`` if that is given."""
 
@@ -761,6 +768,17 @@ class DescribeOutgoing(_Command, frozen=True, array_like=True, tag=85):
 # The leader proposes these for objects that call other objects, without a session.
 
 
+class ResultPiece(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A part of a reply's payload (``result_pieces``)."""
+
+    outcome: Outcome
+    #: The size and the checksum of the whole payload.
+    size_bytes: int
+    checksum: int
+    offset: int
+    data: bytes
+
+
 class Deliver(_Command, frozen=True, array_like=True, tag=90):
     """Deliver the reply to an object's call ``seq``, and acknowledge that reply."""
 
@@ -770,6 +788,8 @@ class Deliver(_Command, frozen=True, array_like=True, tag=90):
     executed_seq: int
     outcome: Outcome
     payload: bytes
+    #: Replaces ``payload`` if that is too large for one slot. The reply is delivered with its last piece.
+    piece: ResultPiece | None = None
 
 
 class ReportError(_Command, frozen=True, array_like=True, tag=91):
@@ -798,6 +818,7 @@ Command = Union[
     Cancel,
     EndWait,
     Acknowledge,
+    ReadResult,
     Lookup,
     ListObjects,
     Flush,
@@ -912,6 +933,8 @@ class Refusal(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     message: str
     #: With ``SessionExpired``: the session held nothing and waited for nothing, so the call may move to a new one.
     was_idle: bool = False
+    #: With ``ResultTooLarge``: the result is in the reply cache, and ``ReadResult`` returns its pieces.
+    has_pieces: bool = False
 
 
 class CancelResult(IntEnum):

@@ -44,7 +44,10 @@ class Addition(NamedTuple):
 #: A key is a command (``"Flush"``), a field of a command or of a record in it (``"Delete.is_trial"``), a method of a
 #: built-in class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``). A field counts only if its
 #: value is not the default, and a keyword only if it is neither None nor False.
-ADDITIONS: dict[str, Addition] = {}
+ADDITIONS: dict[str, Addition] = {
+    "ReadResult": Addition("1.0.0rc5", "A result above max_frame_bytes"),
+    "Deliver.piece": Addition("1.0.0rc5", ""),  # Only the leader proposes it.
+}
 
 
 @functools.cache

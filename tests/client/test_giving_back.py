@@ -19,8 +19,8 @@ from typing import Any
 import pytest
 
 from concoord_ray.client.context_managers import ContextManager
-from concoord_ray.errors import OutcomeUnknown, ResultTooLarge, SessionExpired
-from concoord_ray.objects import Condition, Lock, Queue, RLock, Semaphore
+from concoord_ray.errors import OutcomeUnknown, SessionExpired
+from concoord_ray.objects import Condition, Lock, RLock, Semaphore
 from concoord_ray.on_ray.caller.handle import Handle
 from tests.integration.waiting import until
 from tests.support.local import PATIENCE_S, LocalEnsemble, local_ensemble
@@ -317,18 +317,3 @@ def test_a_with_block_does_not_release_after_its_session_is_lost(ensemble: Local
     with pytest.raises(SessionExpired, match="while it was in the block"):
         use()
     assert "count=0" in semaphore.describe()
-
-
-# Results that are too large.
-
-
-def test_get_many_returns_items_to_the_queue_if_they_are_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    items = [bytes([n]) * 400_000 for n in range(3)]
-    with local_ensemble(monkeypatch, max_frame_bytes=1 << 20) as ensemble:
-        jobs = ensemble.make(Queue)
-        for item in items:
-            jobs.put(item)
-        with pytest.raises(ResultTooLarge, match="its result is lost"):
-            jobs.get_many(3)
-        until(lambda: jobs.qsize() == 3)
-        assert [jobs.get_many(2), jobs.get_many(2)] == [items[:2], items[2:]]

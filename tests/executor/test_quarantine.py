@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from concoord_ray.api.objects.upgrading import confirm_upgrade
-from concoord_ray.errors import NoSuchObject, Quarantined, ResultTooLarge
+from concoord_ray.errors import NoSuchObject, Quarantined
 from concoord_ray.executor.state_machine.tables.quarantine_cases import QuarantineState
 from concoord_ray.objects import Counter, Map, Queue
 from concoord_ray.objects.locks import Lock
@@ -362,10 +362,9 @@ def test_killing_an_executor_process_quarantines_nothing(here: Members, victim: 
         assert call(here, counter, "increment") == number
 
 
-def test_a_result_that_is_too_large_says_that_the_method_ran(here: Members) -> None:
+def test_a_result_that_is_larger_than_a_frame_arrives(here: Members) -> None:
     rows = here.create(Buggy).object_id
-    with pytest.raises(ResultTooLarge, match="was executed, and its changes stay"):
-        call(here, rows, "drain", 2 << 20)
+    assert call(here, rows, "drain", 2 << 20) == bytes(2 << 20)
     assert call(here, rows, "read") == -1
 
 

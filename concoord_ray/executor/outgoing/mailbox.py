@@ -27,11 +27,13 @@ from concoord_ray.protocol.commands import (
     Deliver,
     MethodFlag,
     Outcome,
+    ResultPiece,
     decode_plain,
     decode_refusal,
 )
 from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
 from concoord_ray.protocol.outgoing import RefResult, ResultKind
+from concoord_ray.protocol.result_pieces import ReceivedPieces, add_piece, next_offset
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, AlwaysPicklable, Primitive, StoresTimes, current
 from concoord_ray.runtime.pickling.ray_types.task_errors import errors_of_ray, task_error
@@ -93,6 +95,8 @@ class CallRef(Ref):
     ends_with_await = False
     #: Whether an error is raised directly, as by ``.aio()``, and not wrapped in one of Ray's errors.
     is_direct = False
+    #: What has arrived so far of a result that comes in pieces.
+    pieces: ReceivedPieces | None = None
 
     @override
     def future(self) -> Any:
@@ -316,6 +320,19 @@ class Mailbox(AlwaysPicklable):
         """Return whether a reply is final: the call has no ``Cancel`` after ``executed_seq``, which could change it."""
         return seq not in self.calls or self.calls[seq].cancel_seq <= executed_seq
 
+    def received_bytes(self, seq: int) -> int | None:
+        """Return how much of a call's large result has arrived, or None if the call does not wait for a result."""
+        call = self.calls.get(seq)
+        return None if call is None or call.ref.outcome is not None else next_offset(call.ref.pieces or {})
+
+    def receive_piece(self, seq: int, piece: ResultPiece) -> bytes | None:
+        """Store a piece of a call's large result. Return the whole payload if that was the last piece."""
+        if self.received_bytes(seq) is None:
+            return None
+        ref = self.calls[seq].ref
+        ref.pieces = ref.pieces or {}
+        return add_piece(ref.pieces, piece)
+
     def receive(self, answer: Deliver) -> bool:
         """Deliver a reply to its open call. Return False if the call stays open: a ``Cancel`` may change the reply."""
         call = self.calls.get(answer.seq)
@@ -343,6 +360,7 @@ class Mailbox(AlwaysPicklable):
         ref = call.ref
         del self.calls[ref.seq]
         self._used_bytes -= call.room_bytes  # The call's charge against the quotas.
+        vars(ref).pop("pieces", None)
         if call.timeout is not None:
             current().effects.cancel_alarm(call.timeout)
         if ref.outcome is None:  # An abandoned call's ref has failed already.

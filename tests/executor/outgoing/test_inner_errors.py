@@ -233,12 +233,6 @@ def test_a_constructor_that_fails_has_had_no_effect_so_its_error_passes() -> Non
     assert visits.getvalue() == 0
 
 
-def test_a_lost_result_does_not_pass_for_a_call_that_was_not_executed() -> None:
-    with pytest.raises(concoord.ResultTooLarge) as caught:
-        Purse.remote().do(lambda _: bytes(_MAX_FRAME_BYTES))
-    assert not isinstance(caught.value, concoord.FrameTooLarge)
-
-
 def test_arguments_that_are_too_large() -> None:
     def to_object(_: Any, other: Any) -> None:
         other.do.remote(bytes(_MAX_FRAME_BYTES))

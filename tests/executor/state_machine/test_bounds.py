@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
 import pytest
@@ -13,7 +14,18 @@ from concoord_ray.objects import Condition, Counter, Lock
 from concoord_ray.protocol.applied import SessionsOverQuota
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import Acknowledge, Cancel, CloseSession, Delete, Entry, OpenSession, encode_message
+from concoord_ray.protocol.commands import (
+    Acknowledge,
+    Cancel,
+    CloseSession,
+    Delete,
+    Entry,
+    OpenSession,
+    ReadResult,
+    decode_plain,
+    encode_message,
+)
+from concoord_ray.protocol.result_pieces import ReceivedPieces, add_piece, decode_piece, next_offset
 from tests.executor.state_machine.log import SECOND_NS, Log, calling, creation, error, refused, result
 from tests.executor.state_machine.samples import Register
 from tests.support.tuning import TunedConfig
@@ -184,24 +196,42 @@ def test_replicas_refuse_calls_by_the_batch_not_by_their_own_count() -> None:
             assert refused_or_not(reply) == told
 
 
-def test_large_results_beyond_the_limit_are_dropped_within_one_batch() -> None:
-    log = log_with(max_unacknowledged_bytes=5_000, max_kept_bytes=20_000)
-    client = log.open()
+def test_calls_beyond_the_limit_are_refused_before_they_run_within_one_batch() -> None:
+    log = log_with(max_unacknowledged_bytes=10_000, max_kept_bytes=20_000)
+    client, other = log.open(), log.open()
     register = client.create(Register)
-    calls = [client.entry(calling(register, "echo", f"{n}" * 6_000)) for n in range(5)]
-    counted = client.entry(calling(register, "append", "executed"))
-    replies = log.decide(*calls, counted)
-    assert [refused_or_not(reply) for reply in replies[:5]] == [None] * 3 + ["OutcomeUnknown"] * 2
-    assert result(replies[5]) == 1  # Small results are still kept.
-    assert all(machine.state.sessions.cached_bytes < 21_000 for machine in log.machines)
+    calls = [client.entry(calling(register, "echo", [f"{n}" * 6_000])) for n in range(5)]
+    counted = client.entry(calling(register, "append", "refused"))
+    replies = log.decide(*calls, counted, other.entry(calling(register, "append", "executed")))
+    assert [refused_or_not(reply) for reply in replies] == [None] * 2 + ["Overloaded"] * 4 + [None]
+    assert result(other.read(register, "get")) == ["executed"]
 
 
-def test_results_larger_than_a_frame_are_refused_and_not_kept() -> None:
-    log = log_with(max_frame_bytes=64 << 10)
+def test_a_result_beyond_every_limit_is_kept_for_its_caller() -> None:
+    log = log_with(max_frame_bytes=64 << 10, max_unacknowledged_bytes=5_000, max_kept_bytes=20_000)
     client = log.open()
     register = client.create(Register)
-    assert refused(client.ask(calling(register, "echo", "y" * (64 << 10)))) == "ResultTooLarge"
-    assert all(machine.state.sessions.cached_bytes < 2000 for machine in log.machines)  # Only the error is kept.
+    notice = client.ask(calling(register, "echo", "y" * 100_000))
+    assert refused(notice) == "ResultTooLarge"  # For a caller that knows no pieces.
+    log.machines[1].restore(bytes(log.machines[0].snapshot()))
+    received: ReceivedPieces = {}
+    for machine in itertools.cycle(log.machines):
+        read = Entry(client.session, -1, (), encode_message(ReadResult(notice.seq, next_offset(received))))
+        if (payload := add_piece(received, decode_piece(machine.read(read).payload))) is not None:
+            break
+    assert decode_plain(payload) == "y" * 100_000
+
+
+def test_a_slot_of_rc4_drops_results_beyond_the_limits() -> None:
+    log = log_with(max_frame_bytes=64 << 10, max_unacknowledged_bytes=5_000, max_kept_bytes=20_000)
+    client = log.open()
+    register = client.create(Register)
+    entries = tuple(client.entry(calling(register, "echo", "y" * size)) for size in (64 << 10, *[6_000] * 5))
+    machine = log.machines[0]
+    machine.apply_batch(machine.next_slot, Batch(log.time_ns, log.time_ns, entries, rules_version=13))
+    told = [refused_or_not(reply) for reply in machine.take_applied().replies]
+    assert told == ["ResultTooLarge", None, None, None, "OutcomeUnknown", "OutcomeUnknown"]
+    assert machine.state.sessions.cached_bytes < 21_000
 
 
 # Sessions and objects.

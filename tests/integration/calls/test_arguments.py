@@ -141,15 +141,14 @@ def test_a_handle_of_another_ensemble_is_refused(small_frames: str) -> None:
     assert stranger.increment() == 1
 
 
-def test_an_argument_or_a_result_larger_than_a_frame_fails_only_its_call(small_frames: str) -> None:
+def test_an_argument_larger_than_a_frame_fails_only_its_call_and_such_a_result_arrives(small_frames: str) -> None:
     half = b"x" * 700_000
     for call in PATHS:
         journal = Journal.options(ensemble=small_frames).remote()
         with pytest.raises(concoord.FrameTooLarge, match="max_frame_bytes"):
             call(journal.add, b"x" * (2 << 20))
         assert [call(journal.add, half), call(journal.add, half)] == [1, 2]
-        with pytest.raises(concoord.FrameTooLarge, match="max_frame_bytes"):
-            call(journal.all)
+        assert call(journal.all) == [half, half]
         assert call(journal.add, half) == 3
 
 

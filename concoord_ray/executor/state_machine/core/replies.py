@@ -37,9 +37,9 @@ new_answer: Callable[[tuple[Outcome, bytes, tuple[RevocableGrant, ...], bytes]],
 )
 
 
-def refuse(error: ConcoordError, *, was_idle: bool = False) -> Answer:
+def refuse(error: ConcoordError, *, was_idle: bool = False, has_pieces: bool = False) -> Answer:
     """Return the reply to a command that the ensemble itself refuses, as opposed to an error of the user's method."""
-    return Answer(Outcome.REFUSED, encode_message(Refusal(type(error).__name__, str(error), was_idle)))
+    return Answer(Outcome.REFUSED, encode_message(Refusal(type(error).__name__, str(error), was_idle, has_pieces)))
 
 
 def plain_result(result: int | None) -> Answer:

@@ -6,6 +6,7 @@ from concoord_ray.config import Config
 from concoord_ray.executor.state_machine.core.answer_limits import AnswerLimits
 from concoord_ray.executor.state_machine.core.sessions import Session
 from concoord_ray.executor.state_machine.state_machine import StateMachine
+from concoord_ray.protocol.batches import RULES_VERSION
 
 CONFIG = Config()
 
@@ -17,7 +18,7 @@ def find_crowded(*kept_bytes: int) -> tuple[int, ...]:
         state.sessions._add(Session(session_id, session_id, 1, "a test"))
         state.sessions[session_id].cached_bytes = size
     state.sessions.cached_bytes = sum(kept_bytes)
-    return AnswerLimits(state, CONFIG).find_over_quota()
+    return AnswerLimits(state, CONFIG, lambda: RULES_VERSION).find_over_quota()
 
 
 def test_a_session_is_crowded_above_its_own_limit() -> None:
