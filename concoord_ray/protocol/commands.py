@@ -799,6 +799,13 @@ class ReportError(_Command, frozen=True, array_like=True, tag=91):
     ref_id: str
 
 
+class DropCall(_Command, frozen=True, array_like=True, tag=111):
+    """Cancel an object's acquiring call ``seq``, whose ref the object has dropped without reading it."""
+
+    object_id: int
+    seq: int
+
+
 class WithdrawWaits(_Command, frozen=True, array_like=True, tag=92):
     """Cancel a quarantined object's blocked acquires."""
 
@@ -846,6 +853,7 @@ Command = Union[
     DescribeOutgoing,
     Deliver,
     ReportError,
+    DropCall,
     WithdrawWaits,
 ]
 

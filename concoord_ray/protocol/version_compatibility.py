@@ -46,7 +46,8 @@ class Addition(NamedTuple):
 #: value is not the default, and a keyword only if it is neither None nor False.
 ADDITIONS: dict[str, Addition] = {
     "ReadResult": Addition("1.0.0rc5", "A result above max_frame_bytes"),
-    "Deliver.piece": Addition("1.0.0rc5", ""),  # Only the leader proposes it.
+    "Deliver.piece": Addition("1.0.0rc5", ""),  # Only the leader proposes this, and the next.
+    "DropCall": Addition("1.0.0rc5", ""),
 }
 
 

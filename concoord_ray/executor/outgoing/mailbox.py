@@ -3,20 +3,33 @@
 The object is a client with its own session: each call is a command with a ``seq``, and its reply returns through the
 log as a ``Deliver`` (``calls.object_calls``). The mailbox is part of the object's replicated data, and holds only what
 the object's code sees: refs, timeouts, and the ``async with`` blocks in which it holds a **grant**, such as a lock.
+
+Nothing is acquired for nobody. If no code waits for the reply to an acquire, as after ``asyncio.wait`` has returned for
+another ref, the call stays open and unacknowledged: it is **unclaimed**. Reading its ref claims it. If the object drops
+the ref instead, the leader notices that and proposes a ``DropCall``, which cancels the call and so undoes its grant.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextvars import Context
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Any, NamedTuple, NoReturn, Protocol
 
 from typing_extensions import override
 
-from concoord_ray.errors import CallCancelled, OutcomeUnknown, Overloaded, ResultTooLarge, error_called, inner
+from concoord_ray.errors import (
+    CallCancelled,
+    OutcomeUnknown,
+    Overloaded,
+    ResultTooLarge,
+    UnreadableValue,
+    error_called,
+    inner,
+)
 from concoord_ray.executor.outgoing.refs import Ref
 from concoord_ray.protocol.callers import CallSite
 from concoord_ray.protocol.commands import (
@@ -36,9 +49,13 @@ from concoord_ray.protocol.outgoing import RefResult, ResultKind
 from concoord_ray.protocol.result_pieces import ReceivedPieces, add_piece, next_offset
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, AlwaysPicklable, Primitive, StoresTimes, current
+from concoord_ray.runtime.coroutines import asyncio_private
 from concoord_ray.runtime.pickling.ray_types.task_errors import errors_of_ray, task_error
+from concoord_ray.runtime.pickling.values.arguments import plain_arguments
 from concoord_ray.runtime.pickling.values.exceptions import error_text, load_exception
 from concoord_ray.runtime.pickling.values.values import Objects, encode
+from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
+from concoord_ray.runtime.wait_limits import max_wait_s
 
 #: The quota for the ``_charged_bytes`` of all open calls of one object. It allows 131,072 small calls.
 MAX_BYTES = 512 << 20
@@ -50,11 +67,16 @@ _MIN_CHARGE_BYTES = 4 << 10
 _MAX_UNREAD = 1000
 #: The maximum number of tracked acquires outside of blocks. Some are never released, as when a semaphore is a signal.
 _MAX_ACQUIRES = 1000
+#: How many of the newest waiting acquires each poll checks for a dropped ref. The others are checked when granted.
+_MAX_CHECKED = 64
+#: The rules version from which an acquire is undone if nobody reads its result.
+_UNDOES_UNREAD = 14
 #: The result of ``sys.getrefcount`` for a value that only one container references.
 _ONE_REFERENCE = 2
 _ACQUIRES = int(MethodFlag.TAKES)
 _RELEASES = int(MethodFlag.GIVES_BACK)
 _CANCELLED = CallCancelled("The call was cancelled.")
+_NOT_GATHERED = CallCancelled("A gather of this ref was cancelled or has failed, so what the call took was given back.")
 _ROLLED_BACK = OutcomeUnknown(
     "The calling object has gone back to an earlier state, as by restore or discard_calls, while this call was open. "
     "The call may have been executed. Check the called object before a retry."
@@ -79,6 +101,9 @@ class Sender(Protocol):
     def record_usage(self, object_id: int, used_bytes: int) -> None:
         """Record the total size of an object's open calls."""
 
+    def mark_changed(self, object_id: int) -> None:
+        """Have the leader check what it should propose for an object."""
+
     def record_call(self, object_id: int, call: Call, arguments: Any) -> None:
         """Add a call to the digests by which replicas and replays are compared."""
 
@@ -95,6 +120,10 @@ class CallRef(Ref):
     ends_with_await = False
     #: Whether an error is raised directly, as by ``.aio()``, and not wrapped in one of Ray's errors.
     is_direct = False
+    #: Whether the call acquires something outside of a block, and becomes ``Mailbox.undoable`` when it is awaited.
+    is_acquire = False
+    #: Whether the ref has a result that no code has seen, and that a ``Cancel`` can still undo.
+    is_unclaimed = False
     #: What has arrived so far of a result that comes in pieces.
     pieces: ReceivedPieces | None = None
 
@@ -103,9 +132,82 @@ class CallRef(Ref):
         future = super().future()
         if self.ends_with_await and self.outcome is None:
             future.add_done_callback(self.cancel_if_given_up, context=Context())
+        if self.is_acquire and self.outcome is None:
+            self.source.undo_if_unread(self)
+        self._claim()
         return future
 
     as_future = concoord_future = future
+
+    @override
+    def add_done_callback(self, callback: Callable[[Any], object]) -> None:
+        self._claim()
+        super().add_done_callback(callback)
+
+    @override
+    def done(self) -> Any:
+        self._claim()
+        return super().done()
+
+    @override
+    def result(self) -> Any:
+        self._claim()
+        return super().result()
+
+    @override
+    def exception(self) -> Any:
+        self._claim()
+        return super().exception()
+
+    def _claim(self) -> None:
+        if self.is_unclaimed and not isinstance(current().effects, ReadOnlyEffects):  # A read may run on one replica.
+            self.source.claim(self)
+
+    def settle_unclaimed(self, result: RefResult) -> None:
+        """Set the result of an acquire. Claim it if some code will see it, or once a ``gather`` has returned it."""
+        pending = [future for future in self._waiting if not future.done()]
+        # Only the shared future is private. Code may read any other future without the ref's knowledge.
+        readers = [future for future in pending if future is not self._shared or future.wakes_other_than(self)]
+        gathered = self._gather_behind(readers[0]) if len(readers) == 1 else None
+        self.is_unclaimed = True
+        self.settle(result)
+        if gathered is not None:
+            gathered.add_done_callback(self.claim_if_gathered, context=Context())
+        elif readers:
+            self._claim()
+
+    def _gather_behind(self, future: Any) -> Any:
+        """Return the ``gather`` that alone reads this future of the ref, or the task of its ``.aio()``; or None."""
+        for callback in asyncio_private.waking_callbacks(future) if self.is_direct else ():
+            task = getattr(callback, "__self__", None)
+            if task is not self and len(getattr(task, "frames", ())) == 1:  # It runs no code but ``.aio()`` itself.
+                return asyncio_private.owning_gather(task)
+        return asyncio_private.owning_gather(future)
+
+    def claim_if_gathered(self, gathered: Any) -> None:
+        """Claim the result, or give it back if its ``gather`` has failed or was cancelled, and so has discarded it."""
+        if not gathered.cancelled() and asyncio_private.state_of(gathered).exception is None:
+            self._claim()
+        elif self.is_unclaimed and (self.is_direct or _is_builtin(self.source.calls[self.seq].handle)):
+            self.discard_futures()
+            self.source.give_back(self, _NOT_GATHERED)  # A user's method may have no grant to undo, so its ref stays.
+
+    def count_own_references(self) -> int | None:
+        """Return how often the ref's pending futures refer to it, or None if other code may still use one of them."""
+        count = 0
+        for index in range(len(self._waiting)):  # A variable for the future would add a reference to it.
+            if self._waiting[index].done():
+                continue
+            n_expected = _ONE_REFERENCE + (self._waiting[index] is self._shared)
+            if sys.getrefcount(self._waiting[index]) > n_expected or self._waiting[index].wakes_other_than(self):
+                return None
+            count += (self._waiting[index].ref is self) + len(asyncio_private.waking_callbacks(self._waiting[index]))
+        return count
+
+    def discard_futures(self) -> None:
+        """Forget the futures before the result is given back. They would keep it, or report the error as unread."""
+        self._waiting = []
+        self._shared = None
 
     def cancel_if_given_up(self, _future: object = None) -> None:
         """Cancel the call if it ``ends_with_await``, and all awaits so far were cancelled."""
@@ -115,7 +217,16 @@ class CallRef(Ref):
     @override
     def _load(self) -> Any:
         assert self.outcome is not None
-        return decode_plain(self.outcome.payload) if self.outcome.kind is ResultKind.PLAIN else super()._load()
+        if self.outcome.kind is ResultKind.PLAIN:
+            return decode_plain(self.outcome.payload)
+        try:
+            return super()._load()
+        except UnreadableValue as error:
+            if not self.is_unclaimed or self.has_failed:  # A value that has crashed the replicas must not come again.
+                raise
+            returned = UnreadableValue(f"{error} Items that it took from a queue go back there.")
+            self.source.give_back(self, returned)
+            raise returned from None
 
     @override
     def error(self) -> BaseException:
@@ -211,6 +322,9 @@ class _TimeLimit(Primitive):
 class Mailbox(AlwaysPicklable):
     """The open calls of one object, in the order in which they were made."""
 
+    #: The seqs of the open acquires that are undone if their refs are dropped unread, the oldest first.
+    undoable: dict[int, None] | None = None
+
     def __init__(self, object_id: int) -> None:
         #: The id of the mailbox's object. In a copy of that object it remains the original's id, until ``reset``.
         self.object_id = object_id
@@ -262,6 +376,11 @@ class Mailbox(AlwaysPicklable):
         self.calls[seq] = OpenCall(ref, handle, command.owner, site, flags, current().effects.time_ns, call_bytes)
         self._used_bytes += call_bytes
         sender.record_usage(self.object_id, self._used_bytes)
+        is_of_block = command.block is not None and command.block.is_named
+        if flags & _ACQUIRES and not is_of_block and current().effects.rules_version >= _UNDOES_UNREAD:
+            ref.is_acquire = True
+            if _may_wait_for_item(handle, command):
+                self.undo_if_unread(ref)
         return self.calls[seq]
 
     def _send(self, command: Command, after: tuple[int, ...] = ()) -> int:
@@ -288,9 +407,13 @@ class Mailbox(AlwaysPicklable):
     def send_cancel(self, ref: CallRef, *, timed_out: bool = False, regains_lock: bool = False) -> None:
         """Cancel a call unless it has ended, or is a release. The log order decides whether that is in time."""
         call = self.calls.get(ref.seq)
+        if ref.is_unclaimed:  # The ref has its result, so the call has ended as far as any code can tell.
+            return
         if call is not None and call.ref is ref and not call.is_meant_to_fail and not call.flags & _RELEASES:
             call.cancel_seq = self._send(Cancel(ref.seq, timed_out=timed_out, regains_lock=regains_lock))
             call.is_meant_to_fail = regains_lock or not timed_out
+            if call.is_meant_to_fail and self.undoable:
+                self.undoable.pop(ref.seq, None)
 
     def abandon(self, ref: CallRef, error: Exception) -> None:
         """Fail a ref with ``error``, and cancel its call, so that it leaves its queue or its grant is released."""
@@ -314,7 +437,38 @@ class Mailbox(AlwaysPicklable):
         """Record that a ref's error need not be reported."""
         self.unread.pop(ref.id, None)
 
+    def undo_if_unread(self, ref: CallRef) -> None:
+        """Have an open acquire undone if the object drops its ref without reading it."""
+        if not self.calls[ref.seq].is_meant_to_fail:
+            self.undoable = self.undoable or {}
+            self.undoable[ref.seq] = None
+
+    def claim(self, ref: CallRef) -> None:
+        """Close an unclaimed call. The next ``Deliver`` for it acknowledges its reply, which makes its grant final."""
+        self._close(self.calls[ref.seq])
+        current().effects.sender().mark_changed(self.object_id)
+
+    def give_back(self, ref: CallRef, error: Exception) -> None:
+        """Like ``abandon``, but also for an unclaimed call, whose result ``error`` replaces."""
+        ref.is_unclaimed = False
+        self.abandon(ref, error)
+
     # For the state machine.
+
+    def is_dropped(self, seq: int) -> bool:
+        """Return whether the object has dropped an open call's ref. Like ``find_unhandled``, it is not replicated."""
+        n_own = self.calls[seq].ref.count_own_references()
+        return n_own is not None and sys.getrefcount(self.calls[seq].ref) <= _ONE_REFERENCE + n_own
+
+    def find_dropped(self) -> Iterator[int]:
+        """Yield the seqs of the newest ``undoable`` calls whose refs the object has dropped."""
+        return filter(self.is_dropped, islice(reversed(self.undoable or {}), _MAX_CHECKED))
+
+    def drop(self, seq: int) -> None:
+        """Cancel an ``undoable`` call whose ref was dropped. Idempotent."""
+        if self.undoable and seq in self.undoable:
+            self.calls[seq].ref.discard_futures()
+            self.give_back(self.calls[seq].ref, _CANCELLED)
 
     def accepts(self, seq: int, executed_seq: int) -> bool:
         """Return whether a reply is final: the call has no ``Cancel`` after ``executed_seq``, which could change it."""
@@ -334,10 +488,12 @@ class Mailbox(AlwaysPicklable):
         return add_piece(ref.pieces, piece)
 
     def receive(self, answer: Deliver) -> bool:
-        """Deliver a reply to its open call. Return False if the call stays open: a ``Cancel`` may change the reply."""
+        """Deliver a reply to its open call. Return False if the call stays open, since a ``Cancel`` may follow."""
         call = self.calls.get(answer.seq)
         if call is None:  # A duplicate ``Deliver``.
             return True
+        if call.ref.is_unclaimed:
+            return False
         call.ref.cancel_if_given_up()  # If all awaits were cancelled, cancel now: their callback may not have run yet.
         if answer.outcome is Outcome.REFUSED and call.acquires and call.ref.outcome is None:
             error = _refusal(answer.payload)
@@ -347,6 +503,9 @@ class Mailbox(AlwaysPicklable):
             return False
         if call.expects_release and answer.outcome is Outcome.PLAIN and decode_plain(answer.payload):
             self._record_acquire(call)  # A lock was acquired outside of a block. Its release will name this call.
+        if self.undoable and answer.seq in self.undoable and answer.outcome in (Outcome.PLAIN, Outcome.VALUE):
+            call.ref.settle_unclaimed(_result_of(answer))
+            return answer.seq not in self.calls
         self._finish(call, _result_of(answer))
         return True
 
@@ -358,16 +517,23 @@ class Mailbox(AlwaysPicklable):
     def _finish(self, call: OpenCall, result: RefResult) -> None:
         """Close a call and settle its ref. Retain an error that no code awaits or expects, so it can be reported."""
         ref = call.ref
-        del self.calls[ref.seq]
-        self._used_bytes -= call.room_bytes  # The call's charge against the quotas.
-        vars(ref).pop("pieces", None)
-        if call.timeout is not None:
-            current().effects.cancel_alarm(call.timeout)
+        self._close(call)
         if ref.outcome is None:  # An abandoned call's ref has failed already.
             is_handled = ref.is_awaited or call.is_meant_to_fail  # The latter: the object has cancelled the call.
             ref.settle(result)
             if ref.has_failed and not is_handled:
                 self.unread[ref.id] = call
+
+    def _close(self, call: OpenCall) -> None:
+        ref = call.ref
+        del self.calls[ref.seq]
+        self._used_bytes -= call.room_bytes  # The call's charge against the quotas.
+        vars(ref).pop("pieces", None)
+        vars(ref).pop("is_unclaimed", None)
+        if self.undoable:
+            self.undoable.pop(ref.seq, None)
+        if call.timeout is not None:
+            current().effects.cancel_alarm(call.timeout)
 
     def reset(self, object_id: int, last_seq: int) -> None:
         """Fail the open calls and abandon all grants, since the object's state no longer matches its logged session."""
@@ -388,6 +554,23 @@ class Mailbox(AlwaysPicklable):
         for index, (ref_id, call) in enumerate(self.unread.items()):
             if index < n_too_many or sys.getrefcount(call.ref) <= _ONE_REFERENCE:
                 yield ref_id
+
+
+def _is_builtin(handle: Any) -> bool:
+    info = handle.concoord_info()
+    return info is not None and not info.about.module
+
+
+def _may_wait_for_item(handle: Any, command: Call) -> bool:
+    """Return whether an acquire is like a queue's ``get``, and so is useless if its ref is never even awaited.
+
+    In contrast, ``get_nowait.remote()`` discards an item, and a lock may be acquired and released without an await.
+    """
+    info = handle.concoord_info()
+    if info is None or not info.about.stores:
+        return False
+    args, kwargs = (command.args and plain_arguments(command.args)) or ((), {})
+    return max_wait_s(info, command.method, args, kwargs) != 0
 
 
 def _charged_bytes(command: Call) -> int:

@@ -193,6 +193,13 @@ def children_of(future: Any) -> list[Any]:
     return future._children if type(future) is _asyncio.tasks._GatheringFuture else []
 
 
+def owning_gather(future: Any) -> Any:
+    """Return the ``gather`` future for which this future was created, and through which alone it is read; or None."""
+    if getattr(future, "_log_destroy_pending", True):  # ``gather`` clears it for the futures that it creates.
+        return None
+    return next(filter(children_of, woken_by(future)), None)
+
+
 def waits_for(future: Any) -> list[Any]:
     """Return the internal future of each ``asyncio.wait`` on this pending future. Each is done when its wait ends."""
     waits = []

@@ -34,7 +34,7 @@ class ExecutionRecorder:
         self._state = state
         self._outbox = outbox
         self._marker = marker
-        #: Called with the id of an object that may have dropped the ref of a failed call without reading its error.
+        #: Called with the id of an object that may have dropped the ref of a failed or acquiring call, unread.
         self.on_unread_errors: Callable[[int], None]
 
     def record_run(self, object_id: int, method: str) -> bool:
@@ -43,7 +43,7 @@ class ExecutionRecorder:
         record = state.objects.by_id.get(object_id)
         if record is None or not may_diverge(record, method):
             return False
-        if record.tasks is not None and record.tasks.mailbox is not None and record.tasks.mailbox.unread:
+        if record.tasks is not None and (mailbox := record.tasks.mailbox) and (mailbox.unread or mailbox.undoable):
             self.on_unread_errors(object_id)
         if object_id not in state.comparisons.uncompared:
             state.comparisons.make_due(object_id, state.next_slot, self._marker.entry)
