@@ -44,6 +44,8 @@ from concoord_ray.api.objects.decorator import replicated
 from concoord_ray.api.objects.lookup import get
 from concoord_ray.api.objects.upgrading import upgrade_routinely
 from concoord_ray.errors import ConcoordError, ItemsFailed, NoSuchObject, ObjectExists, UnreadableValue
+from concoord_ray.inputs.durations import Duration, as_seconds
+from concoord_ray.inputs.quoting import quoted
 from concoord_ray.on_ray.caller.ensemble_connection import stand_in
 from concoord_ray.on_ray.ray_private.remote_functions import task_of
 from concoord_ray.protocol.outgoing import MAP_MODULE
@@ -85,7 +87,7 @@ def durable_map(
     redo: Iterable[Key] | bool | None = None,
     max_in_flight: int | None = None,
     retries: int = 0,
-    timeout: float | None = None,
+    timeout: Duration | None = None,
     chunksize: int = 1,
 ) -> dict[Key, Any]: ...
 @overload
@@ -98,7 +100,7 @@ def durable_map(
     redo: Iterable[Item | Key] | bool | None = None,
     max_in_flight: int | None = None,
     retries: int = 0,
-    timeout: float | None = None,
+    timeout: Duration | None = None,
     chunksize: int = 1,
 ) -> dict[Key, Any]: ...
 def durable_map(
@@ -110,7 +112,7 @@ def durable_map(
     redo: Iterable[Any] | bool | None = None,
     max_in_flight: int | None = None,
     retries: int = 0,
-    timeout: float | None = None,
+    timeout: Duration | None = None,
     chunksize: int = 1,
 ) -> dict[Any, Any]:
     """Run a function over many items on Ray, as a resumable batch job.
@@ -160,6 +162,7 @@ def durable_map(
         print(lengths)  # {'tea': 3, 'coffee': 6}
         ```
     """
+    timeout = as_seconds(timeout)
     _check_numbers(max_in_flight, retries, timeout, chunksize)
     map_items = MapItems(items, key)
     to_redo = redo if isinstance(redo, bool) else map_items.keys_to_redo(redo)
@@ -180,9 +183,9 @@ def _check_numbers(max_in_flight: Any, retries: Any, timeout: Any, chunksize: An
     counts = ("max_in_flight", 1 if max_in_flight is None else max_in_flight, 1), ("chunksize", chunksize, 1)
     for keyword, number, minimum in (*counts, ("retries", retries, 0)):
         if not isinstance(number, Integral) or int(number) < minimum:
-            raise ValueError(f"{keyword}={number!r}: give a whole number of at least {minimum}.")
+            raise ValueError(f"{keyword}={quoted(number)}: give a whole number of at least {minimum}.")
     if timeout is not None and not (isinstance(timeout, Real) and 0 < float(timeout) <= 1e8):
-        raise ValueError(f"timeout={timeout!r}: give a positive number of seconds, at most 1e8, or None.")
+        raise ValueError(f"timeout={quoted(timeout)}: give a positive number of seconds, at most 1e8, or None.")
 
 
 def _first_of(labels: Collection[Any]) -> str:
@@ -300,7 +303,7 @@ def _check_callable(function: Any, *, is_pool: bool) -> None:
     if is_pool and not _has_call(function):
         raise TypeError(f"durable_map calls the instances of {function.__name__}. Give it a __call__(self, item).")
     if not callable(function):
-        raise TypeError(f"durable_map takes a function, a Ray task or a class, and not {function!r}.")
+        raise TypeError(f"durable_map takes a function, a Ray task or a class, and not {quoted(function)}.")
     called = function.__call__ if is_pool else function
     is_async = inspect.iscoroutinefunction(called) or inspect.isasyncgenfunction(called)
     if is_async or inspect.isgeneratorfunction(called):
