@@ -6,6 +6,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.inputs.quoting import quoted
+from concoord_ray.on_ray.caller.ray_connection import find_cluster
 
 
 @pytest.mark.parametrize("value", [17, "it's", ["a", 1.5], "s3://team/ann@example.org", "ray://head:10001"])
@@ -38,3 +39,8 @@ def test_errors_shorten_a_large_value(concoord_local: object) -> None:
         with pytest.raises((TypeError, concoord.ConfigurationError)) as raised:
             call()
         assert len(str(raised.value)) < 1000
+
+
+def test_a_refused_address_shows_no_password() -> None:
+    with pytest.raises(concoord.ConfigurationError, match=r"address https://\*+@head:8265 is for jobs"):
+        find_cluster("https://ann:hunter2@head:8265")

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 import ray
 
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.inputs.quoting import masked
 from concoord_ray.on_ray.cluster.records import run_plan
 from concoord_ray.on_ray.ray_private.cluster import cluster_address, with_entrypoint
 from concoord_ray.on_ray.ray_private.local_processes import user_clusters
@@ -81,8 +82,8 @@ def find_cluster(address: str) -> str:
         return named
     if "://" in named:
         raise ConfigurationError(
-            f"The address {named} is for jobs, and does not reach ensembles. Give Ray Client's address, ray://..., "
-            f"or run this on a node of the cluster, with --address host:port or without RAY_ADDRESS."
+            f"The address {masked(named)} is for jobs, and does not reach ensembles. Give Ray Client's address, "
+            f"ray://..., or run this on a node of the cluster, with --address host:port or without RAY_ADDRESS."
         )
     if address != "auto" and not address.rpartition(":")[2].isdigit():
         raise ConfigurationError(f"--address {address}: give host:port, or auto.")
