@@ -202,6 +202,7 @@ def _with_absolute_paths(plain: dict[str, Any]) -> dict[str, Any]:
         is_path = isinstance(path, str) and (path.startswith("~") or Path(path).exists())  # Or a URL, or a name.
         return str(local_path(path, "runtime_env").absolute()) if is_path else path
 
+    paths: dict[str, Any]
     paths = {key: absolute(plain[key]) for key in ("working_dir", "pip", "uv", "conda") if key in plain}
     if isinstance(plain.get("py_modules"), list):
         paths["py_modules"] = [absolute(module) for module in plain["py_modules"]]
