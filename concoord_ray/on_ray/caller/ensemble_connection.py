@@ -300,6 +300,9 @@ class _ConnectionInfo(NamedTuple):
 
 #: By name, the connections of this process.
 _connections: dict[str, EnsembleConnection] = {}
+#: The connections that ``refuse_calls`` has taken from there, and the ``connection_id`` on which it was called.
+_withheld: dict[str, EnsembleConnection] = {}
+_refusing_id = b""
 #: By name, the id of the last ensemble that this process has used and then stopped itself.
 _stopped_here: dict[str, str] = {}
 #: The names of the ensembles to which this process has had a handle. It attaches to them before a fork.
@@ -387,7 +390,7 @@ def check_has_members(operation: str) -> None:
 def connections() -> list[EnsembleConnection]:
     """Return all connections of this process."""
     local = [connection for block in _stand_ins for connection in block.running.copy().values()]
-    return [*_connections.values(), *local]
+    return [*_connections.values(), *_withheld.values(), *local]
 
 
 def find_connection(name: str, ensemble: str | None = None, clients_id: str | None = None) -> EnsembleConnection | None:
@@ -423,7 +426,12 @@ def _attach(name: str, ensemble: str | None, clients_id: str | None, connection_
     ``ensemble`` and ``clients_id`` are the ids that the caller expects, or None for any. A replacement learns which
     ensemble and session the old client used, so that its first call can report their loss. Requires ``_lock``.
     """
-    known = _connections.get(name)
+    if connection_id == _refusing_id:
+        raise ConfigurationError(
+            f"This driver is exiting, or in ray.shutdown(), so it sends no more calls to {name!r}. End the threads "
+            f"that use objects first."
+        )
+    known = _connections.get(name) or _withheld.pop(name, None)
     is_usable = known is not None and known.is_usable()
     if known is not None and is_usable and _serves(known, ensemble, clients_id):
         return known  # Another thread has attached while this one waited for the lock.
@@ -598,6 +606,20 @@ def ask_any(names: tuple[str, ...], question: Command) -> tuple[EnsembleConnecti
     return ask(names[0], question)
 
 
+def refuse_calls() -> None:
+    """Make all further calls to ensembles with an archive fail, until the next ``ray.init``, and open no connection.
+
+    A driver calls this before its last flush, since its daemon threads run on. The connections stay open for that
+    flush. This takes no lock, which a thread may hold while it waits for a dead GCS.
+    """
+    global _refusing_id  # noqa: PLW0603
+    _refusing_id = ray_connection_id()
+    for name, connection in _connections.copy().items():
+        if connection.plan.config.archive:
+            _withheld[name] = connection
+            _connections.pop(name, None)
+
+
 def detach(name: str, following: str = "") -> None:
     """Close this process's connection to an ensemble that is about to be stopped.
 
@@ -605,7 +627,7 @@ def detach(name: str, following: str = "") -> None:
     with the id ``following``.
     """
     with _lock:
-        known = _connections.pop(name, None)
+        known = _connections.pop(name, None) or _withheld.pop(name, None)
         # Remember the last ensemble that this process used, so that a later use of an old handle reports the loss.
         if known is not None and known.client.tracker.last_used:
             _stopped_here[name] = known.client.tracker.last_used
@@ -616,8 +638,8 @@ def detach(name: str, following: str = "") -> None:
 
 
 def _detach_all() -> None:
-    while _connections:
-        _, connection = _connections.popitem()
+    while _connections or _withheld:
+        _, connection = (_connections or _withheld).popitem()
         connection.client.close()
 
 
@@ -640,7 +662,7 @@ def _reset_in_child() -> None:
     """In a forked child, discard the parent's connections, whose threads are gone, but save their addresses."""
     global _lock  # noqa: PLW0603  # Another thread may have held it at the fork.
     _lock = threading.RLock()
-    for name, connection in _connections.items():
+    for name, connection in (_withheld | _connections).items():
         if connection.relay is None:  # A relay is reached through Ray, which the child cannot use.
             plan = Plan.of(connection.client.tracker.messenger.boot)
             _inherited[name] = _ConnectionInfo(plan, connection.directory, connection.node_id)
@@ -649,6 +671,7 @@ def _reset_in_child() -> None:
             with contextlib.suppress(OSError):
                 os.close(descriptor)
     _connections.clear()
+    _withheld.clear()
 
 
 def name_callers() -> None:

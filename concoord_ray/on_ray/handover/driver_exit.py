@@ -1,9 +1,9 @@
 """Bring a cluster's saved state up to date before a driver exits, because the cluster may end with the driver.
 
-An ensemble may save its state on the nodes' disks (``storage=``), or asynchronously in an **archive** in object
-storage. A driver whose one-node Ray ends with it stops such ensembles, as ``shutdown`` does. That gives up ownership of
-the archives, and leaves a final snapshot. Any other driver waits until the archives have its calls, and leaves the
-ensembles running.
+An ensemble may save its state on the nodes' disks (``storage=``), or in an **archive** in object storage, perhaps
+asynchronously. A driver whose one-node Ray ends with it stops such ensembles, as ``shutdown`` does. That gives up
+ownership of the archives, and leaves a final snapshot. Any other driver waits until the archives have its calls, and
+leaves the ensembles running. Calls that its daemon threads make from then on are refused.
 
 ``on_ray.exit_hook`` runs ``leave`` in ``ray.shutdown``, and at exit after the program's hooks, which may make calls.
 Those hooks may also stop the cluster, so ``save_archives`` runs before them. At exit Python may refuse new threads, so
@@ -24,7 +24,13 @@ from collections.abc import Iterator
 import ray
 
 from concoord_ray.errors import ConcoordError, OutcomeUnknown
-from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connections, detach, last_saved_in
+from concoord_ray.on_ray.caller.ensemble_connection import (
+    EnsembleConnection,
+    connections,
+    detach,
+    last_saved_in,
+    refuse_calls,
+)
 from concoord_ray.on_ray.cluster import archive_requests
 from concoord_ray.on_ray.cluster.placement import ray_nodes
 from concoord_ray.on_ray.cluster.records import gcs, run_plan
@@ -116,7 +122,8 @@ def leave() -> None:
     # The ``concoord`` command uses this namespace. It only observes ensembles, so it does not wait for an archive.
     is_observer = context.namespace == run_plan.NAMESPACE
     has_used_archive = _has_used_archive()
-    if not is_observer:
+    if has_used_archive and not is_observer:
+        refuse_calls()
         _flush_archives(context.gcs_address, logging.CRITICAL)
     has_started_ray = has_started_gcs(context.get_session_name())
     if not (has_started_ray or has_used_archive):

@@ -273,6 +273,7 @@ def kill_cluster():
     os.killpg(head.pid, signal.SIGKILL)
 
 os.environ.update(CONCOORD_ARCHIVE=url, CONCOORD_REPLICAS="1", CONCOORD_ACCEPTORS="1")
+os.environ.update(CONCOORD_ARCHIVE_MAY_LOSE_CALLS="1")
 with socket.create_server(("", 0)) as probe:
     port = probe.getsockname()[1]
 command = [sys.executable, "-u", "-m", "ray.scripts.scripts", "start", "--head", "--block", f"--port={port}"]
@@ -294,7 +295,15 @@ def test_the_archive_is_saved_before_a_hook_kills_the_cluster(drivers: Drivers, 
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:  # Ray's sockets need a short path.
         driver = drivers.start(KILLING_ITS_CLUSTER, connect=False, url=tmp_path.as_uri(), folder=folder, caller=caller)
         assert (driver.line(), driver.exit_code()) == ("200", 0)
-    chain = Chain(tmp_path.as_uri(), "default")
+    count = archived_count(tmp_path)
+    has_warned = "this driver" in driver.stderr()
+    # The members outlive the head for a moment, which may be enough to archive the hook's call.
+    assert count >= 200
+    assert (has_warned or count == 201) if caller == "hook" else not has_warned, driver.stderr()
+
+
+def archived_count(folder: Path) -> int:
+    chain = Chain(folder.as_uri(), "default")
     saved = chain.state(chain.end().manifest)
     machine = StateMachine(saved.ensemble)
     if saved.snapshot:
@@ -302,10 +311,54 @@ def test_the_archive_is_saved_before_a_hook_kills_the_cluster(drivers: Drivers, 
     for slot, value in enumerate(saved.values, saved.first_slot):
         machine.apply(slot, value)
     (count,) = (counter.getvalue() for _, counter in machine.objects.instances(0, 1))
-    has_warned = "this driver" in driver.stderr()
-    # The members outlive the head for a moment, which may be enough to archive the hook's call.
-    assert count >= 200
-    assert (has_warned or count == 201) if caller == "hook" else not has_warned, driver.stderr()
+    return int(count)
+
+
+#: Copies the archive after the last flush, as a kill would leave it, and gives its daemon thread time for more calls.
+WITH_A_DAEMON_THREAD = """
+import atexit, contextlib, os, shutil, signal, socket, subprocess, sys, threading, time
+atexit.register(lambda: os.killpg(head.pid, signal.SIGKILL))
+import ray
+import concoord_ray as concoord
+from concoord_ray.interpreter.exit_steps import ExitStep, at_exit
+
+def copy_archive():
+    with contextlib.suppress(shutil.Error):  # A temporary file may disappear.
+        shutil.copytree(f"{archives}/live", f"{archives}/copy")
+    time.sleep(1)
+    print(counts[-1])
+
+def count():
+    while True:
+        with contextlib.suppress(concoord.ConcoordError):
+            counts.append(counter.increment())
+        time.sleep(0.001)
+
+counts = []
+with socket.create_server(("", 0)) as probe:
+    port = probe.getsockname()[1]
+command = [sys.executable, "-u", "-m", "ray.scripts.scripts", "start", "--head", "--block", f"--port={port}"]
+command += ["--num-cpus=1", "--include-dashboard=false", f"--temp-dir={folder}"]
+head = subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True)
+next(line for line in head.stdout if b"--block" in line)
+ray.init(f"127.0.0.1:{port}", log_to_driver=False)
+concoord.init(archive=f"file://{archives}/live", archive_may_lose_calls=True, replicas=1, acceptors=1)
+counter = concoord.Counter.options(name="counter").remote()
+threading.Thread(target=count, daemon=True).start()
+while len(counts) < 100:
+    time.sleep(0.01)
+at_exit[ExitStep.CLOSE_PROXIES] = copy_archive
+"""
+
+
+@pytest.mark.ray
+@pytest.mark.weekly
+def test_no_call_of_a_daemon_thread_is_acknowledged_after_the_last_flush(drivers: Drivers, tmp_path: Path) -> None:
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+        driver = drivers.start(WITH_A_DAEMON_THREAD, connect=False, archives=str(tmp_path), folder=folder)
+        assert driver.exit_code() == 0, driver.stderr()
+    assert archived_count(tmp_path / "copy") >= int(driver.line()) >= 100
+    assert "this driver" not in driver.stderr()
 
 
 def test_the_interpreter_exits_by_its_threads_then_the_first_save_then_the_newest_hook(drivers: Drivers) -> None:
@@ -399,6 +452,7 @@ def test_a_driver_leaves_each_cluster_once_though_its_id_repeats(monkeypatch: py
         monkeypatch.setattr(driver_exit, name, MagicMock())
     monkeypatch.setattr(driver_exit, "connections", list)
     monkeypatch.setattr(driver_exit, "_leave_runs", leave_runs)
+    monkeypatch.setattr(driver_exit, "refuse_calls", Mock())
     monkeypatch.setattr(driver_exit, "_left_id", b"")
     monkeypatch.setattr(driver_exit, "_is_gcs_gone", lambda _: False)
     for session in ("monday", "monday", "tuesday"):
@@ -421,7 +475,7 @@ def test_a_step_that_fails_does_not_keep_the_archive_from_being_released(
         listing.return_value = [Mock()]
     getattr(parts, step).side_effect = RuntimeError("a fault")
     of_ray = "ray_nodes", "has_started_gcs", "is_worker", "ray", "gcs", "connection_id"
-    for name in (*STEPS, *of_ray, "archive_requests", "connections"):
+    for name in (*STEPS, *of_ray, "archive_requests", "connections", "refuse_calls"):
         monkeypatch.setattr(driver_exit, name, getattr(parts, name))
     monkeypatch.setattr(driver_exit, "_left_id", b"")
     monkeypatch.setattr(driver_exit, "_is_gcs_gone", lambda _: False)
