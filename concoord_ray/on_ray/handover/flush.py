@@ -1,4 +1,4 @@
-"""Wait until the archive, the ensemble's asynchronous copy in object storage, has every acknowledged call.
+"""Wait until the archive, the ensemble's copy in object storage, has every acknowledged call.
 
 The leader writes the archive. It reports the archive as **verified** up to a slot once it has archived the slots below,
 and has checked that every file that a restore needs exists.
@@ -17,7 +17,7 @@ from concoord_ray.errors.advice import advise_new_setting
 from concoord_ray.on_ray.cluster import archive_requests
 from concoord_ray.protocol.commands import Flush
 
-_POLL_S = 0.02
+_POLL_S = 0.005
 _PROBE_INTERVAL_S = 0.5
 
 

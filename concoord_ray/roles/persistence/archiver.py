@@ -326,17 +326,21 @@ class Archiver:
     ) -> None:
         """Put a manifest, and then verify that it ends the chain. ``stopped_s`` is the clock's, when it was made.
 
-        Waiting calls go on after the put if that is safe, so that they take one request. Most such puts are not
-        verified or published, since the next call would wait for that.
+        Calls and flushes go on after the put if that is safe, so that they take one request. With a gate, most such
+        puts are not verified or published, since the next call would wait for that.
         """
         began_s = time.monotonic()
         result = await self._request(_LOG, self._chain.put, manifest, segment)
         now_s = time.monotonic()
         is_routine = False
-        may_answer = self._core.gate is not None and self._core.is_serving and not self.writer.is_asked_to_end
+        may_answer = self._core.is_serving and not self.writer.is_asked_to_end
         if result is True and may_answer and self.writer.trusts_put(now_s, time.time_ns()):
-            self._inform_gate(manifest.next_slot, now_s - began_s)
-            is_routine = segment is not None and now_s - self._verified_at_s < _VERIFY_INTERVAL_S
+            self.writer.put_slot = manifest.next_slot
+            if self._core.gate is not None:
+                self._inform_gate(manifest.next_slot, now_s - began_s)
+                is_routine = segment is not None and now_s - self._verified_at_s < _VERIFY_INTERVAL_S
+            elif self.writer.is_flush_waiting:
+                self._publish_report(now_s)
         if is_routine:
             result = ChainEnd(manifest, is_intact=True)
         elif not isinstance(result, Exception):

@@ -188,6 +188,8 @@ class ChainWriter:
         self.hands_over_to: Successor | None = None
         #: A user's ``flush`` waits until ``checked_slot`` has reached this slot, so a manifest and a check are due.
         self.flushed_slot = 0
+        #: The ``next_slot`` of the last manifest whose put was trusted. That manifest may not be ``last`` yet.
+        self.put_slot = NO_STATE
         self.next_snapshot = NextSnapshot()  # The snapshot that is being taken or uploaded.
         self._run = run
         self._config = config
@@ -254,7 +256,7 @@ class ChainWriter:
     @property
     def checked_slot(self) -> int:
         """The archive has the slots below this one, and nothing that they need was deleted before their ``flush``."""
-        return min(self._checked_slot, self.next_slot)
+        return NO_STATE if self.next_slot == NO_STATE else min(self._checked_slot, max(self.next_slot, self.put_slot))
 
     @property
     def is_flush_waiting(self) -> bool:
