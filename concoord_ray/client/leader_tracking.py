@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from concoord_ray.config import Config
 from concoord_ray.errors.advice import advise
+from concoord_ray.protocol.client_messages import NotLeader
 
 #: Number of probes before a leader counts as silent.
 _PROBES = 10
@@ -25,15 +26,6 @@ class Absence(NamedTuple):
 
     def __str__(self) -> str:
         return f"No leader was found: {self.reason}. {self.advice}"
-
-
-class _Follower(NamedTuple):
-    """The last announcement from a replica that does not lead."""
-
-    #: The replica that it follows.
-    leader: int | None
-    #: Whether it reaches a majority of acceptors.
-    has_quorum: bool
 
 
 class Leadership:
@@ -62,8 +54,8 @@ class Leadership:
         self._silent: dict[int, None] = {}
         #: Connected replicas that have not said yet whether they lead.
         self._unheard: dict[int, None] = {}
-        #: The connected followers.
-        self._following: dict[int, _Follower] = {}
+        #: The connected followers, with their last announcements.
+        self._following: dict[int, NotLeader] = {}
         self._leaderless_since_s = now_s
         #: Time of the leader's last message, or when a call began to wait for it.
         self._heard_at_s = now_s
@@ -102,13 +94,10 @@ class Leadership:
         self._leading[index] = None
         self._choose_leader(now_s)
 
-    def on_follower(self, index: int, leader: int | None, now_s: float, *, has_quorum: bool) -> None:
-        """Record that the replica at ``index`` is a follower.
-
-        ``leader`` is the replica that it follows, and ``has_quorum`` says whether it reaches a majority of acceptors.
-        """
+    def on_follower(self, index: int, announcement: NotLeader, now_s: float) -> None:
+        """Record that the replica at ``index`` is a follower."""
         self.forget(index, now_s)
-        self._following[index] = _Follower(leader, has_quorum)
+        self._following[index] = announcement
 
     def forget(self, index: int, now_s: float) -> None:
         """Discard all announcements of a replica, as when its connection is closed."""
@@ -199,6 +188,11 @@ class Leadership:
             )
         if not following:
             return self._unreachable()  # No replica is connected at all.
+        if any(follower.awaits_archive and follower.has_quorum for follower in following):
+            return Absence(
+                f"its archive {self._config.archive} accepts no writes, and no call is served without it",
+                f"{advise('status', self._name)} has the store's error. Retry when that is repaired.",
+            )
         if leaders:
             return Absence(
                 f"replica {', '.join(map(str, sorted(leaders)))} leads, as the others say, but this process is not "

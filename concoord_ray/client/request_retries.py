@@ -362,7 +362,7 @@ class RequestSender:
         elif isinstance(message, HeldUp):  # A slow method blocks other calls. Timeout errors will name it.
             self._slow_methods[index] = message.method
         elif isinstance(message, NotLeader):
-            self.leadership.on_follower(index, message.leader, now_s, has_quorum=message.has_quorum)
+            self.leadership.on_follower(index, message, now_s)
         elif isinstance(message, Busy):
             self._handle_busy((message.session, message.seq), now_s)
         if isinstance(message, Kept):  # A lease renewal, which only a leader sends.

@@ -156,11 +156,11 @@ def test_an_outage_fails_calls_and_stops_time(
     client.call(calling(lock, "acquire", ttl=3))
 
     outage(store)
-    with pytest.raises(OutcomeUnknown if outage is Store.hang else (OutcomeUnknown, QuorumLost)):
+    with pytest.raises(OutcomeUnknown if outage is Store.hang else (OutcomeUnknown, QuorumLost), match="no writes"):
         archived.add(1)
     within_ns = time.time_ns()
     for readonly in (False, True):
-        with pytest.raises(QuorumLost):
+        with pytest.raises(QuorumLost, match=r"its archive file://\S+ accepts no writes"):
             client.call(calling(archived.counter, "getvalue" if readonly else "increment"), readonly=readonly)
     assert archived.await_report(lambda report: report.error).holds_up_calls
     store.heal()
