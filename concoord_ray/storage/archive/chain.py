@@ -45,6 +45,7 @@ _LOG = "log"
 _SNAPSHOTS = "snapshots"
 _FENCED = "fenced"
 _UPDATES = "updates"
+_PROBE = "put-if-absent-probe"
 #: The number of manifests that are downloaded at once.
 MAX_CONCURRENT_READS = 16
 #: How many further manifests a search tries instead of a damaged or missing manifest.
@@ -259,13 +260,21 @@ class Chain:
             manifest = manifest.with_readings([ClockReading(manifest.next_slot, now_ns)])
         manifest = replace(manifest, members=members)
         last = self.append(manifest, previous).manifest
-        # Writing the claim a second time tests the store, which must refuse that.
-        if last == manifest and self.bucket.create(key_of(manifest.number), encode_manifest(manifest)):
+        if last == manifest:
+            self._check_put_if_absent()
+        return last.owner.run_id == run.run_id
+
+    def _check_put_if_absent(self) -> None:
+        """Raise ConfigurationError unless the store refuses to create an object that exists.
+
+        The object stays. So only an archive's first claim writes a name twice in a row, which GCS and R2 throttle.
+        """
+        content = b"This object tests the store for put-if-absent.\n"
+        if self.bucket.create(_PROBE, content) and self.bucket.create(_PROBE, content):
             raise ConfigurationError(
                 f"{self} is in a store that ignores put-if-absent (If-None-Match), so two clusters could own it at "
                 f"once. Use a store, or a release of it, that has conditional writes."
             )
-        return last.owner.run_id == run.run_id
 
     def _with_uploaded_bootstrap(self, claim: Manifest, bootstrap: bytes) -> Manifest:
         """Upload the snapshot from which a run starts, and return the run's claim with a reference to that snapshot.

@@ -9,6 +9,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Iterator
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,8 @@ from concoord_ray.errors import ArchiveUnavailable
 from concoord_ray.storage.archive import bucket as module
 from concoord_ray.storage.archive.aws_settings import find_aws_settings
 from concoord_ray.storage.archive.bucket import Bucket, retrying_until
+from concoord_ray.storage.archive.chain import Chain
+from concoord_ray.storage.archive.manifest import RunInfo
 from tests.support.cloud import Cloud, mock_cloud
 
 PROFILE = "[profile work]\naws_access_key_id = profile\naws_secret_access_key = x\n"
@@ -105,7 +108,7 @@ def test_amazons_endpoints_are_those_of_boto3(lines: str, url: str, env: pytest.
 
     env.delenv("AWS_ENDPOINT_URL")
     use_profile(env, PROFILE + lines)
-    signed = obstore.sign(Bucket("s3://team/state")._open(2.0), "GET", "key", module.timedelta(minutes=1))
+    signed = obstore.sign(Bucket("s3://team/state")._open(2.0), "GET", "key", timedelta(minutes=1))
     assert signed.startswith(f"{url}/state/key?")
 
 
@@ -174,6 +177,15 @@ def test_throttling_is_retried_until_the_deadline(status: int, cloud: Cloud) -> 
     for bucket in (patient("s3://team", 1.0), Bucket("s3://team")):
         with pytest.raises(ArchiveUnavailable, match=f"{status}.*overloaded"):
             bucket.get("key")
+
+
+def test_an_archive_is_claimed_in_a_store_that_allows_one_write_a_second_to_a_name(cloud: Cloud) -> None:
+    """Only the first claim has to wait. A later one may be part of a hand-over's pause."""
+    cloud.write_interval_s = 1.0
+    with retrying_until(time.monotonic() + 60):
+        assert Chain("gs://team", "default").claim(RunInfo("first", "e", 0, "e", 1, "3.11"), None)
+    chain = Chain("gs://team", "default")
+    assert chain.claim(RunInfo("second", "e", 0, "e", 1, "3.11"), chain.last())
 
 
 def test_a_refusal_is_not_retried(cloud: Cloud) -> None:
