@@ -186,7 +186,9 @@ def stop_dispatchers(plan: Plan) -> None:
     is_serving = not plan.config.archive or ((run := gcs.find_run(plan)) is not None and run.is_owner)
     if plan.config.storage and is_serving:
         found = filter(None, (named_actors.find_actor(plan.dispatcher_name(job)) for job in jobs))
-        member_requests.wait_for_all([actor.leave.remote() for actor in found], _LEAVE_TIMEOUT_S)
+        # Without retries, which Ray would report when it kills a dispatcher that has not answered.
+        calls = [actor.leave.options(max_task_retries=0).remote() for actor in found]
+        member_requests.wait_for_all(calls, _LEAVE_TIMEOUT_S)
     for job in jobs:
         delete_dispatcher_records(job, plan.ensemble)
     records().delete(f"starter:{plan.name}")

@@ -145,12 +145,14 @@ class Dispatcher:
         """Log the results so far, end the term gracefully, and start no new term. Then call ``done``."""
 
         def end_term() -> None:
-            self._has_left = True
-            if self._submitter is not None:
-                self._link.call(msgspec.structs.replace(self._submitter.exchanges.next_exchange(), is_last=True))
-                self._end_term()
-            done()
+            try:
+                if self._submitter is not None:
+                    self._link.call(msgspec.structs.replace(self._submitter.exchanges.next_exchange(), is_last=True))
+                    self._end_term()
+            finally:  # If the ensemble cannot be called any more, waiting would not help.
+                done()
 
+        self._has_left = True  # At once: no step runs while the loop fails to attach to an ensemble that is stopping.
         self._steps.put(end_term)
 
     def run_once(self) -> None:
