@@ -2,9 +2,9 @@
 
 With ``storage=`` its records are synced to its log by group commit (``group_commit``). Otherwise they are appended to
 an unsynced ``Journal``, which needs no system call on the event loop: the loop writes to a ring buffer in shared
-memory, and a thread copies that to a file. If an old process still locks the data directory, the new process starts in
-an empty directory beside it, so an acceptor may have several directories. ``Boot`` holds the start parameters, and a
-*view* is the ensemble's membership in one epoch.
+memory, and a thread copies that to a file. While both are full, the acceptor answers nothing. If an old process still
+locks the data directory, the new process starts in an empty directory beside it, so an acceptor may have several
+directories. ``Boot`` holds the start parameters, and a *view* is the ensemble's membership in one epoch.
 
 An acceptor connects only to the registries (discovery); replicas connect to it. Its **incarnation** is a random id kept
 with its data, so an acceptor that has lost its data is a new member, and votes only once a view names it (Rule P3).
@@ -77,6 +77,8 @@ class AcceptorRole(MessageHandler):
         self._repairing: asyncio.Task[None] | None = None
         self._storage_fault = ""
         self._storage_lock = threading.Lock()
+        #: Without ``storage=``: the replies that wait until the journal is safe. None while it is.
+        self._withheld: list[Send] | None = None
 
     async def start(self) -> None:
         """Load the acceptor's data, start listening, and vote in the views that name this incarnation.
@@ -174,6 +176,8 @@ class AcceptorRole(MessageHandler):
         if self._is_metadata_missing:
             # Without the metadata, a restart might not find a vote. The metadata is written soon, and senders retry.
             return
+        if self._withheld is not None:  # The disk is full or stalled. Like a member that is down, take on nothing new.
+            return
         for message in messages:
             if type(message) is P2a or type(message) is Ping or type(message) is P1a:
                 self._core.receive(source, message)
@@ -190,7 +194,10 @@ class AcceptorRole(MessageHandler):
         if type(self._data) is Journal:
             if outputs.persist:
                 self._data.append(outputs.persist, self._core.records)  # ``records`` yields all state, for compaction.
-            self._send(outputs.send)  # The records are in shared memory now, and survive a crash of this process.
+            if self._data.is_safe:  # The records are in shared memory now, and survive a crash of this process.
+                self._send(outputs.send)
+            else:
+                self._withheld = [*(self._withheld or ()), *outputs.send]
         elif self._commits is not None and (outputs.persist or outputs.send):  # Any reply waits for earlier commits.
             self._commits.submit(outputs.persist, partial(self._send, outputs.send))
         if outputs.persist and logger.isEnabledFor(logging.DEBUG):
@@ -207,6 +214,9 @@ class AcceptorRole(MessageHandler):
     def tick(self, now_s: float) -> None:
         if isinstance(self._data, Journal):
             self._data.tick(self._core.records)
+            if self._withheld is not None and self._data.is_safe:
+                self._send(self._withheld)
+                self._withheld = None
         else:
             self._repair_if_removed()
 

@@ -584,7 +584,7 @@ class ReplicaRole(MessageHandler):
     def _take_snapshot_if_needed(self) -> None:
         core = self._core
         if core is not None and self._supervisor is not None:
-            core.replica.progress.durable_slot = self._snapshot_store.durable_slot(core.replica)
+            core.replica.progress.durable_slot = self._snapshot_store.schedule.durable_slot
             self._snapshot_requests.take_if_needed(core, self._supervisor, self._archiver)
 
     def _wake(self) -> None:

@@ -10,11 +10,14 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from concoord_ray.errors import OutcomeUnknown, Overloaded
 from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import Role
+from concoord_ray.storage.disk import vote_log
 from concoord_ray.storage.disk.durable_writes import replace_file
 from tests.executor.state_machine.log import calling
 from tests.integration.waiting import until
@@ -69,17 +72,41 @@ def test_the_log_is_kept_for_a_disk_that_is_briefly_full() -> None:
         assert here.client.call(increment) == 51
 
 
-@pytest.mark.parametrize(("fault", "limit"), [("full", {"disk_retry_s": 0.01}), ("stalled", {"max_log_bytes": 4000})])
-def test_the_log_is_not_kept_for_long_nor_until_it_stops_calls(fault: str, limit: dict[str, Any]) -> None:
-    with members(**QUICK, **limit) as here:
+@pytest.mark.parametrize("fault", ["full", "stalled"])
+def test_writes_are_refused_before_the_log_that_the_snapshots_need_is_dropped(fault: str) -> None:
+    with members(**QUICK, disk_retry_s=0.01, max_log_bytes=4000, quorum_timeout_s=2.0) as here:
         increment = calling(here.create(Counter).object_id, "increment")
         with no_snapshot_is_written(fault):
-            for _ in range(100):
-                here.client.call(increment)
-            until(lambda: any(report.dropped_below > 50 for report in here.directory().members))
-            assert any(report.data_fault for report in here.directory().members)
+            answers = call_until_refused(here, increment, Overloaded)
+            assert has_enough_snapshots(here)
         until(lambda: not any(report.data_fault for report in here.directory().members))
-        until(lambda: has_enough_snapshots(here))
+        assert here.client.call(increment) == answers + 1
+
+
+def test_a_full_disk_stops_calls_and_loses_none_that_was_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("concoord_ray.roles.acceptor.ring_bytes_in", lambda _: 3000)
+    with members(acceptors=3, quorum_timeout_s=2.0) as here:
+        increment = calling(here.create(Counter).object_id, "increment")
+        for is_killed in (False, True):
+            before = here.client.call(increment)
+            with monkeypatch.context() as patch:
+                patch.setattr(vote_log, "write_at", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+                answered = before + call_until_refused(here, increment, OutcomeUnknown)
+                assert any("No space" in report.data_fault for report in here.directory().members)
+                if is_killed:
+                    here.restart(Role.ACCEPTOR, Role.REPLICA)
+            until(lambda: any(report.is_leader for report in here.directory().members))
+            assert here.client.call(increment) - answered in (1, 2)
+
+
+def call_until_refused(here: Members, command: Any, error: type[Exception]) -> int:
+    """Return how many calls were answered."""
+    for n_answered in range(500):
+        try:
+            here.client.call(command)
+        except error:
+            return n_answered
+    raise AssertionError("no call was refused")
 
 
 def has_enough_snapshots(here: Members) -> bool:

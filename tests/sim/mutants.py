@@ -35,7 +35,6 @@ from concoord_ray.roles.replication.leadership_transfer import Stall
 from concoord_ray.roles.replication.snapshot_schedule import SnapshotSchedule
 from concoord_ray.storage.disk.decided_log_files import LogFiles
 from concoord_ray.storage.disk.journal import Journal
-from concoord_ray.storage.disk.journal_tail import Tail
 from tests.sim import cluster
 from tests.sim.cluster import Cluster
 from tests.sim.disk import GroupCommit
@@ -386,17 +385,16 @@ def _appends_later(original: Any, self: Journal, *arguments: Any) -> None:
     asyncio.get_running_loop().call_later(0.05, original, self, *arguments)
 
 
+@mutant(Journal, "is_safe", Kind.FULL, "AnswersAreDurable", seeds=50)
+def _is_always_safe(self: Journal) -> bool:
+    """An acceptor with a full disk answers from its memory."""
+    return True
+
+
 @mutant(NodeDisk, "temp_dir", Kind.FULL, "AnswersAreDurable", seeds=50)
 def _outlives_its_node(self: NodeDisk) -> Any:
     """Unsynced data are trusted after their node was started again."""
     return self.root / "temp_dir"
-
-
-@mutant(Tail, "add", Kind.FULL, "AnswersAreDurable", seeds=100)
-def _forgets_the_end(original: Any, self: Tail, *arguments: Any) -> None:
-    """The tail of a journal does not say where the answered records end."""
-    original(self, *arguments)
-    self._numbers[1] = 0
 
 
 # Stuck executors.

@@ -316,7 +316,9 @@ def _await_leader(plan: Plan, until_s: float) -> None:
         except QuorumLost as error:
             members = [] if gcs.is_guest(plan) else gcs.members_of(plan)  # A guest's own members are standbys.
             # Accumulate the faults: a member with a full disk keeps restarting, so one poll may miss its fault.
-            faults |= member_requests.describe(plan, members).faults
+            described = member_requests.describe(plan, members)
+            faults |= described.faults
+            faults |= {member: f"{each.data_fault}." for member, each in described.reports.items() if each.data_fault}
             check_disks(plan, members, faults)
             if closed := find_closed_ports(plan):
                 raise ConfigurationError(f"The ensemble {plan.name!r} does not answer: {' '.join(closed)}") from None

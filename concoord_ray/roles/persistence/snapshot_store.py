@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from concoord_ray.errors import StorageFailed
-from concoord_ray.paxos.log import Learner, is_long
+from concoord_ray.paxos.log import Learner
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.snapshots import header
@@ -31,9 +31,6 @@ from concoord_ray.storage.disk.temp_snapshots import TempSnapshots
 
 logger = logging.getLogger(__name__)
 
-#: Without ``storage=``, the log is retained during a disk fault for this many times ``disk_retry_s``.
-_DISK_RETRIES = 6
-
 
 class SnapshotStore:
     """The snapshots of one replica, and with ``storage=`` its log files.
@@ -44,8 +41,8 @@ class SnapshotStore:
     ``replication.snapshot_schedule.SnapshotSchedule`` decides when a snapshot is due; this class writes it.
 
     Without snapshots the log is retained, and would fill the disks of the whole ensemble. So with ``storage=`` the role
-    ends if a write fails. Without ``storage=`` calls continue if the disk is full or stalled, the status shows a
-    warning, and a snapshot is written when that is possible again. See ``durable_slot``.
+    ends if a write fails. Without ``storage=`` a full or stalled disk shows as a warning, and a snapshot is written
+    when that is possible again. The log is retained meanwhile, and the leader refuses writes once that is full.
     """
 
     def __init__(self, boot: Boot, process: ProcessInfo, fail_stop: FailStop) -> None:
@@ -60,9 +57,8 @@ class SnapshotStore:
         self._files = open_most_recent(boot.data_directory(process.temp_dir), open_files)
         self._check_interval_s = boot.config.disk_retry_s
         self._ticked_at_s = time.monotonic()
-        #: Without ``storage=``: when the snapshot file was last checked, and when the disk last had no fault.
+        #: Without ``storage=``: when the snapshot file was last checked.
         self._checked_at_s = self._ticked_at_s
-        self._was_healthy_at_s = self._ticked_at_s
         self.schedule = SnapshotSchedule(boot.config)
         self._boot = boot
         #: With ``storage=``, the log files, once the first view is decided.
@@ -83,20 +79,6 @@ class SnapshotStore:
         if isinstance(self._files, TempSnapshots):
             return self._files.temp_dir.fault
         return "" if self._log is None else self._log.fault
-
-    def durable_slot(self, replica: Replica) -> int:
-        """Return the slot below which this replica allows log truncation: normally that of its snapshot on disk.
-
-        Without ``storage=``, the log is retained during a disk fault, so that a brief fault loses nothing even if all
-        members die. If the fault lasts or the log gets long, slots that are applied only in memory count as durable,
-        since a full log would stop all calls.
-        """
-        if isinstance(self._files, TempSnapshots) and self.fault:
-            has_lasted = self._ticked_at_s - self._was_healthy_at_s > _DISK_RETRIES * self._check_interval_s
-            progress = replica.progress.make_report(replica.view.epoch)  # ``contradicts_log``: the state is wrong.
-            if (has_lasted or is_long(replica.learner.log_bytes, self._boot.config)) and not progress.contradicts_log:
-                return max(self.schedule.durable_slot, progress.applied_slot)
-        return self.schedule.durable_slot
 
     def logged(self, decisions: Sequence[Decided]) -> None:
         """Count decided slots towards the next snapshot, and queue them for the log files. Pass them in order."""
@@ -136,8 +118,6 @@ class SnapshotStore:
             elif now_s - self._checked_at_s >= self._check_interval_s:
                 self._checked_at_s = now_s
                 self._start_task(self._check(self._files))
-            if not self._files.temp_dir.fault:
-                self._was_healthy_at_s = now_s
 
     async def _check(self, files: TempSnapshots) -> None:
         async with self._disk_lock:

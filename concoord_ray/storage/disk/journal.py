@@ -10,16 +10,13 @@ The event loop never touches the disk, which may stall. It copies each **frame**
 
 **An acceptor never resumes its identity (incarnation) with fewer promises** (Rules P2 and P3). Before a reply is sent,
 the tail records the position at which that reply's records end. The next process resumes as the same acceptor only if
-the file and the tail together contain every frame up to that position. If the disk has fallen behind by more than the
-ring holds, there is a **gap**, and that process starts as a new acceptor. So nothing has to be written to a bad disk to
-say that it is bad.
+the file and the tail together contain every frame up to that position. Otherwise they have been damaged, and that
+process starts as a new acceptor. It renames the files, since a recovery may need their votes (``read_all_votes``).
 
 When the ring is full, the loop waits for the disk for about half a second. Then it continues with a ``fault``, and with
-a much larger ring if shared memory has space. The frames also stay in this process's **backlog** until the disk accepts
-them, which closes any gap.
-
-A log with a gap is renamed, and never deleted to free space. If all members die during a fault, its votes may be all
-that is left of the calls before the fault, and a recovery reads them (``read_all_votes``).
+a much larger ring if shared memory has space. **The ring never overwrites a frame that the file lacks.** A frame that
+does not fit stays only in this process's **backlog**. Until the disk has accepted it, the journal is not ``is_safe``,
+and the acceptor must not reply.
 """
 
 from __future__ import annotations
@@ -130,6 +127,8 @@ class Journal:
         self._backlog: list[bytes] = []
         #: Whether the log cannot be continued, so that it has to be rewritten from the acceptor's whole state.
         self._needs_rewrite = False
+        #: Whether the log and the tail are both at their paths, as far as is known.
+        self._has_files = True
         #: Whether the next job is to compact the log into a new file. A truncation beyond ``_compact_at`` sets this.
         self._wants_segment = False
         self._compact_at = limits.growth_bytes
@@ -155,6 +154,11 @@ class Journal:
         """The reason why the records do not reach the disk at the moment; empty if they do."""
         return self._temp_dir.fault
 
+    @property
+    def is_safe(self) -> bool:
+        """Whether all records would survive this process. Only then may replies rely on them."""
+        return self._tail.end == self._end and self._has_files
+
     def load(self) -> list[Record]:
         """Return the records that the journal had when it was opened, in the order of writing. Call this only once."""
         records = self._loaded
@@ -162,22 +166,25 @@ class Journal:
         return records
 
     def append(self, records: Sequence[Record], all_records: Callable[[], Iterable[Record]]) -> None:
-        """Write records atomically to the tail, so that they survive this process, and queue them for the disk.
+        """Write records atomically to the tail if they fit, and queue them for the disk. Check ``is_safe`` afterwards.
 
         ``all_records`` returns the acceptor's full state, these records included. It is needed to compact the log after
-        a truncation, or to rewrite the log if the backlog has grown too large during a gap.
+        a truncation, or to rewrite a log that was removed.
         """
+        tail = self._tail
+        is_next_in_tail = tail.end == self._end
         start, remainder, end = frame_of(records, self._end)  # In two parts, to avoid copying a large vote.
         self._end = end
         self._backlog += start, remainder
         if end > self._compact_at and any(type(record) is Truncated for record in records):
             self._wants_segment = True  # The next job compacts the log into a new segment file.
-            if self._has_gap() and self._end - self._written > self._limits.growth_bytes:  # This bounds the backlog.
-                self._backlog = []
-                self._needs_rewrite = True
-        if 4 * (end - self._written) > self._tail.size_bytes:  # A quarter of the ring is not in the file yet.
+        if not is_next_in_tail:
+            return
+        if 4 * (end - self._written) > tail.size_bytes:  # A quarter of the ring is not in the file yet.
             self._drain_ring(all_records)
-        self._tail.add(start, remainder, end)  # Last, since this may overwrite frames that had to be drained first.
+            if tail.end == end or end - self._written > tail.size_bytes:  # The file has the frame, or it does not fit.
+                return
+        tail.add(start, remainder, end)  # Last, since this may overwrite frames that had to be drained first.
 
     def tick(self, all_records: Callable[[], Iterable[Record]]) -> None:
         """Write the backlog, check the files, and retry failed jobs. Call it a few times a second."""
@@ -196,13 +203,14 @@ class Journal:
                 closing.result(_CLOSE_S)
 
     def _begin(self) -> None:
-        """Write the empty log and the tail of a new incarnation. If the disk fails, continue in memory."""
+        """Write the empty log and the tail of a new incarnation. If the disk fails, ``tick`` retries."""
         try:
             self._file.rewrite(self._tail.incarnation, 0, ())
             self._begin_tail()
         except (OSError, StorageError) as error:
             self._temp_dir.failed(error)
             self._needs_rewrite = True
+            self._has_files = False
 
     def _begin_tail(self) -> None:
         """Create the tail's file. If shared memory has no space, fall back permanently to the journal's directory."""
@@ -242,19 +250,13 @@ class Journal:
         self._tail.move_to(self._end)  # Replies may rely on these records from now on, even if none did before.
         return True
 
-    def _has_gap(self) -> bool:
-        """Return whether the ring has overwritten frames that may be missing from the file."""
-        return self._tail.end - self._written > self._tail.size_bytes
-
     def _drain_ring(self, all_records: Callable[[], Iterable[Record]]) -> None:
         """Keep the thread draining the ring. If the newest frame would overwrite unwritten frames, wait for the thread.
 
-        If the wait times out, set ``fault`` and enlarge the ring: the acceptor must not stall for long.
+        If the wait times out, set ``fault`` and enlarge the ring: the event loop must not stall for long.
         """
         if self._collect(0.0) or not self._temp_dir.fault:  # During a fault, leave retries to ``tick``.
             self._start_job(all_records)
-        if self._has_gap():  # Waiting is only worth it while the journal is still complete.
-            return
         # Allow extra time for a large backlog.
         until_s = time.monotonic() + _DISK_TIMEOUT_S + (self._end - self._written) / _SLOW_BYTES_PER_S
         while self._end - self._written > self._tail.size_bytes:
@@ -266,7 +268,7 @@ class Journal:
                 return
 
     def _enlarge_ring(self) -> None:
-        """Postpone the gap that the newest frame would open. Without space in shared memory, the gap opens now."""
+        """Make room for the newest frame and many more, if shared memory has the space."""
         tail = self._tail
         is_in_shared_memory = tail.path.parent != self.directory
         if is_in_shared_memory and tail.size_bytes <= self._limits.ring_bytes:
@@ -319,6 +321,7 @@ class Journal:
         self._temp_dir.failed(error)
         if not self._file.log.is_open:  # Its files were removed, or a rewrite has failed.
             self._needs_rewrite = True
+            self._has_files = False
         if job.begins_segment:
             self._rewrite_at_s = min(self._check_at_s, time.monotonic() + _RETRY_S)
         return self._needs_rewrite and not job.begins_segment
@@ -328,14 +331,18 @@ class Journal:
         self._compact_at = self._written + self._limits.growth_bytes - self._file.log.size_bytes
 
     def _succeeded(self, job: _FileJob) -> None:
-        """Record what a job has written, shrink an enlarged ring, and clear the fault unless there is still a gap."""
+        """Record what a job has written, shrink an enlarged ring, and clear the fault if the journal is safe."""
         self._written = job.end
+        if self._tail.end < job.end == self._end:  # The file has the frames that did not fit into the ring.
+            self._tail.move_to(job.end)
         if job.begins_segment:
             self._plan_segment()  # Compute the position at which to compact next.
         try:
             # Recreate the tail's file if it is missing. That is safe only now that a job has found the directory locked
             # by this process, since the tail's path is derived from the directory's.
+            self._has_files = False
             self._tail.persist()
+            self._has_files = True
             is_enlarged = self._tail.size_bytes > self._limits.ring_bytes
             has_caught_up = 2 * (self._end - self._written) <= self._limits.ring_bytes
             if is_enlarged and has_caught_up:
@@ -343,7 +350,7 @@ class Journal:
         except OSError as error:
             self._temp_dir.failed(error, self._tail.path)
         else:
-            if not self._has_gap():
+            if self.is_safe:
                 self._temp_dir.fault = ""
 
 

@@ -5,8 +5,9 @@ the next process finds it without any fsync. The data must not outlive the kerne
 part of them may be missing. Therefore the path contains Ray's id of the node. A node that is restarted has a new
 id, and its members begin without data (Rule P3).
 
-**A full, stalled or removed directory never stops a member.** The member continues from memory, reports a ``fault``,
-and writes the missing data when it can. If its process dies before that, the member may have lost its data.
+**A full, stalled or removed directory never ends a member.** The member reports a ``fault``, and writes the missing
+data when it can. Meanwhile nothing relies on data that would end with its process: an acceptor stops answering, and
+the log that a replica's last snapshot needs is retained.
 
 This module manages the directories. ``temp_snapshots`` stores a replica's data in them, and ``journal`` an acceptor's,
 whose newest records are in a **tail** file in shared memory.
@@ -183,7 +184,7 @@ class TempDirectory:
     def failed(self, error: BaseException, path: Path | None = None) -> None:
         """Set ``fault``, and log a warning if there was none. ``path`` is the failed file, if not this directory."""
         if not self.fault:
-            logger.warning("%s has its data only in memory, until it can write them: %s", self.path.name, error)
+            logger.warning("%s cannot write its files, and keeps trying: %s", self.path.name, error)
         cause = error.__cause__ or error  # A ``StorageFailed`` wraps the ``OSError``.
         reason = getattr(cause, "strerror", None) or error
         self.fault = f"{path or self.path}: {reason}"

@@ -1,4 +1,4 @@
-"""Unsynced data in a node's Ray directory: a member finds all that it wrote, or nothing, and is never stopped by it."""
+"""Unsynced data in a node's Ray directory: a member finds all that it has answered for, or nothing."""
 
 from __future__ import annotations
 
@@ -50,6 +50,8 @@ class Voter:
     def append(self, *records: Record) -> None:
         self.core.restore(records)
         self.journal.append(records, self.core.records)
+        if self.journal.is_safe:
+            self.answered = list(self.core.records())
 
     def catch_up(self) -> None:
         """Tick until the journal has done what it can."""
@@ -163,23 +165,31 @@ def test_on_a_sound_disk_an_acceptor_survives_at_any_moment(
     voter.assert_survives()
 
 
+def vote_until_unsafe(voter: Voter, slots: range) -> int:
+    """Vote as an acceptor does, and return for how many slots it could reply. Each reply must survive the process."""
+    for n_answered, slot in enumerate(slots):
+        voter.append(accepted(slot), Truncated(max(0, slot - 5), 0))
+        if not voter.journal.is_safe:
+            return n_answered
+        assert voter.would_survive()
+    raise AssertionError("the journal never became unsafe")
+
+
 @pytest.mark.parametrize("fault", ["stalled", "full"])
-@pytest.mark.parametrize("growth_bytes", [1500, 1 << 20], ids=["rewritten", "continued"])
-def test_on_a_bad_disk_an_acceptor_goes_on_and_never_comes_back_with_less(
+@pytest.mark.parametrize("growth_bytes", [500, 1 << 20], ids=["compacted", "continued"])
+def test_on_a_bad_disk_an_acceptor_replies_only_while_the_ring_has_space(
     directory: Path, disk: Disk, fault: str, growth_bytes: int
 ) -> None:
     voter = Voter(directory, limits=LIMITS._replace(growth_bytes=growth_bytes))
-    survival = []
     with disk.failing(fault):
-        for slot in range(100):
-            voter.append(accepted(slot), Truncated(max(0, slot - 5), 0))
-            survival.append(voter.would_survive())
+        assert vote_until_unsafe(voter, range(100)) >= 8
         assert voter.journal.fault
-        assert sum(map(len, voter.journal._backlog)) <= growth_bytes
-    assert (survival[:8], survival[30:]) == ([True] * 8, [False] * 70), "the ring bridges the beginning"
+        voter.append(Promised(0, HIGH))
+        assert not voter.journal.is_safe
     voter.catch_up()
-    assert not voter.journal.fault
-    voter.append(accepted(100))
+    assert (voter.journal.is_safe, voter.journal.fault) == (True, "")
+    assert voter.would_survive()
+    voter.append(accepted(100, ballot=HIGH))
     voter.assert_survives()
 
 
@@ -189,31 +199,35 @@ def test_a_larger_ring_bridges_a_long_fault_and_is_given_back(
 ) -> None:
     voter = Voter(directory, str(tmp_path), LIMITS._replace(large_ring_bytes=10_000))
     for first in (0, 300):
-        survival = []
         with disk.failing(fault):
-            for slot in range(first, first + 300):
-                voter.append(accepted(slot))
-                survival.append(voter.would_survive())
+            assert vote_until_unsafe(voter, range(first, first + 300)) >= 80
             assert voter.journal.fault
-        assert (survival[:80], survival[280:]) == ([True] * 80, [False] * 20)
         voter.catch_up()
         assert voter.would_survive()
         assert voter.tail.stat().st_size < 2 * LIMITS.ring_bytes
     voter.assert_survives()
 
 
-def test_an_acceptor_that_dies_with_a_gap_comes_back_as_a_new_one_and_leaves_its_votes_for_a_recovery(
-    directory: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch
+def test_an_acceptor_that_dies_on_a_full_disk_comes_back_with_all_that_it_has_answered(
+    directory: Path, disk: Disk
 ) -> None:
-    voter = Voter(directory, limits=LIMITS._replace(growth_bytes=1500))
+    voter = Voter(directory)
+    with disk.failing("full"):
+        vote_until_unsafe(voter, range(100))
+        voter.journal.close()
+    again = Voter(directory)
+    assert list(again.core.records()) == voter.answered
+    again.assert_survives()
+
+
+def test_an_acceptor_that_has_lost_its_tail_comes_back_as_a_new_one_and_leaves_its_votes_for_a_recovery(
+    directory: Path,
+) -> None:
+    voter = Voter(directory)
     voter.append(accepted(0))
     voter.catch_up()
-    with disk.failing("full"), monkeypatch.context() as patch:
-        patch.setattr("concoord_ray.storage.disk.temp_storage._SPARE_BYTES", 1 << 60)
-        for slot in range(1, 5):
-            voter.append(accepted(slot, bytes(2000)), Truncated(slot, 0))
-            voter.catch_up()
-        voter.journal.close()
+    voter.journal.close()
+    voter.tail.unlink()
     assert found_in(directory) == found_in(directory) == (NEW, [])
     assert {*START, accepted(0)} in read_all_votes(directory.parent)
 
@@ -345,6 +359,7 @@ def test_a_directory_that_others_can_write_to_is_not_used(directory: Path) -> No
     directory.parents[1].chmod(0o777)
     voter = Voter(directory)
     assert "not private" in voter.journal.fault
+    assert not voter.journal.is_safe
     assert not directory.exists()
     directory.parents[1].rmdir()
     voter.catch_up()

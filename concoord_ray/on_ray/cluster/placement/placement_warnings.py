@@ -29,7 +29,7 @@ def warnings_of(seen: Observed) -> Iterator[str]:
     for report in seen.reports.values():
         if report.data_fault:
             member = f"{report.member.role} {report.member.index}"
-            yield f"{member} has its data only in memory, and may lose them with its process: {report.data_fault}."
+            yield f"{member} cannot write its files, so free some space or fix the disk: {report.data_fault}."
     yield from _badly_spread(seen)
 
 
