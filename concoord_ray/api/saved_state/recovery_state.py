@@ -70,7 +70,7 @@ def earlier_state(
 
 def state_on_disks(name: str, storage: str, *, force: bool) -> RecoveredState:
     """Return the most advanced state on the disks, for an ensemble unknown to Ray. Refuse if ``init`` suffices."""
-    on_disk = find_saved(storage, name, None) if storage else None
+    on_disk = find_saved(storage, name, None, force=force) if storage else None
     if on_disk is None:
         disks = f"no node has a replica's data in {storage}" if storage else "give storage= (--storage) if it had one"
         raise ConfigurationError(
@@ -86,15 +86,16 @@ def state_on_disks(name: str, storage: str, *, force: bool) -> RecoveredState:
     return RecoveredState(on_disk.saved, on_disk.origin)
 
 
-def furthest_state(old: Plan, until_s: float) -> RecoveredState:
+def furthest_state(old: Plan, until_s: float, *, force: bool = False) -> RecoveredState:
     """Return the state with which recovering the failed run ``old`` loses the fewest calls. Raises ConfigurationError.
 
     That is the most advanced state in replicas, on disks or in a rescue directory, or failing that the archive's.
+    With ``force``, nodes that do not answer are passed over.
     """
-    best = _furthest_of_replicas(old, until_s)
+    best = _furthest_of_replicas(old, until_s, force=force)
     if not (old.config.storage or old.rescued):  # Without ``storage``, members keep snapshots and logs in temp files.
         known = SavedState(old.ensemble) if best is None else best.saved  # The best state so far, or an empty state.
-        in_temp_dirs = find_in_temp_dirs(old, known)
+        in_temp_dirs = find_in_temp_dirs(old, known, force=force)
         if in_temp_dirs.next_slot > known.next_slot:
             return RecoveredState(in_temp_dirs, "the members' temporary files", needs_rescue=True)
     if best is not None:
@@ -111,11 +112,11 @@ def furthest_state(old: Plan, until_s: float) -> RecoveredState:
     )
 
 
-def _furthest_of_replicas(old: Plan, until_s: float) -> RecoveredState | None:
+def _furthest_of_replicas(old: Plan, until_s: float, *, force: bool) -> RecoveredState | None:
     """Return the most advanced state in the replicas' memory, in ``storage``, or in a rescue directory."""
     status = gather_status(old)
     states = [*_states_of_faulty_replicas(old, status, until_s), *_rescued_states(old)]
-    on_disk = find_saved(old.config.storage, old.name, old) if old.config.storage else None
+    on_disk = find_saved(old.config.storage, old.name, old, force=force) if old.config.storage else None
     if on_disk is not None:
         states.append(RecoveredState(on_disk.saved, on_disk.origin))
     best = max(states, key=lambda state: state.saved.next_slot, default=None)

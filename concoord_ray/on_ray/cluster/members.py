@@ -23,6 +23,7 @@ from concoord_ray.errors.advice import advise, advise_new_start
 from concoord_ray.on_ray.cluster import apply_layout, archive_requests, environment, member_requests, named_actors
 from concoord_ray.on_ray.cluster.dispatchers import stop_dispatchers
 from concoord_ray.on_ray.cluster.initial_snapshot import Restored, restore_state
+from concoord_ray.on_ray.cluster.node_disks.start_from_disks import leave_marker
 from concoord_ray.on_ray.cluster.placement import placement, placement_groups, ray_nodes
 from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress
 from concoord_ray.on_ray.cluster.reconciler import create_reconciler
@@ -128,6 +129,8 @@ def build(
     if not gcs.mark_running(plan):  # The run was stopped meanwhile.
         destroy(plan)
         raise _stopped_error(plan)
+    if plan.config.storage:
+        leave_marker(plan)
     return state
 
 

@@ -59,7 +59,9 @@ def find_stopped(name: str, config: Config, until_s: float, last: Manifest | Non
     size = Size(config.acceptors, config.replicas)
     while True:
         lacks_nodes = missing_nodes(config, size)
-        run = find_data(config.storage, name, until_s, last) if config.storage else None
+        # With an archive, a start need not have the disks. And while nodes are lacking, they must be asked for first.
+        awaits_marked = last is None and not lacks_nodes
+        run = find_data(config.storage, name, until_s, last, awaits_marked=awaits_marked) if config.storage else None
         if run is not None or not lacks_nodes:
             return run
         await_nodes(name, config, size, until_s)  # The nodes that are still to come may have data.

@@ -149,7 +149,7 @@ def test_a_start_passes_over_earlier_disks_and_refuses_later_ones(
 ) -> None:
     written_by(config, OTHER_OWNER)
     arguments: Any = "default", replace(config, storage="/disks"), {}, DesiredState.STAND_BY, math.inf
-    monkeypatch.setattr(observer, "find_data", lambda *_: None)
+    monkeypatch.setattr(observer, "find_data", lambda *_, **__: None)
     monkeypatch.setattr(new_runs, "find_replaced", lambda *_: (GENERATION, ("archived",)))
     run = new_runs.first_run(*arguments)
     assert run is not None

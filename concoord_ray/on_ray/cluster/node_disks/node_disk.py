@@ -21,7 +21,7 @@ from concoord_ray.paxos.messages import Role
 from concoord_ray.storage.disk.acceptor_state import EnsembleMetadata, Reach
 from concoord_ray.storage.disk.acceptor_storage import Votes, read_votes
 from concoord_ray.storage.disk.data_directories import StaleCopy, describe_holder, directories_of, is_locked
-from concoord_ray.storage.disk.durable_writes import wrap_os_errors
+from concoord_ray.storage.disk.durable_writes import make_directory, replace_file, wrap_os_errors
 from concoord_ray.storage.disk.snapshot_files import (
     STARTED_MARKER,
     is_bootstrap,
@@ -35,6 +35,8 @@ from concoord_ray.storage.disk.snapshot_format import OtherFormat, read_file
 _MEMBER = re.compile(rf"({Role.ACCEPTOR}|{Role.REPLICA})-(\d+)(?:\.\d+)?")
 #: The snapshot slot of a replica that has no snapshot.
 NO_SNAPSHOT = -1
+#: The file on the head node which says that an ensemble has data, on whichever nodes. It holds the generation.
+HEAD_MARKER = "has-data"
 
 
 class NodeData(msgspec.Struct, frozen=True):
@@ -54,6 +56,8 @@ class NodeData(msgspec.Struct, frozen=True):
     faults: dict[str, str] = {}
     #: Why this version of concoord_ray does not read the data; empty if it does.
     other_format: str = ""
+    #: The generation in the ``HEAD_MARKER``, or None if this node has none.
+    marked_generation: int | None = None
 
     @property
     def metadata(self) -> EnsembleMetadata | None:
@@ -89,7 +93,11 @@ def scan_disk(storage: str, name: str, verify_timeout_s: float = 0.0) -> list[No
     with wrap_os_errors(root):
         directories = sorted(path for path in root.iterdir() if path.is_dir()) if root.is_dir() else []
         ensembles = [_DataReader(directory, until_s).read() for directory in directories]
-    return [data for data in ensembles if data.acceptors or data.replicas or data.may_have_begun]
+    return [
+        data
+        for data in ensembles
+        if data.acceptors or data.replicas or data.may_have_begun or data.marked_generation is not None
+    ]
 
 
 class _DataReader:
@@ -117,7 +125,16 @@ class _DataReader:
             may_have_begun=self._may_have_begun or bool(self._in_use or self._faults),  # Unread data may hold anything.
             in_use=self._in_use,
             faults=self._faults,
+            marked_generation=self._read_marker(),
         )
+
+    def _read_marker(self) -> int | None:
+        try:
+            return int((self._directory / HEAD_MARKER).read_bytes())
+        except FileNotFoundError:
+            return None
+        except ValueError:  # A damaged marker still shows that there are data.
+            return 0
 
     def _read_members(self) -> None:
         """Read the directories of every acceptor and replica of this ensemble, and accumulate the results."""
@@ -197,6 +214,13 @@ class _DataReader:
         if is_in_use:
             self._in_use[str(directory)] = describe_holder(directory)
         return is_in_use
+
+
+def write_marker(directory: Path, generation: int) -> None:
+    """Write the ``HEAD_MARKER`` into an ensemble's directory. Raises StorageFailed. Sent by name as a Ray task."""
+    with wrap_os_errors(directory):
+        make_directory(directory)
+        replace_file(directory / HEAD_MARKER, [b"%d\n" % generation])
 
 
 def replica_directories(root: Path) -> list[Path]:

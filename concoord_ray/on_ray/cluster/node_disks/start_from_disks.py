@@ -5,7 +5,8 @@ that is exiting, so the scan is repeated while data are missing or in use. If da
 error names them, because an ensemble that started without the data of a majority would hang silently.
 
 An unresponsive (**silent**) node may have data, so no new ensemble starts until it replies or Ray declares it dead.
-After a restart of Ray's GCS, all earlier nodes count as alive for a while.
+After a restart of Ray's GCS, all earlier nodes count as alive for a while. Nor does one start if the head node has a
+**marker**, which each start leaves there, of an ensemble whose nodes have not joined yet.
 
 ``disk_scan`` asks the nodes, and ``layout_from_disks`` decides where the members go, and whether their data suffice. A
 **run** is an ensemble's lifetime from one start to its stop. A **recovery** replaces an ensemble by a new one with the
@@ -21,9 +22,10 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 import msgspec
+import ray
 
 from concoord_ray.config import Config
-from concoord_ray.errors import ConfigurationError, OtherVersion
+from concoord_ray.errors import ConfigurationError, OtherVersion, StorageError
 from concoord_ray.errors.advice import advise
 from concoord_ray.on_ray.cluster.node_disks import disk_scan
 from concoord_ray.on_ray.cluster.node_disks.disk_scan import VERIFY_TIMEOUT_S, DiskScan, Finds
@@ -32,7 +34,9 @@ from concoord_ray.on_ray.cluster.node_disks.node_disk import (
     NodeData,
     all_votes,
     latest_metadata,
+    write_marker,
 )
+from concoord_ray.on_ray.cluster.placement import ray_nodes
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.layout import Layout
@@ -50,12 +54,32 @@ _IN_USE_TIMEOUT_S = 10.0
 _POLL_S = 0.5
 
 
-def find_data(storage: str, name: str, until_s: float, archived: Manifest | None = None) -> Run | None:
+def leave_marker(plan: Plan) -> None:
+    """Record on the head's disk that a run with ``storage=`` has data, so that the next cluster waits for them."""
+    if (head := ray_nodes.find_head()) is None:
+        return
+    arguments = (directory_of(plan.config.storage, plan.name, plan.data_name or plan.ensemble), plan.generation)
+    try:
+        if head == ray.get_runtime_context().get_node_id():  # Callers may be waiting, and a task may need a new worker.
+            write_marker(*arguments)
+            return
+        reason = disk_scan.ask_nodes(write_marker, {head: arguments}).silent.get(head, "")
+    except StorageError as error:
+        reason = f"cannot write {error}"
+    if reason:
+        text = "%r leaves no marker on the head node, so start its other nodes before the next init. The head %s"
+        logger.warning(text, plan.name, reason)
+
+
+def find_data(
+    storage: str, name: str, until_s: float, archived: Manifest | None = None, *, awaits_marked: bool = True
+) -> Run | None:
     """Scan the nodes' disks for the ensemble called ``name``, and return the ``Run`` that restarts it.
 
     Return None if there are no data, or if another process has started the ensemble meanwhile. ``archived`` is the last
     manifest of the ensemble's archive in object storage. If it is given, data count only if they are in the directories
-    of that manifest's run, and reach at least the slot at which the archive ends.
+    of that manifest's run, and reach at least the slot at which the archive ends. Without ``awaits_marked``,
+    a marker alone is no reason to wait.
 
     ``Run.release`` is the release that wrote the data. If that is an earlier release, the run must not be started.
 
@@ -65,11 +89,12 @@ def find_data(storage: str, name: str, until_s: float, archived: Manifest | None
     - if the data have another format, or another version of Python wrote them;
     - if other processes lock required directories for longer than an exit takes;
     - if the data found by ``until_s`` do not suffice; at once if damage is the reason and no other node can have more;
-    - if no data are found by ``until_s``, but some may exist: a node is silent, or has left with them.
+    - if no data are found by ``until_s``, but some may exist: a node is silent, has left with them, or has not
+      joined although the head has a marker.
     """
     unlock = _ReleaseWait(name, until_s)  # A bounded wait for exiting processes to unlock their directories.
     data_name = "" if archived is None else archived.owner.data_name
-    logged_faults: set[str] = set()
+    logged: set[str] = set()
     newest_generation = _generation_of(None)  # The highest seen in any scan, since its node may leave again.
     last_quick_scan = thorough_scan = DiskScan([], {})
     while gcs.find_plan(name) is None:  # No other process has started the ensemble.
@@ -84,11 +109,17 @@ def find_data(storage: str, name: str, until_s: float, archived: Manifest | None
                 thorough_scan = disk_scan.scan_nodes(storage, name, VERIFY_TIMEOUT_S, data_name=data_name)
             scan = thorough_scan
             run, missing = choose_run(storage, name, scan.finds)
-        for fault in sorted({*scan.faults.values()} - logged_faults):
-            logger.warning("%s", fault)
-            logged_faults.add(fault)
-
         missing = missing or _why_newer_data_may_exist(run, scan, newest_generation)
+        warnings = {*scan.faults.values()}
+        if not missing and awaits_marked and (marked := _find_marked(storage, name, run, scan.finds)):
+            missing = (
+                f"no node with the data of {marked.name} has joined (to go on without them, remove {marked} on the "
+                f"head node)"
+            )
+            warnings.add(f"{name!r} waits, since {missing}")
+        for warning in sorted(warnings - logged):
+            logger.warning("%s", warning)
+            logged.add(warning)
         if missing:
             is_taken = bool(scan.in_use) and not unlock.should_wait(scan)  # Still locked: another cluster runs it.
             if time.monotonic() >= until_s or is_taken or scan.is_only_damaged:
@@ -150,6 +181,16 @@ def _why_newer_data_may_exist(run: Run | None, scan: DiskScan, newest_generation
     if scan.silent and (has_left or run is None):
         return "it is unknown whether any data exist"
     return "no node with its data is in the cluster" if has_left else ""
+
+
+def _find_marked(storage: str, name: str, run: Run | None, finds: Finds) -> Path | None:
+    """Return the directory with the newest marker, if that is of a later ensemble than ``run``."""
+    found = {data.ensemble for _, data in finds if data.metadata is not None}
+    marked = [(data.marked_generation, data.ensemble) for _, data in finds if data.marked_generation is not None]
+    generation, directory_name = max(marked, default=(-1, ""))
+    if generation <= _generation_of(run) or directory_name in found:
+        return None
+    return directory_of(storage, name, directory_name)
 
 
 def _is_stale(run: Run, finds: Finds, archived: Manifest | None) -> bool:

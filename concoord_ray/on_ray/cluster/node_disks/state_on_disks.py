@@ -23,7 +23,7 @@ from concoord_ray.on_ray.cluster.node_disks.layout_from_disks import plan_restar
 from concoord_ray.on_ray.cluster.node_disks.node_disk import latest_metadata
 from concoord_ray.on_ray.cluster.node_disks.node_tasks import _in_temp_dirs, _reaches
 from concoord_ray.on_ray.cluster.node_disks.start_from_disks import check_formats
-from concoord_ray.on_ray.cluster.placement.ray_nodes import alive_nodes
+from concoord_ray.on_ray.cluster.placement.ray_nodes import alive_nodes, find_head
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.ray_private.cluster import session_directory
@@ -56,13 +56,14 @@ class FoundState(NamedTuple):
     can_restart: bool
 
 
-def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | None:
+def find_saved(storage: str, name: str, current: Plan | None, *, force: bool = False) -> FoundState | None:
     """For a recovery, fetch the state of the replica whose snapshot and log reach furthest. None if there is none.
 
     ``current`` is the run that has the name now, if any. If it has a first view, it is the ensemble to recover, so only
     its data count. Without a view it never served (as in an interrupted recovery), so only other ensembles' data count.
 
-    Raises ConfigurationError if it is unclear which of several ensembles is the latest.
+    Raises ConfigurationError if it is unclear which of several ensembles is the latest, or, without ``force``, if a
+    node that may have a later state does not answer.
     """
     scan = disk_scan.scan_nodes(storage, name)
     finds = [(node, data) for node, data in scan.finds if data.may_have_begun]  # Skip ensembles that never served.
@@ -75,7 +76,7 @@ def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | No
             finds = [(node, data) for node, data in finds if data.ensemble == current_name]
             config = current.config
     check_formats(storage, name, finds)
-    furthest = _find_furthest_replica(storage, name, DiskScan(finds, scan.silent))
+    furthest = _find_furthest_replica(storage, name, DiskScan(finds, scan.silent), force=force)
     if furthest is None:
         return None
 
@@ -93,7 +94,7 @@ def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | No
     return FoundState(msgspec.structs.replace(saved, config=config), origin, can_restart)
 
 
-def _find_furthest_replica(storage: str, name: str, scan: DiskScan) -> tuple[str, Path] | None:
+def _find_furthest_replica(storage: str, name: str, scan: DiskScan, *, force: bool) -> tuple[str, Path] | None:
     """Return the node and the directory of the replica whose saved state reaches furthest, if any has one."""
     ensembles = sorted({data.ensemble for _, data in scan.finds})
     if len(ensembles) > 1:
@@ -103,7 +104,7 @@ def _find_furthest_replica(storage: str, name: str, scan: DiskScan) -> tuple[str
         )
     roots = {node: (directory_of(storage, name, data.ensemble),) for node, data in scan.finds}
     results, silent = disk_scan.ask_nodes(_reaches, roots)  # By node, (end slot, directory) for each replica there.
-    _warn_of_silent_nodes(name, scan.silent | silent)  # A node that does not answer may have a later state.
+    _check_none_is_silent(name, scan.silent | silent, force=force)
     replicas = [(next_slot, directory, node) for node, reaches in results.items() for next_slot, directory in reaches]
     if not replicas:
         return None
@@ -111,7 +112,7 @@ def _find_furthest_replica(storage: str, name: str, scan: DiskScan) -> tuple[str
     return node, directory
 
 
-def find_in_temp_dirs(plan: Plan, known: SavedState) -> SavedState:
+def find_in_temp_dirs(plan: Plan, known: SavedState, *, force: bool) -> SavedState:
     """Return ``known``, or a later state from the temporary snapshots and journals of a run without ``storage=``.
 
     A recovery calls this with the best state that it has so far. Ray tasks read the files, because Ray may have been
@@ -122,7 +123,7 @@ def find_in_temp_dirs(plan: Plan, known: SavedState) -> SavedState:
     nodes = alive.keys() & gcs.find_layout(plan).nodes.values()
     arguments = {node: (boot, session_directory(alive[node]), node, known.next_slot) for node in nodes}
     results, silent = disk_scan.ask_nodes(_in_temp_dirs, arguments)
-    _warn_of_silent_nodes(plan.name, silent)
+    _check_none_is_silent(plan.name, silent, force=force)
     states = [known]
     journals = []
     for states_of_node, journals_of_node in results.values():
@@ -133,9 +134,20 @@ def find_in_temp_dirs(plan: Plan, known: SavedState) -> SavedState:
     return msgspec.structs.replace(latest, values=latest.values + values, config=plan.config)
 
 
-def _warn_of_silent_nodes(name: str, silent: Mapping[str, str]) -> None:
-    for node, reason in sorted(silent.items()):
-        logger.warning("node %s may have a later state of %r, but %s", node, name, reason)
+def _check_none_is_silent(name: str, silent: Mapping[str, str], *, force: bool) -> None:
+    """Raise ConfigurationError if a live node has not shown its data. With ``force``, only warn."""
+    if not silent:
+        return
+    alive = alive_nodes().keys()  # A node that has just failed counts as alive until Ray notices, which ends its task.
+    reasons = [f"node {node} {reason}" for node, reason in sorted(silent.items()) if node.split()[0] in alive]
+    if reasons and not force:
+        raise ConfigurationError(
+            f"The ensemble {name!r} was not recovered, because a later state may exist: {'; '.join(reasons)}. Try "
+            f"again when that node answers, or when `ray status` no longer lists it. To lose the calls that only it "
+            f"has, add force=True (--force)."
+        )
+    for reason in reasons:
+        logger.warning("a later state of %r may exist, but %s", name, reason)
 
 
 def decided_values(journals: Iterable[set[Stored]], slot: int) -> tuple[bytes, ...]:
@@ -164,7 +176,9 @@ def decided_values(journals: Iterable[set[Stored]], slot: int) -> tuple[bytes, .
 
 
 def delete_stored(plan: Plan, nodes: Collection[str]) -> None:
-    """Delete the directory of a run with ``storage=`` on each of these nodes that responds."""
+    """Delete the directory of a run with ``storage=`` on these nodes and the head, if they respond."""
     directory = plan.boot(Role.REPLICA, 0).data_directory().parent
     ignore_errors = True
-    disk_scan.ask_nodes(shutil.rmtree, dict.fromkeys(alive_nodes().keys() & nodes, (directory, ignore_errors)))
+    disk_scan.ask_nodes(
+        shutil.rmtree, dict.fromkeys(alive_nodes().keys() & {*nodes, find_head()}, (directory, ignore_errors))
+    )

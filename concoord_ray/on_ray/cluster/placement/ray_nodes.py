@@ -67,6 +67,11 @@ def find_nodes(failed: Collection[str] = ()) -> dict[str, Node]:
     }
 
 
+def find_head() -> str | None:
+    """Return the id of the live head node, None if there is none."""
+    return _head_of(alive_nodes())
+
+
 def _head_of(nodes: Mapping[str, Any]) -> str | None:
     """Return the id of the head node, None if there is none."""
     return next((node_id for node_id, node in nodes.items() if HEAD_RESOURCE in node["Resources"]), None)

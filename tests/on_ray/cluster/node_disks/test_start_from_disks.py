@@ -17,10 +17,10 @@ from concoord_ray.errors import ConfigurationError, OtherVersion, StorageFailed
 from concoord_ray.on_ray.cluster import member_requests
 from concoord_ray.on_ray.cluster.node_disks import disk_scan, start_from_disks
 from concoord_ray.on_ray.cluster.node_disks.disk_scan import DiskScan, select_usable
-from concoord_ray.on_ray.cluster.node_disks.node_disk import NodeData, scan_disk
+from concoord_ray.on_ray.cluster.node_disks.node_disk import NodeData, scan_disk, write_marker
 from concoord_ray.on_ray.cluster.node_disks.return_to_data import _moves_to_data, find_data_nodes
 from concoord_ray.on_ray.cluster.node_disks.start_from_disks import choose_run, find_data
-from concoord_ray.on_ray.cluster.node_disks.state_on_disks import decided_values
+from concoord_ray.on_ray.cluster.node_disks.state_on_disks import decided_values, find_saved
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.layout import Layout
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
@@ -197,6 +197,32 @@ def test_find_data_waits_for_nodes_that_join_later(disk: Disk, tmp_path: Path, a
     assert len(answers.left) == 1
 
 
+def test_no_empty_ensemble_begins_while_the_head_has_a_marker(disk: Disk, tmp_path: Path, answers: Scans) -> None:
+    head, storage = Disk(tmp_path / "head"), str(tmp_path)
+    write_marker(head.root / NAME / ENSEMBLE, disk.metadata.generation)
+    answers.left += [scan(head)]
+    with pytest.raises(ConfigurationError, match=f"no node with the data.*remove {storage}/{NAME}/{ENSEMBLE} on the"):
+        find_data(storage, NAME, until_s=0.0)
+    assert find_data(storage, NAME, until_s=0.0, awaits_marked=False) is None
+    joined = [("head", data) for _, data in finds(head)] + finds(disk)
+    answers.left += [(joined, joined)]
+    found = find_data(storage, NAME, until_s=math.inf)
+    assert found is not None
+    assert found.layout is not None
+    assert set(found.layout.nodes.values()) == {"node"}
+
+
+@pytest.mark.parametrize("difference", [-1, 0, 1])
+def test_data_do_not_start_if_the_marker_is_of_their_recovery(disk: Disk, answers: Scans, difference: int) -> None:
+    write_marker(disk.root / NAME / OTHER, disk.metadata.generation + difference)
+    answers.left += [scan(disk)]
+    if difference > 0:
+        with pytest.raises(ConfigurationError, match=f"no node with the data of {OTHER}"):
+            find_data(str(disk.root), NAME, until_s=0.0)
+    else:
+        assert find_data(str(disk.root), NAME, until_s=0.0) is not None
+
+
 def test_find_data_names_missing_acceptors_in_its_error(tmp_path: Path, answers: Scans) -> None:
     little = Disk(tmp_path)
     little.vote(0, FIRST)
@@ -337,6 +363,17 @@ def test_no_empty_ensemble_begins_while_a_node_may_have_data(
     Nodes(monkeypatch, {"head": [], "second": answer})
     with pytest.raises(ConfigurationError, match=why):
         find_data(str(tmp_path), NAME, until_s=0.0)
+
+
+def test_a_recovery_passes_over_a_silent_node_only_if_forced_or_if_it_has_died(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Nodes(monkeypatch, {"head": [], "second": None})
+    with pytest.raises(ConfigurationError, match=r"later state may exist: node second .* does not answer.*force=True"):
+        find_saved(str(tmp_path), NAME, None)
+    assert find_saved(str(tmp_path), NAME, None, force=True) is None
+    Nodes(monkeypatch, {"head": [], "second": ray.exceptions.NodeDiedError("It has died.")}, {"head": []})
+    assert find_saved(str(tmp_path), NAME, None) is None
 
 
 def test_find_data_names_silent_nodes_in_its_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

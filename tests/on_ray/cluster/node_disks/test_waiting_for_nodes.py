@@ -82,10 +82,10 @@ def test_another_process_may_start_the_ensemble_after_the_wait(
 ) -> None:
     find_data = vars(observer)["find_data"]
 
-    def come_too_late(*arguments: object) -> object:
+    def come_too_late(*arguments: object, **options: object) -> object:
         monkeypatch.setattr(observer, "find_data", find_data)
         init(storage=tmp_path)
-        return find_data(*arguments)
+        return find_data(*arguments, **options)
 
     monkeypatch.setattr(observer, "find_data", come_too_late)
     scans.append(scan_of(tmp_path, 2))
