@@ -89,6 +89,7 @@ def _add_backup(add: AddCommand) -> None:
         "starts again from it.",
     )
     parser.add_argument("path", metavar="FILE_OR_URL", help="as in s3://team/monday; replaced if it is there")
+    parser.add_argument("--force", action="store_true", help="write it although it lacks the state of an object")
     add_timeout(parser, "give up after this long")
 
 
@@ -97,7 +98,9 @@ def _backup(options: argparse.Namespace) -> int:
     connect(options.address)
     existing_plan(options.name)
     with progress_bars() as progress:
-        slot = backups.backup(options.path, options.name, timeout_s=options.timeout, progress=progress)
+        slot = backups.backup(
+            options.path, options.name, force=options.force, timeout_s=options.timeout, progress=progress
+        )
     print(f"Ensemble {options.name!r} is in {options.path}, as it was at slot {slot}.")
     return 0
 
@@ -121,7 +124,9 @@ def _add_recover(add: AddCommand) -> None:
     )
     parser.add_argument("--archive", metavar="URL", help="the archive to write to; by default the old ensemble's")
     add_negations(parser, "storage", "archive")
-    parser.add_argument("--force", action="store_true", help="recover although the ensemble does not need it")
+    parser.add_argument(
+        "--force", action="store_true", help="recover although the ensemble does not need it, or a node does not answer"
+    )
     add_timeout(parser, "give up after this long")
 
 

@@ -44,6 +44,7 @@ from concoord_ray.on_ray.handover.new_runs import first_run
 from concoord_ray.on_ray.handover.observer import find_stopped
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.version_compatibility import RELEASE
+from concoord_ray.storage.archive.bucket import retrying_until
 from concoord_ray.storage.archive.ownership import DesiredState
 
 logger = logging.getLogger(__name__)
@@ -91,7 +92,8 @@ def start_and_await_leader(
     is_start = gcs.find_plan(name) is None
     if is_start:
         refuse_untested_python()
-    plan = _await_serving_run(name, config, given, desired, until_s, needs_state=needs_state)
+    with retrying_until(until_s):
+        plan = _await_serving_run(name, config, given, desired, until_s, needs_state=needs_state)
     # In state from disks, jobs of earlier Ray clusters may still hold handles that keep unnamed objects alive, so
     # report that those jobs have ended. With an archive that is unsafe, since another cluster may be alive as a guest.
     # Every process reports until the start is marked complete (``has_starter``), as the first process may have died.

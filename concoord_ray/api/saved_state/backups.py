@@ -18,9 +18,8 @@ from concoord_ray.inputs.durations import Duration, as_seconds
 from concoord_ray.on_ray.caller.ensemble_connection import check_has_members, connection_to
 from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress, reporting_step
 from concoord_ray.on_ray.cluster.records import gcs
-from concoord_ray.protocol.snapshots import format_of, header
-from concoord_ray.protocol.snapshots import header as snapshot_header
-from concoord_ray.storage.archive.bucket import Bucket, checked_url, is_url
+from concoord_ray.protocol.snapshots import SnapshotFailed, format_of, header
+from concoord_ray.storage.archive.bucket import Bucket, checked_url, is_url, retrying_until
 from concoord_ray.storage.disk.durable_writes import make_directory, wrap_os_errors
 from concoord_ray.storage.disk.snapshot_format import checked_target, file_pieces, write_file
 
@@ -33,21 +32,23 @@ def backup(
     path: str | Path,
     ensemble: str | None = None,
     *,
+    force: bool = False,
     timeout_s: Duration = 120.0,
     progress: OnProgress = ignore_progress,
     name: str | None = None,
 ) -> int:
     """Write a backup of the whole ensemble to a local file or to object storage, without pausing calls.
 
-    The backup includes every call that was acknowledged before this one. It is written atomically, with a checksum. An
-    object that cannot be pickled does not prevent the backup: a warning names it, and a recovery quarantines it. Load a
-    backup with ``recover`` or ``restore``. Safe to retry.
+    The backup includes every call that was acknowledged before this one. It is written atomically, with a checksum.
+    Load a backup with ``recover`` or ``restore``. Safe to retry.
 
     Args:
         path: A file on this machine, or the URL of one object, such as ``s3://team/monday``, in any store that
             ``archive`` supports.
         ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
-        timeout_s: How long to keep trying while members are failing, in seconds.
+        force: Whether to write the backup even if it lacks the state of an object, such as one that cannot be pickled.
+            A warning then names the object, and a recovery quarantines it.
+        timeout_s: How long to keep trying while members or the store are failing, in seconds.
         progress: A callback for progress reports, called as ``progress(step, done, total)``. ``step`` is a description,
             and ``total`` is 0 while it is unknown.
         name: An older alias of ``ensemble``.
@@ -58,7 +59,8 @@ def backup(
     Raises:
         ConfigurationError: Immediately, if a file cannot be written at ``path``.
         ArchiveUnavailable: If the object store refuses the upload.
-        SnapshotFailed: If a replica cannot take a snapshot, for example for lack of memory.
+        SnapshotFailed: If a replica cannot take a snapshot, for example for lack of memory, or if the snapshot
+            lacks the state of an object. Nothing has been written.
         QuorumLost: If there is still no leader after ``timeout_s``.
         CallTimeout: If there is a leader, but no snapshot after ``timeout_s``.
 
@@ -68,14 +70,20 @@ def backup(
         ```
     """
     check_has_members("backup()")
-    write = backup_writer(path)
-    name = ensemble_or_name(ensemble, name)
     until_s = time.monotonic() + as_seconds(timeout_s)
+    with retrying_until(until_s):
+        write = backup_writer(path)
+    name = ensemble_or_name(ensemble, name)
     with reporting_step(progress, "Taking a snapshot"):
         snapshot, with_refs = _take_snapshot(name, until_s)
+    head = header(snapshot)
+    if head.gaps and not force:
+        raise SnapshotFailed(
+            f"No backup was written to {path}, because it would lack the state of an object: {'; '.join(head.gaps)}. "
+            f"Repair or delete that object. To back up all others, add force=True (--force)."
+        )
     with reporting_step(progress, "Writing the backup"):
         write(snapshot)
-    head = snapshot_header(snapshot)
     for gap in head.gaps:
         logger.warning("the backup %s does not have the whole state of an object: %s", path, gap)
     if with_refs:

@@ -72,6 +72,7 @@ from concoord_ray.protocol.batches import RULES_VERSION
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.lineage import recovered_id
 from concoord_ray.protocol.saved_state import EarlierState, SavedState
+from concoord_ray.storage.archive.bucket import retrying_until
 
 logger = logging.getLogger(__name__)
 
@@ -115,7 +116,8 @@ def recover(
         source: The file or URL of a backup, the URL of an archive, or the directory of one replica. It is only read.
         at: The point in time to return to, in the archive at ``source`` or else in the ensemble's own archive. A naive
             datetime is local time.
-        force: Whether to roll back even a healthy ensemble. The warning then says how many slots are lost.
+        force: Whether to roll back even a healthy ensemble, or to go on although a node that may have a later state
+            does not answer. A warning then says what is lost.
         timeout_s: The maximum time to wait, in seconds.
         progress: A callback for progress reports, called as ``progress(step, done, total)``. ``step`` is a description,
             and ``total`` is 0 while it is unknown.
@@ -127,7 +129,8 @@ def recover(
         The recovered ensemble.
 
     Raises:
-        ConfigurationError: If no state is left to recover from, or if the ensemble needs no recovery.
+        ConfigurationError: If no state is left to recover from, if the ensemble needs no recovery, or if a live node
+            does not answer.
         StorageError: If the source is damaged or unreadable. Nothing has been stopped.
         OtherVersion: If the source can only be read by an earlier release of this package.
 
@@ -152,19 +155,20 @@ def recover(
     if source is None and at is not None:
         source = default_source(name, given.get("archive") or ("" if old is None else old.config.archive))
     is_healthy = old is not None and _is_healthy(old)
-    if source is not None:
-        state = earlier_state(name, old if is_healthy else None, source, wall_ns, progress, force=force)
-    elif old is None:
-        if storage := given.get("storage", ""):
-            await_release(storage, name, until_s)
-        state = state_on_disks(name, storage, force=force)
-    elif is_healthy:
-        raise ConfigurationError(f"The ensemble {name!r} has a majority and a leader: there is nothing to recover.")
-    else:
-        state = furthest_state(old, until_s)
-    return _recover_from(
-        state, name, old, given, until_s, progress, has_source=source is not None, is_healthy=is_healthy
-    )
+    with retrying_until(until_s):
+        if source is not None:
+            state = earlier_state(name, old if is_healthy else None, source, wall_ns, progress, force=force)
+        elif old is None:
+            if storage := given.get("storage", ""):
+                await_release(storage, name, until_s)
+            state = state_on_disks(name, storage, force=force)
+        elif is_healthy:
+            raise ConfigurationError(f"The ensemble {name!r} has a majority and a leader: there is nothing to recover.")
+        else:
+            state = furthest_state(old, until_s, force=force)
+        return _recover_from(
+            state, name, old, given, until_s, progress, has_source=source is not None, is_healthy=is_healthy
+        )
 
 
 def _recover_from(

@@ -37,6 +37,7 @@ from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.protocol.commands import Lookup, ObjectInfo, Reinstate, Resume
 from concoord_ray.protocol.family_keys import shard_of, split_name
 from concoord_ray.protocol.saved_state import SavedState
+from concoord_ray.storage.archive.bucket import retrying_until
 from concoord_ray.storage.archive.chain import time_text
 
 
@@ -111,7 +112,8 @@ def restore(
     _check_new_name(client, to, plan.name)
     source = default_source(plan.name, plan.config.archive) if source is None else source
     flush_if_recent(plan, source, wall_ns)
-    saved = read_source(source, plan.name, wall_ns, progress).saved
+    with retrying_until(until_s):
+        saved = read_source(source, plan.name, wall_ns, progress).saved
     if saved.values:  # The log after the snapshot runs user code, so a replica has to execute it.
         saved = SavedState.of(replay_log(plan, _choose_replaying_replica(run), saved, until_s, progress))
     with reporting_step(progress, "Adding the object"):

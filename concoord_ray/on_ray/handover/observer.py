@@ -105,6 +105,7 @@ class Observer:
         self._last = last = self.chain.last() if known is None or is_silent else self.chain.after(known)
         if known is None or last is None or (last.number, last.owner) != (known.number, known.owner):
             self._last_since_s = time.monotonic()
+        self._last_since_s = max(self._last_since_s, self.chain.bucket.failed_at_s)  # Also one that a retry has hidden.
         return last
 
     @property

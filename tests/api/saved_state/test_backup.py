@@ -17,6 +17,8 @@ from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.on_ray.cluster import member_requests
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.protocol.outgoing import OutgoingSummary
+from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotHeader, encode_header
+from tests.support.cloud import mock_cloud
 
 
 def replica(index: int, applied_slot: int, *, is_leader: bool = False, alive: bool = True) -> MemberStatus:
@@ -73,6 +75,33 @@ def test_backup_checks_the_path_before_it_asks_for_a_snapshot(
         with pytest.raises(ConfigurationError, match="directory"):
             backups.backup(path, "here")
     assert asked == []
+
+
+@pytest.mark.usefixtures("asked")
+def test_a_backup_that_lacks_an_object_replaces_none_unless_forced(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    leader, path = replica(0, 10, is_leader=True), tmp_path / "backup"
+    snapshot = encode_header(SnapshotHeader("e", 10, gaps=("'orders' cannot be pickled",)))
+    monkeypatch.setattr(backups, "status", lambda _: EnsembleStatus("here", "e", 0, leader, (leader,), (), (), ()))
+    monkeypatch.setattr(member_requests, "snapshot_of", lambda *_: snapshot)
+    path.write_bytes(b"the last good backup")
+    with pytest.raises(SnapshotFailed, match=r"'orders' cannot be pickled.*force=True"):
+        backups.backup(path, "here")
+    assert path.read_bytes() == b"the last good backup"
+    assert backups.backup(path, "here", force=True) == 10
+    assert path.read_bytes().endswith(snapshot)
+    assert "'orders' cannot be pickled" in caplog.text
+
+
+@pytest.mark.usefixtures("asked")
+def test_backup_outlasts_throttling(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    leader, statuses = replica(0, 10, is_leader=True), iter([503] * 6)
+    monkeypatch.setattr(backups, "status", lambda _: EnsembleStatus("here", "e", 0, leader, (leader,), (), (), ()))
+    with mock_cloud(tmp_path) as cloud:
+        cloud.intercept = lambda *_: next(statuses, None)
+        backups.backup("s3://team/monday", "here")
+    assert list(cloud.objects) == ["monday"]
 
 
 def test_backup_raises_quorum_lost_without_a_leader(

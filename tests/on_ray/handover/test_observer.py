@@ -5,6 +5,7 @@ For their sake it also waits for a guest that is starting.
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -21,7 +22,7 @@ from concoord_ray.on_ray.handover import claiming, desired_state, observer
 from concoord_ray.on_ray.handover.observer import Observation, Observer
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.storage.archive.join_requests import submit_join_request
-from concoord_ray.storage.archive.manifest import Contact, Successor
+from concoord_ray.storage.archive.manifest import Contact, RunInfo, Successor
 from concoord_ray.storage.archive.ownership import DesiredState, Reason
 
 pytestmark = pytest.mark.usefixtures("concoord_local")
@@ -81,3 +82,15 @@ def test_a_shutdown_waits_for_a_guest_only_if_that_is_starting_and_something_is_
     monkeypatch.setattr(claiming, "members_answer", lambda members, _: bool(members))
     monkeypatch.setattr(Observation, "holds_here", holds)
     assert desired_state._await_guest(Run(plan), timeout_s) is is_awaited
+
+
+def test_an_outage_that_a_retry_outlasts_does_not_count_as_the_owners_silence(tmp_path: Path) -> None:
+    watcher = Observer("default", Config(archive=f"file://{tmp_path}"))
+    assert watcher.chain.claim(RunInfo("run", "e", 0, "e", 30, "3.11"), None)
+    watcher.read_last()
+    watcher._last_since_s -= 60
+    watcher.read_last()
+    assert watcher.is_silent
+    watcher.chain.bucket.failed_at_s = time.monotonic()
+    watcher.read_last()
+    assert not watcher.is_silent
