@@ -22,8 +22,8 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.errors.advice import advise, advise_new_start
 from concoord_ray.on_ray.cluster import apply_layout, archive_requests, environment, member_requests, named_actors
 from concoord_ray.on_ray.cluster.dispatchers import stop_dispatchers
+from concoord_ray.on_ray.cluster.head_marker import leave_marker
 from concoord_ray.on_ray.cluster.initial_snapshot import Restored, restore_state
-from concoord_ray.on_ray.cluster.node_disks.start_from_disks import leave_marker
 from concoord_ray.on_ray.cluster.placement import placement, placement_groups, ray_nodes
 from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress
 from concoord_ray.on_ray.cluster.reconciler import create_reconciler

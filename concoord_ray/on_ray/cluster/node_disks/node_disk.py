@@ -17,11 +17,12 @@ from pathlib import Path
 import msgspec
 
 from concoord_ray.errors import OtherVersion, StorageCorrupt, StorageError
+from concoord_ray.on_ray.cluster.head_marker import read_marker
 from concoord_ray.paxos.messages import Role
 from concoord_ray.storage.disk.acceptor_state import EnsembleMetadata, Reach
 from concoord_ray.storage.disk.acceptor_storage import Votes, read_votes
 from concoord_ray.storage.disk.data_directories import StaleCopy, describe_holder, directories_of, is_locked
-from concoord_ray.storage.disk.durable_writes import make_directory, replace_file, wrap_os_errors
+from concoord_ray.storage.disk.durable_writes import wrap_os_errors
 from concoord_ray.storage.disk.snapshot_files import (
     STARTED_MARKER,
     is_bootstrap,
@@ -35,8 +36,6 @@ from concoord_ray.storage.disk.snapshot_format import OtherFormat, read_file
 _MEMBER = re.compile(rf"({Role.ACCEPTOR}|{Role.REPLICA})-(\d+)(?:\.\d+)?")
 #: The snapshot slot of a replica that has no snapshot.
 NO_SNAPSHOT = -1
-#: The file on the head node which says that an ensemble has data, on whichever nodes. It holds the generation.
-HEAD_MARKER = "has-data"
 
 
 class NodeData(msgspec.Struct, frozen=True):
@@ -56,7 +55,7 @@ class NodeData(msgspec.Struct, frozen=True):
     faults: dict[str, str] = {}
     #: Why this version of concoord_ray does not read the data; empty if it does.
     other_format: str = ""
-    #: The generation in the ``HEAD_MARKER``, or None if this node has none.
+    #: The generation in the ``head_marker``, or None if this node has none.
     marked_generation: int | None = None
 
     @property
@@ -125,16 +124,8 @@ class _DataReader:
             may_have_begun=self._may_have_begun or bool(self._in_use or self._faults),  # Unread data may hold anything.
             in_use=self._in_use,
             faults=self._faults,
-            marked_generation=self._read_marker(),
+            marked_generation=read_marker(self._directory),
         )
-
-    def _read_marker(self) -> int | None:
-        try:
-            return int((self._directory / HEAD_MARKER).read_bytes())
-        except FileNotFoundError:
-            return None
-        except ValueError:  # A damaged marker still shows that there are data.
-            return 0
 
     def _read_members(self) -> None:
         """Read the directories of every acceptor and replica of this ensemble, and accumulate the results."""
@@ -214,13 +205,6 @@ class _DataReader:
         if is_in_use:
             self._in_use[str(directory)] = describe_holder(directory)
         return is_in_use
-
-
-def write_marker(directory: Path, generation: int) -> None:
-    """Write the ``HEAD_MARKER`` into an ensemble's directory. Raises StorageFailed. Sent by name as a Ray task."""
-    with wrap_os_errors(directory):
-        make_directory(directory)
-        replace_file(directory / HEAD_MARKER, [b"%d\n" % generation])
 
 
 def replica_directories(root: Path) -> list[Path]:

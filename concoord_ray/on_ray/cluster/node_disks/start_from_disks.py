@@ -6,7 +6,7 @@ error names them, because an ensemble that started without the data of a majorit
 
 An unresponsive (**silent**) node may have data, so no new ensemble starts until it replies or Ray declares it dead.
 After a restart of Ray's GCS, all earlier nodes count as alive for a while. Nor does one start if the head node has a
-**marker**, which each start leaves there, of an ensemble whose nodes have not joined yet.
+**marker** (``head_marker``) of an ensemble whose nodes have not joined yet.
 
 ``disk_scan`` asks the nodes, and ``layout_from_disks`` decides where the members go, and whether their data suffice. A
 **run** is an ensemble's lifetime from one start to its stop. A **recovery** replaces an ensemble by a new one with the
@@ -22,10 +22,9 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 import msgspec
-import ray
 
 from concoord_ray.config import Config
-from concoord_ray.errors import ConfigurationError, OtherVersion, StorageError
+from concoord_ray.errors import ConfigurationError, OtherVersion
 from concoord_ray.errors.advice import advise
 from concoord_ray.on_ray.cluster.node_disks import disk_scan
 from concoord_ray.on_ray.cluster.node_disks.disk_scan import VERIFY_TIMEOUT_S, DiskScan, Finds
@@ -34,9 +33,7 @@ from concoord_ray.on_ray.cluster.node_disks.node_disk import (
     NodeData,
     all_votes,
     latest_metadata,
-    write_marker,
 )
-from concoord_ray.on_ray.cluster.placement import ray_nodes
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.layout import Layout
@@ -52,23 +49,6 @@ logger = logging.getLogger(__name__)
 #: How long to wait for processes to release directories. Members exit within about two seconds of their Ray.
 _IN_USE_TIMEOUT_S = 10.0
 _POLL_S = 0.5
-
-
-def leave_marker(plan: Plan) -> None:
-    """Record on the head's disk that a run with ``storage=`` has data, so that the next cluster waits for them."""
-    if (head := ray_nodes.find_head()) is None:
-        return
-    arguments = (directory_of(plan.config.storage, plan.name, plan.data_name or plan.ensemble), plan.generation)
-    try:
-        if head == ray.get_runtime_context().get_node_id():  # Callers may be waiting, and a task may need a new worker.
-            write_marker(*arguments)
-            return
-        reason = disk_scan.ask_nodes(write_marker, {head: arguments}).silent.get(head, "")
-    except StorageError as error:
-        reason = f"cannot write {error}"
-    if reason:
-        text = "%r leaves no marker on the head node, so start its other nodes before the next init. The head %s"
-        logger.warning(text, plan.name, reason)
 
 
 def find_data(

@@ -15,9 +15,10 @@ import ray
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, OtherVersion, StorageFailed
 from concoord_ray.on_ray.cluster import member_requests
+from concoord_ray.on_ray.cluster.head_marker import write_marker
 from concoord_ray.on_ray.cluster.node_disks import disk_scan, start_from_disks
 from concoord_ray.on_ray.cluster.node_disks.disk_scan import DiskScan, select_usable
-from concoord_ray.on_ray.cluster.node_disks.node_disk import NodeData, scan_disk, write_marker
+from concoord_ray.on_ray.cluster.node_disks.node_disk import NodeData, scan_disk
 from concoord_ray.on_ray.cluster.node_disks.return_to_data import _moves_to_data, find_data_nodes
 from concoord_ray.on_ray.cluster.node_disks.start_from_disks import choose_run, find_data
 from concoord_ray.on_ray.cluster.node_disks.state_on_disks import decided_values, find_saved
