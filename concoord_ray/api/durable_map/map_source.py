@@ -176,8 +176,11 @@ class _SourceWalk:
         self._changed.update(_changed_by(code, steps))
         variables = variables_of(function)
         for name, value in (variables.globals | variables.bound).items():
+            if name not in variables.globals and name not in code.co_freevars:  # A parameter's default.
+                self.add_variable(f"{code.co_name}.{name}", value)
+                continue
             # Of ``args.factor``, only that attribute counts. Another one may be an option such as ``--verbose``.
-            fields = _fields_read(name, steps) if name in variables.globals or name in code.co_freevars else []
+            fields = _fields_read(name, steps)
             is_record = fields and not (callable(value) or inspect.ismodule(value) or is_service(value))
             attributes = _attributes_of(value) if is_record and as_comparable(value) is not NOT_PLAIN else {}
             if attributes and attributes.keys() >= set(fields):
@@ -196,7 +199,7 @@ class _SourceWalk:
         for name, member in vars(cls).items():
             functions = list(functions_in(member))
             for function in functions:
-                if not _is_generated(name, function):
+                if not _is_generated(cls, name, function):
                     self._add_code(function)
             if not functions:
                 self._add_attributes(cls.__name__, {name: member})
@@ -206,10 +209,11 @@ def _is_dunder(name: str) -> bool:
     return name.startswith("__") and name.endswith("__")
 
 
-def _is_generated(name: str, method: FunctionType) -> bool:
+def _is_generated(cls: type, name: str, method: FunctionType) -> bool:
     """Return whether Python or a library has written a method, such as a dataclass's ``__init__``."""
     code = method.__code__
-    is_from_string = code.co_filename.startswith(("<string>", "<attrs")) and "__file__" in method.__globals__
+    has_file = hasattr(sys.modules.get(cls.__module__), "__file__")
+    is_from_string = has_file and code.co_filename.startswith(("<string>", "<attrs"))
     return _is_dunder(name) and name != "__call__" and (is_from_string or code.co_name == "__annotate__")
 
 

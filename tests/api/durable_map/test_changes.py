@@ -23,7 +23,7 @@ EDITS = {
     "FACTOR = @\ndef score(x): return x * FACTOR": "FACTOR",
     "def score(x): return x * @": "other code",
     "score = lambda x: x * @": "other code",
-    "def score(x, factor=@): return x * factor": "factor",
+    "def score(x, factor=@): return x * factor": "score.factor",
     "score = (lambda factor: lambda x: x * factor)(@)": "factor",
     "def helper(x): return x * @\ndef score(x): return [helper(y) for y in x]": "other code",
     "N = @\n@functools.cache\ndef helper(): return N\ndef score(x): return helper()": "N",
@@ -100,6 +100,11 @@ def test_a_harmless_edit_is_accepted(load, text, is_in_file):
 def test_a_first_docstring_and_type_hints_are_no_edit(load, is_in_file):
     texts = "def score(x):\n    print(x, 1)", "\n\ndef score(x: int) -> None:\n    '''Print.'''\n    print(x, 1)"
     assert not edit_of(*(load(text, is_in_file=is_in_file) for text in texts))
+
+
+def test_a_fix_may_add_a_helper_whose_default_has_a_known_name(load):
+    old, new = load("def score(x, n=1): return x"), load("def f(n=2): ...\ndef score(x, n=1): return f()")
+    assert edit_of(old, new) == "score with other code"
 
 
 def test_a_setting_in_another_module_counts(load):
