@@ -180,7 +180,10 @@ def inner(error: BaseException) -> BaseException:
 
 
 class ObjectHeld(ConcoordError):
-    """The object was not deleted or reset, because a caller holds its lock, or one of its permits or deliveries."""
+    """The object was not deleted or reset, because a caller holds its lock, or one of its permits or deliveries.
+
+    ``Set.add`` raises it too, for an element that has another owner.
+    """
 
 
 class QuorumLost(ConcoordError):

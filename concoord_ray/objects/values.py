@@ -10,7 +10,6 @@ from __future__ import annotations
 import functools
 import math
 import operator
-import pickle
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
@@ -18,22 +17,20 @@ from typing import Any, Generic, cast
 
 from typing_extensions import TypeVar, override
 
-from concoord_ray.errors import IdempotencyError
+from concoord_ray.errors import IdempotencyError, ObjectHeld
 from concoord_ray.inputs.durations import Duration
 from concoord_ray.objects.arguments import as_integer, item_ttl_s
 from concoord_ray.objects.bases import Builtin, BuiltinContainer
 from concoord_ray.objects.equality import check_keys, comparable
-from concoord_ray.objects.watch_history import Watchable
+from concoord_ray.objects.lent_values import ABSENT, LendsValues, altered, copy_of, is_guarded
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import Shape
-from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Primitive, StoresTimes, current
 from concoord_ray.runtime.given_values import shown
 from concoord_ray.runtime.methods import audited, readonly, stores
 from concoord_ray.runtime.pickling.references import Reference
 from concoord_ray.runtime.pickling.values.opaque_values import for_reader, opened
-from concoord_ray.runtime.pickling.values.values import builtin_pickle
 from concoord_ray.runtime.timer import MAX_DELAY_S, Timer, call_later
 from concoord_ray.runtime.typed import method, method_with_default
 
@@ -48,12 +45,6 @@ _SWEPT = 8
 _SWEEP_INTERVAL_S = 0.05
 _SWEEP_S_PER_ENTRY = 2e-5
 _MISSING: Any = object()
-_TAKEN_OVER = (
-    "Warning: Set.add(..., ephemeral=True) returned False, but has taken the element over from another process. The "
-    "element will now be removed when this caller ends, even if its previous owner still runs. That is right for a "
-    "server that registers again after a restart. To claim something exclusively, use Map.put_if_absent: if "
-    "claims.put_if_absent(key, True, ephemeral=True) is None, the key is yours. Each set warns only once.\n"
-)
 
 
 @stored("Counter")
@@ -99,7 +90,7 @@ class Counter(Builtin):
 
 @stored("AtomicReference")
 @stores(value=Shape.WHOLE, update=Shape.WHOLE)
-class AtomicReference(Watchable[None, V]):
+class AtomicReference(LendsValues[None, V]):
     """A single shared value with atomic updates, such as compare-and-set.
 
     Reads return a copy, so modifying a result does not change the stored value.
@@ -124,7 +115,7 @@ class AtomicReference(Watchable[None, V]):
     @readonly
     def get(self) -> V:
         """Return the value."""
-        return for_reader(self, self._value)
+        return self._for_reader(None, self._value)
 
     @method
     def set(self, value: V) -> None:
@@ -166,11 +157,15 @@ class AtomicReference(Watchable[None, V]):
 
         Args:
             function: Computes the new value from the old value. It runs on every replica, so it must be deterministic.
+                It gets a copy of the value, so nothing changes if it raises an exception.
 
         Returns:
             The new value.
+
+        Raises:
+            TypeError: If the function changes its argument in place, and returns None.
         """
-        self._swap(self._apply(function))
+        self._alter(function)
         return self._value
 
     @method
@@ -178,27 +173,42 @@ class AtomicReference(Watchable[None, V]):
         """Atomically replace the value with ``function(value)``, and return the previous value.
 
         Args:
-            function: Computes the new value from the old value. It runs on every replica, so it must be deterministic.
+            function: Computes the new value from the old value, as for ``alter_and_get``.
 
         Returns:
             The previous value.
         """
-        return opened(self._swap(self._apply(function)))
+        return opened(self._alter(function))
 
     @method
     def apply(self, function: Callable[[V], Any]) -> Any:
-        """Call a function on the value inside the ensemble, without replacing the value.
+        """Call a function on the value inside the ensemble, and return the function's result.
 
         Args:
             function: Takes the value. It runs on every replica, so it must be deterministic. If it modifies the value
-                in place, the change is kept, but watchers do not see it.
+                in place, the change is kept, and watchers see it. Nothing changes if it raises an exception.
 
         Returns:
             The function's result.
         """
-        return self._apply(function)
+        if not is_guarded():
+            return self._apply_unguarded(function)
+        before = copy_of(opened(self._value))
+        try:
+            result = function(opened(self._value))
+        except BaseException:
+            if self._history is not None:
+                self._history.replace_value(self._value, before)
+            self._value = before
+            raise
+        self._record_if_changed(None, before)
+        return result
 
-    def _apply(self, function: Callable[[V], Any]) -> Any:
+    def _alter(self, function: Callable[[V], V]) -> V:
+        """Set the value to the function's result, and return the old value."""
+        return self._swap(altered(opened(self._value), function) if is_guarded() else self._apply_unguarded(function))
+
+    def _apply_unguarded(self, function: Callable[[V], Any]) -> Any:
         if self._history is not None:
             self._history.protect_latest()
         return function(opened(self._value))
@@ -208,8 +218,12 @@ class AtomicReference(Watchable[None, V]):
         before = self._value
         self._value = self._checked(value)
         if self._history is not None:
-            self._history.add(None, self._value)
+            self._record_write(None, self._value)
         return before
+
+    @override
+    def _stored_value(self, key: None) -> V:
+        return self._value
 
     @override
     def _contents(self) -> Iterable[tuple[None, V]]:
@@ -319,7 +333,7 @@ def _refusing_keywords_as_items(function: _F) -> _F:
 
 @stored("Map")
 @stores(value=Shape.WHOLE, new=Shape.WHOLE, default=Shape.WHOLE, items=Shape.VALUES)
-class Map(Watchable[K, V], StoresTimes):
+class Map(LendsValues[K, V], StoresTimes):
     """A distributed key-value store, with most methods of Python's ``dict`` and of Hazelcast's map.
 
     Each call is atomic, and reads return copies. ``keys``, ``values`` and ``items`` return lists in insertion order.
@@ -378,7 +392,7 @@ class Map(Watchable[K, V], StoresTimes):
     @readonly
     def get(self, key: K, default: V | None = None) -> V | None:
         """Return the value of ``key``, or ``default`` if the key is missing."""
-        return for_reader(self, self._items[key] if self._is_live(key) else default)
+        return self._for_reader(key, self._items[key]) if self._is_live(key) else for_reader(self, default)
 
     @method
     @readonly
@@ -397,7 +411,7 @@ class Map(Watchable[K, V], StoresTimes):
     @readonly
     def get_all(self, keys: Iterable[K]) -> dict[K, V]:
         """Return a dict with the items for ``keys``, omitting keys that are missing."""
-        return {key: for_reader(self, self._items[key]) for key in keys if self._is_live(key)}
+        return {key: self._for_reader(key, self._items[key]) for key in keys if self._is_live(key)}
 
     @method
     @readonly
@@ -422,13 +436,13 @@ class Map(Watchable[K, V], StoresTimes):
     @readonly
     def values(self) -> list[V]:
         """Return all values."""
-        return [for_reader(self, value) for _, value in self._live_items()]
+        return [self._for_reader(key, value) for key, value in self._live_items()]
 
     @method
     @readonly
     def items(self) -> list[tuple[K, V]]:
         """Return all items, as (key, value) pairs."""
-        return [(key, for_reader(self, value)) for key, value in self._live_items()]
+        return [(key, self._for_reader(key, value)) for key, value in self._live_items()]
 
     @method
     def set(self, key: K, value: V, ttl: Duration | None = None, *, ephemeral: bool = False) -> None:
@@ -485,15 +499,24 @@ class Map(Watchable[K, V], StoresTimes):
 
         Args:
             key: The item's key.
-            value: Any picklable value.
+            value: Any picklable value except None.
             ttl: The item's time to live, in seconds, or None for no expiry.
             ephemeral: Whether to remove the item when the caller's process or Ray task ends.
 
         Returns:
             None if the item was added. Otherwise the existing value, which is left unchanged.
+
+        Raises:
+            ValueError: If ``value`` or the existing value is None, which would tell every caller that it was first.
         """
-        if self._is_live(key):
-            return for_reader(self, self._items[key])
+        is_live = self._is_live(key)
+        if (value is None or (is_live and self._items[key] is None)) and is_guarded():
+            raise ValueError(
+                f"put_if_absent returns None for a key that it has added, so the value of {shown(key)} cannot be None. "
+                f"Nothing has changed. Store True instead; or call setdefault if it does not matter who was first."
+            )
+        if is_live:
+            return self._for_reader(key, self._items[key])
         return self._put(key, value, ttl, ephemeral=ephemeral)
 
     @method
@@ -513,7 +536,7 @@ class Map(Watchable[K, V], StoresTimes):
         """
         if not self._is_live(key):
             self._put(key, default, ttl, ephemeral=ephemeral)
-        return for_reader(self, self._items[key])
+        return self._for_reader(key, self._items[key])
 
     @method
     def replace(self, key: K, value: V, ttl: Duration | None = None, *, ephemeral: bool = False) -> V | None:
@@ -550,31 +573,46 @@ class Map(Watchable[K, V], StoresTimes):
         return True
 
     @method
-    def alter_and_get(self, key: K, function: Callable[[V], V], default: V | None = None) -> V:
+    def alter_and_get(
+        self,
+        key: K,
+        function: Callable[[V], V],
+        default: V | None = None,
+        *,
+        ttl: Duration | None = None,
+        ephemeral: bool = False,
+    ) -> V:
         """Atomically replace the value of a key with ``function(value)``.
 
-        Unlike other writes, this keeps the item's time to live, and an ephemeral item still belongs to its previous
-        writer.
+        Unlike other writes, this keeps an existing item's time to live, and an ephemeral item still belongs to its
+        previous writer. So ``alter_and_get(user, lambda n: n + 1, 0, ttl=60)`` counts within a window of a minute.
 
         Args:
             key: The item's key.
             function: Computes the new value from the old value. It runs on every replica, so it must be deterministic.
                 It gets a copy of the value, so nothing changes if it raises an exception.
             default: The value to pass to ``function`` if the key is missing.
+            ttl: If the key is missing: the new item's time to live, in seconds, or None for no expiry.
+            ephemeral: If the key is missing: whether to remove the new item when the caller's process or Ray task ends.
 
         Returns:
             The new value.
+
+        Raises:
+            TypeError: If the function changes its argument in place, and returns None.
         """
         if not callable(function):
             raise TypeError(f"function={shown(function)}: give a function of the old value, such as lambda n: n + 1")
         self._check_key(key)
-        old = _copy(opened(self._items[key] if self._is_live(key) else default))
-        new = _copy(function(old))  # This refuses a result that cannot be stored, such as a generator.
-        until = writer = None
+        ttl = item_ttl_s(ttl)
+        writer = self._writer(ephemeral=ephemeral)
+        new = altered(opened(self._items[key] if self._is_live(key) else default), function)
+        until = None
         if self._is_live(key):
+            ttl = None
             until = self._expiry.get(key)
-            writer = None if self._ephemeral is None else self._ephemeral.writers.get(key)
-        self._write(key, new, None, writer)
+            writer = self._writer_of(key)
+        self._write(key, new, ttl, writer)
         if until is not None:
             self._expiry[key] = until
         return cast("V", new)
@@ -660,7 +698,7 @@ class Map(Watchable[K, V], StoresTimes):
     def __getitem__(self, key: K) -> V:
         if not self._is_live(key):
             raise KeyError(key)
-        return for_reader(self, self._items[key])
+        return self._for_reader(key, self._items[key])
 
     def __setitem__(self, key: K, value: V) -> None:
         self.set(key, value)
@@ -712,6 +750,9 @@ class Map(Watchable[K, V], StoresTimes):
         self._ephemeral = self._ephemeral or _EphemeralKeys(self)  # Tracks each ephemeral item's writer.
         return call.owner.scope
 
+    def _writer_of(self, key: K) -> Scope | None:
+        return None if self._ephemeral is None else self._ephemeral.writers.get(key)
+
     def _write(self, key: K, value: V, ttl: float | None, writer: Scope | None) -> None:
         """Store an item with its ``ttl`` and ephemeral ``writer``, notify watchers, and evict a few expired items."""
         if not self._is_live(key):
@@ -720,7 +761,7 @@ class Map(Watchable[K, V], StoresTimes):
         if self._ephemeral is not None:
             self._ephemeral.assign(key, writer)
         if self._history is not None:
-            self._history.add(key, value)
+            self._record_write(key, value)
         self._expiry.pop(key, None)
         if ttl is not None:
             self._expiry[key] = round(_now() + ttl, 9)  # To whole nanoseconds, like the clock.
@@ -782,6 +823,10 @@ class Map(Watchable[K, V], StoresTimes):
         return self._items.items()
 
     @override
+    def _stored_value(self, key: K) -> V:
+        return cast("V", self._items.get(key, ABSENT))
+
+    @override
     def _shift_times(self, by_ns: int) -> None:
         by_s = by_ns / 1e9
         self._expiry = OrderedDict((key, until + by_s) for key, until in self._expiry.items())
@@ -806,9 +851,6 @@ class Set(BuiltinContainer, Generic[K]):
         ```
     """
 
-    #: Whether a caller has been warned that its ``add`` took over another caller's ephemeral element.
-    _has_warned = False
-
     def __init__(self, members: Iterable[K] = (), ttl: Duration | None = None, *, ephemeral: bool = False) -> None:
         self._members = Map(self._as_items(members), ttl, ephemeral=ephemeral)
 
@@ -819,9 +861,8 @@ class Set(BuiltinContainer, Generic[K]):
     def add(self, member: K, ttl: Duration | None = None, *, ephemeral: bool = False) -> bool:
         """Add an element.
 
-        If the element is already present, its ``ttl`` and ``ephemeral`` settings are replaced. So an ephemeral ``add``
-        takes the element over from its previous owner, although it returns False, and the first such call prints a
-        warning. To claim something exclusively, use ``Map.put_if_absent``.
+        If the element is already present, its ``ttl`` and ``ephemeral`` settings are replaced, as a heartbeat needs. To
+        claim an element, or to do something once per ``ttl``, use ``add_if_absent``.
 
         Args:
             member: The element.
@@ -830,20 +871,43 @@ class Set(BuiltinContainer, Generic[K]):
 
         Returns:
             True if the element is new, or False if it was already present.
+
+        Raises:
+            ObjectHeld: If the element is an ephemeral one of another process, or is not ephemeral and would become so.
+                ``update`` takes such an element over.
         """
         is_new = not self._members.contains(member)
         if is_new:
             check_keys(self, [member])
         ttl = item_ttl_s(ttl)
         writer = self._members._writer(ephemeral=ephemeral)
-        if writer is not None and not is_new:
-            self._warn_of_takeover(member, writer)
+        if not is_new:
+            self._refuse_takeover(member, ephemeral=ephemeral)
         self._members._write(member, None, ttl, writer)
         return is_new
 
     @method
+    def add_if_absent(self, member: K, ttl: Duration | None = None, *, ephemeral: bool = False) -> bool:
+        """Add an element only if it is missing. An existing element keeps its time to live and its owner.
+
+        Args:
+            member: The element.
+            ttl: The element's time to live, in seconds, or None for no expiry.
+            ephemeral: Whether to remove the element when the caller's process or Ray task ends.
+
+        Returns:
+            True if the element was added, or False if it was already present and nothing has changed.
+        """
+        ttl = item_ttl_s(ttl)
+        if self._members.contains(member):
+            return False
+        check_keys(self, [member])
+        self._members._write(member, None, ttl, self._members._writer(ephemeral=ephemeral))
+        return True
+
+    @method
     def update(self, members: Iterable[K], ttl: Duration | None = None, *, ephemeral: bool = False) -> None:
-        """Add several elements atomically.
+        """Add several elements atomically. Existing elements get the new settings, whoever has added them.
 
         Args:
             members: The elements. To copy from another Set, pass ``other.members()``.
@@ -893,15 +957,17 @@ class Set(BuiltinContainer, Generic[K]):
     def __iter__(self) -> Iterator[K]:
         return iter(self._members.keys())
 
-    def _warn_of_takeover(self, member: K, writer: Scope) -> None:
-        """Warn, once per set, if ``member`` is an ephemeral element of a process other than ``writer``'s."""
-        assert self._members._ephemeral is not None
-        previous = self._members._ephemeral.writers.get(member, writer)
+    def _refuse_takeover(self, member: K, *, ephemeral: bool) -> None:
+        """Raise ObjectHeld if an ``add`` of an existing element would end it with the wrong process, or with none."""
+        owner = self._members._writer_of(member)
         # An earlier Ray task of the same worker has ended, although the worker may not have reported that yet.
-        if previous.session != writer.session and not self._has_warned:
-            self._has_warned = True
-            call = current()
-            call.effects.capture_output(call, _TAKEN_OVER.encode(), is_stderr=True, kind=TextKind.WARNING)
+        is_takeover = ephemeral if owner is None else owner.session != current().session
+        if is_takeover and is_guarded():
+            kind = "is not ephemeral" if owner is None else "belongs to another process"
+            raise ObjectHeld(
+                f"The set has the element {shown(member)}, and it {kind}. Nothing has changed. To claim an element "
+                f"only if it is free, call add_if_absent. To take it over, call update([element], ...)."
+            )
 
     def _as_items(self, members: Iterable[K]) -> dict[K, None]:
         _refuse_handle(members, "list(other)")
@@ -923,9 +989,3 @@ def _refuse_handle(contents: object, instead: str) -> None:
 def _now() -> float:
     """Return the time in seconds on the clock by which items expire."""
     return current().effects.time_ns / 1e9
-
-
-def _copy(value: Any) -> Any:
-    """Return a deep copy of a value. For builtin types, pickle makes it many times faster than ``copy`` does."""
-    data = builtin_pickle(value)
-    return current().effects.copy(current().object_id, value) if data is None else pickle.loads(data)

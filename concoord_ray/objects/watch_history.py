@@ -33,6 +33,7 @@ from concoord_ray.objects.arguments import as_integer, wait_timeout_s
 from concoord_ray.objects.bases import BuiltinContainer
 from concoord_ray.protocol.changes import Change, Watch
 from concoord_ray.protocol.commands import WatchLoop
+from concoord_ray.protocol.payloads import payload_of
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, Primitive, Waiter, current
 from concoord_ray.runtime.given_values import shown
@@ -231,6 +232,13 @@ class History(Primitive):
         """Replace the value in the latest change by a copy, because the object is about to modify it in place."""
         latest = self._changes[self.version]  # Modify the record in place, since ``_Wakeups`` may refer to it too.
         object.__setattr__(latest, "value", current().effects.copy(self.object_id, latest.value))
+
+    def replace_value(self, stored: Any, earlier: Any) -> None:
+        """Give the changes that recorded a stored value its ``earlier`` copy, since it has been modified in place."""
+        for history in (self, *(self._selections or {}).values()):
+            for change in history._changes.values():
+                if payload_of(change) is stored:
+                    object.__setattr__(change, "value", earlier)
 
     def select(self, selector: _Selector | None) -> History:
         """Return the selection for a key or prefix, creating it if necessary. For None, return this root history."""

@@ -15,7 +15,11 @@ from tests.formats.saved_names import GOLDEN, facts_of, tagged_code
 
 RECORDED: dict[str, list[str]] = json.loads(GOLDEN.read_text(encoding="utf-8"))
 #: Each text of ``changes`` that breaks no saved data, with the reason: a ``__setstate__`` converts them, for example.
-HARMLESS: dict[str, str] = {}
+HARMLESS: dict[str, str] = {
+    f"tag:{tag} has lost: {kind} _has_warned": "It only limited a warning, and nothing reads it."
+    for tag in ("Set", "replicated Set")
+    for kind in ("attribute", "default")
+}
 #: The tags that no golden file can have, each with the reason.
 NEVER_SAVED = {"StoredHandle": "Its instances are saved as calls of stored_handle."}
 

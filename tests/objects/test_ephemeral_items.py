@@ -7,15 +7,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray import Change, IdempotencyError
+from concoord_ray import Change, IdempotencyError, ObjectHeld
 from concoord_ray.objects import Map, Set, values
 from concoord_ray.protocol.applied import TimerRaised
-from concoord_ray.protocol.commands import CallKey, CloseSession, Entry, OpenSession, encode_message
-from concoord_ray.protocol.printed_text import decode_output
+from concoord_ray.protocol.commands import CallKey, CloseSession
 from concoord_ray.runtime.methods import blocking, readonly
 from concoord_ray.runtime.timer import call_later
 from tests.executor.state_machine.families.test_families import ask, family, names
-from tests.executor.state_machine.log import Client, Log, calling, error, result
+from tests.executor.state_machine.log import Log, calling, error
 from tests.objects.calls import RestoredStory, Story
 
 
@@ -31,7 +30,9 @@ def holdings(story: Story) -> int:
         (Map, {"k": 0}, ("replace", "k", 1)),
         (Map, {"k": 0}, ("replace_if_same", "k", 0, 1)),
         (Map, {"k": 0}, ("set_ttl", "k", None)),
+        (Map, {}, ("alter_and_get", "k", abs, 1)),
         (Set, (), ("add", "k")),
+        (Set, (), ("add_if_absent", "k")),
         (Set, (), ("update", ["k"])),
     ],
 )
@@ -73,28 +74,24 @@ def test_a_later_write_takes_the_key_over(is_ephemeral: bool) -> None:
     assert story.read("values") == ([] if is_ephemeral else ["new"])
 
 
-def test_a_set_warns_once_when_an_ephemeral_add_replaces_another_live_owner() -> None:
+def test_an_add_takes_no_element_from_its_owner() -> None:
     story = RestoredStory(Set, ["permanent"])
-    (opened,) = story.log.decide(Entry(0, 99, (), encode_message(OpenSession(10**10, "loser", shows_output=True))))
-    loser = Client(story.log, result(opened))
-
-    def warning_of(member: str, *, ephemeral: bool = True) -> bytes:
-        output = loser.ask(calling(story.object_id, "add", member, ephemeral=ephemeral)).output
-        return decode_output(output)[0].data if output else b""
-
     story.call("dead", "add", "orphan", ephemeral=True)
     story.ends("dead")
     story.call("winner", "add", "expired", 1, ephemeral=True)
-    story.call("winner", "update", ["pinned", "port", "other port"], ephemeral=True)
-    for task in ("1@one", "1@two"):  # Two Ray tasks of one worker do not use up the warning.
-        story.does(f"worker:{task}", "add", "reused", ephemeral=True)
+    story.call("winner", "update", ["port", "handed over"], ephemeral=True)
+    for task in ("1@one", "1@two"):  # The worker may not have reported the end of its first task yet.
+        assert story.does(f"worker:{task}", "add", "reused", ephemeral=True) == {f"worker:{task}": task == "1@one"}
     story.passes(1)
-    assert not any(map(warning_of, ["new", "new", "orphan", "expired", "permanent"]))
-    assert not warning_of("pinned", ephemeral=False)
-    assert b"Map.put_if_absent" in warning_of("port")
-    assert not warning_of("other port")
-    story.ends("winner")
-    assert "port" in story.read("members")
+    added = [story.call("loser", "add", each, ephemeral=True) for each in ("new", "new", "orphan", "expired")]
+    assert added == [True, False, True, True]
+    for member, options in ("permanent", {"ephemeral": True}), ("port", {"ephemeral": True}), ("port", {"ttl": 1}):
+        assert type(story.fails("loser", "add", member, **options)) is ObjectHeld
+    assert story.call("loser", "add_if_absent", "port", ephemeral=True) is False
+    story.call("loser", "update", ["handed over"], ephemeral=True)
+    story.ends("loser")
+    story.passes(2)
+    assert story.read("members") == {"permanent", "port", "reused"}
 
 
 @pytest.mark.parametrize("call", [("put_if_absent", "k", 5), ("setdefault", "k"), ("alter_and_get", "k", abs)])
