@@ -29,7 +29,8 @@ AddCommand = Callable[..., argparse.ArgumentParser]
 OBJECT_HELP = "its name or its id, as 'concoord ls --all' shows them"
 OBJECT_OR_KEY_HELP = "its name, or '#ID'; for a key of a family, 'NAME[KEY]'"
 #: The name of a key's object. The shell removes the quotes of a string, so they may be missing.
-_KEYED = re.compile(r"""(?P<family>.+?)\[(?:(?P<number>0|-?[1-9][0-9]*)|(['"]?)(?P<string>.*)\3)\]""", re.DOTALL)
+_INTEGER = re.compile(r"0|-?[1-9][0-9]*")
+_KEYED = re.compile(rf"""(?P<family>.+?)\[(?:(?P<number>{_INTEGER.pattern})|(['"]?)(?P<string>.*)\3)\]""", re.DOTALL)
 
 
 def add_command(
@@ -138,7 +139,8 @@ def object_name(options: argparse.Namespace) -> str:
 def _family_and_key(options: argparse.Namespace) -> tuple[Any, str | int] | None:
     """Return (family handle, key) if OBJECT is 'FAMILY[KEY]' for an existing family, else None.
 
-    Raises ConfigurationError if the key is an unused integer whose string form is in use.
+    A number is converted to the family's type of key. In a family that takes both types, an unused integer whose string
+    form is in use raises ConfigurationError.
     """
     keyed = _KEYED.fullmatch(options.object)
     if keyed is None:
@@ -149,16 +151,22 @@ def _family_and_key(options: argparse.Namespace) -> tuple[Any, str | int] | None
         return None
     if not family.concoord_info().is_family:
         return None
-    digits = keyed["number"]
-    if digits is None:
-        return family, keyed["string"]
-    # The shell turns orders['42'] into orders[42], whose first call would create a second object.
-    if digits in family and int(digits) not in family:
+    text = keyed["number"] or keyed["string"]
+    if not _INTEGER.fullmatch(text):
+        return family, text
+    typed, other = (text, int(text)) if keyed["number"] is None else (int(text), text)
+    try:
+        shards = family.concoord_shards().values()  # Ask all, since the key's own shard may have had no key yet.
+        has_object = any([typed in shard for shard in shards])  # noqa: C419
+    except TypeError:  # The family has the other type of key.
+        return family, other
+    # An older family takes both types, and the shell turns orders['42'] into orders[42].
+    if type(typed) is int and not has_object and other in family:
         raise ConfigurationError(
-            f"{options.object} has no object, but the key {digits!r}, a string, has one. The shell has probably "
-            f"""removed the quotes: write "{keyed["family"]}['{digits}']"."""
+            f"{options.object} has no object, but the key {other!r}, a string, has one. The shell has probably "
+            f"""removed the quotes: write "{keyed["family"]}['{other}']"."""
         )
-    return family, int(digits)
+    return family, typed
 
 
 def meanings_of(options: argparse.Namespace) -> list[str | int]:

@@ -10,6 +10,7 @@ import operator
 import re
 import zlib
 from collections.abc import Callable
+from numbers import Real
 from typing import Any
 
 from concoord_ray.errors import ConfigurationError
@@ -29,13 +30,18 @@ MAX_NAME_LENGTH = 4096
 _KEYED_NAME = re.compile(r"(.+?)\[(0|-?[1-9][0-9]*|'.*')\]", re.DOTALL)
 
 
-def text_of_key(key: Any, quote: Callable[[object], str] = quoted) -> str:
-    """Return the text of a key. Raises TypeError, or ValueError for a string that has no UTF-8 encoding."""
+def text_of_key(key: Any, quote: Callable[[object], str] = quoted, *, advises_int: bool = True) -> str:
+    """Return the text of a key. Raises TypeError, or ValueError for a string that has no UTF-8 encoding.
+
+    ``advises_int`` is False in an earlier release's slot, whose error advised ``str`` even for a whole float.
+    """
     if isinstance(key, str):
         str.encode(key)  # Only to validate. A subclass may have overridden the methods, so use those of ``str``.
         return f"'{str.__str__(key)}'"  # Not ``repr``, which depends on the version of Unicode.
     if type(key).__name__ in ("bool", "bool_") or not hasattr(key, "__index__"):  # True, also NumPy's, would be 1.
-        raise TypeError(f"a key is a string or an integer, and {quote(key)} is a {type(key).__name__}: write str(key)")
+        is_whole = advises_int and type(key) is not bool and isinstance(key, Real) and key % 1 == 0
+        advice = "int(key)" if is_whole else "str(key)"  # ``str(44.0)`` would be neither 44 nor "44".
+        raise TypeError(f"a key is a string or an integer, and {quote(key)} is a {type(key).__name__}: write {advice}")
     return str(int(operator.index(key)))
 
 

@@ -73,7 +73,7 @@ def _mixed_calls() -> Callable[[int], None]:
         queue.get()
         work.put(number)
         with work.processing():
-            carts[number].add({"number": number})
+            carts[str(number)].add({"number": number})
         carts["regular"].add({"number": number})
         carts["regular"].check_out(counter, by_task=number % 20 == 0)
 

@@ -135,11 +135,11 @@ def test_the_first_call_of_a_key_creates_its_object(shell: Shell, orders: Any, t
     assert "'ann'" in shell("inspect", f"orders[{text}]")[1]
 
 
-def test_a_key_that_has_lost_its_quotes_gets_no_second_object(shell: Shell, orders: Any) -> None:
-    orders["42"].approve()
-    exit_code, _, errors = shell("call", "orders[42]", "approve")
-    assert (exit_code, list(orders.keys())) == (2, ["42"])
-    assert """write "orders['42']".""" in errors
+@pytest.mark.parametrize(("first", "text", "key"), [("7", "42", "42"), (7, "'42'", 42)])
+def test_a_number_gets_the_familys_type_of_key(shell: Shell, orders: Any, first: Any, text: str, key: Any) -> None:
+    orders[first].approve()
+    assert shell("call", f"orders[{text}]", "approve")[0] == 0
+    assert list(orders.keys()) == [first, key]
 
 
 def test_results_of_users_classes_are_printed_as_json(shell: Shell, orders: Any) -> None:

@@ -321,7 +321,7 @@ def each_key_has_its_own_object(call: Call) -> Any:
         return cls.options(name=f"{cls.__name__}-{call.__name__}").keyed(*args, **kwargs)
 
     tallies, locks, limits = family(Tally, 10), family(concoord.Lock), family(concoord.RateLimiter, 1 / SHORT_S, 1)
-    counts = call(tallies["a"].increment), call(tallies["a"].increment), call(tallies[1].increment)
+    counts = call(tallies["a"].increment), call(tallies["a"].increment), call(tallies["b"].increment)
     first_token = enter(locks["a"])
     taken = call(locks["b"].acquire, ttl=2 * LONG_S), call(locks["b"].acquire, timeout=SHORT_S), locks["b"].locked()
     grows, limited = enter(locks["a"]) > first_token, [call(limits["a"].acquire) for _ in range(2)]

@@ -187,20 +187,22 @@ def test_mistakes_are_refused_at_once(accounts: Any) -> None:
         cls.options(name="accounts").keyed(5)
     with pytest.warns(concoord.ArgumentsIgnored, match="idle_ttl=None; option idle_ttl=5 is ignored"):
         cls.options(name="accounts", idle_ttl=5).keyed(100)
-    assert accounts["new"].balance() == 100
+    assert accounts[3].balance() == 100
 
 
-def test_keys_are_asked_for_and_listed_without_creating_any(accounts: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("keys", "unused"), [([1, 0, -(1 << 100)], 2), (["1", "", "it's]"], "2")])
+def test_keys_are_asked_for_and_listed_without_creating_any(
+    accounts: Any, monkeypatch: pytest.MonkeyPatch, keys: list[Any], unused: Any
+) -> None:
     async def listed() -> list[Any]:
         return [key async for key in accounts.keys() if await accounts.contains.aio(key)]  # noqa: SIM118
 
     monkeypatch.setattr("concoord_ray.executor.state_machine.inspection.object_listings._PAGE_IDS", 2)
-    keys = [1, "1", "", "it's]", -(1 << 100)]
     for key in keys:
         accounts[key].deposit(1)
         for _ in range(2):
             concoord.Counter.options(lifetime="detached").remote()
-    assert (1 in accounts, 2 in accounts, ray.get(accounts.contains.remote("2"))) == (True, False, False)
+    assert (keys[0] in accounts, unused in accounts, ray.get(accounts.contains.remote(unused))) == (True, False, False)
     assert list(accounts.keys()) == asyncio.run(listed()) == [accounts[key].whose() for key in keys] == keys
     concoord.delete(accounts)
     for use in (lambda: 1 in accounts, lambda: list(accounts.keys())):

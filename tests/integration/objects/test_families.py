@@ -65,10 +65,10 @@ def test_keys_outlast_the_leader_a_crash_and_a_deletion(concoord_faults: Faults,
     until(lambda: concoord.list_objects(ensemble=ensemble.name) == [*names, "brief"])
     assert (list(cells.keys()), ray.get(cells.contains.remote(3))) == ([0, 1, 2], False)
 
-    for key in ("new", 0):
+    for key in (9, 0):
         with pytest.raises(concoord.Quarantined):
             cells[key].crash()
-    assert [cells["new"].get(), cells[1].get(), concoord.resume(cells[0]).get()] == [0, 100, 100]
+    assert [cells[9].get(), cells[1].get(), concoord.resume(cells[0]).get()] == [0, 100, 100]
 
     concoord.backup(tmp_path / "backup", ensemble.name)
     concoord.delete(cells[2])

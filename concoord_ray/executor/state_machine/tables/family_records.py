@@ -15,13 +15,17 @@ from typing import Any
 
 import msgspec
 
+from concoord_ray.inputs.quoting import quoted
 from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
+from concoord_ray.protocol.family_keys import key_of
 from concoord_ray.protocol.tags import PACKAGE, stored
-from concoord_ray.runtime.context import Primitive
+from concoord_ray.runtime.context import Primitive, executing
 from concoord_ray.runtime.safe_repr import memo_sharing, read_signature
 
 #: Arguments of these types need no copy. A bare ``object`` is a sentinel, which a copy would not equal.
 _IMMUTABLE = PLAIN_TYPES | {object}
+#: The first ``RULES_VERSION`` in which a new family has one type of key.
+_ONE_KEY_TYPE_RULES = 14
 
 
 class Rounds(msgspec.Struct, array_like=True):
@@ -111,7 +115,7 @@ class TouchedObjects(dict[int, None]):
         self.clear()
 
 
-@stored("Blueprint")
+@stored("Blueprint", version=2)
 class KeyTemplate:
     """The arguments with which each object of a family is constructed."""
 
@@ -119,6 +123,8 @@ class KeyTemplate:
     #: By key text, the templates of the objects that were constructed before a ``configure``. Such an object is as new
     #: if it equals a fresh instance from its own template.
     earlier: dict[str, KeyTemplate] = {}  # noqa: RUF012  # This shared default is never added to.
+    #: "strings" or "integers", as the first key was; empty before that. None in an older family, which takes both.
+    key_type: str | None = None
 
     def __init__(self, cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], shared: list[Any]) -> None:
         """``shared`` contains the common lock of a family of conditions. Raises what ``prepare`` raises."""
@@ -129,6 +135,9 @@ class KeyTemplate:
         self.new: Any = None
         #: Whether an object of the current class was found to be picklable. Later objects are constructed identically.
         self.is_checked = False
+        call = executing()
+        if call is None or call.effects.rules_version >= _ONE_KEY_TYPE_RULES:
+            self.key_type = ""
         self.prepare(cls)
 
     def __repr__(self) -> str:
@@ -166,11 +175,29 @@ class KeyTemplate:
         earlier = old.earlier
         old.earlier = {}
         self.idle_ttl_s = old.idle_ttl_s
+        if self.key_type != old.key_type:
+            self.key_type = old.key_type
         self.earlier = {}
         for key_text in key_texts:
             template = earlier.get(key_text, old)
             if template.new is not None:
                 self.earlier[key_text] = template
+
+    def refusal_of_key(self, family_name: str | None, key_text: str) -> TypeError | None:
+        """Return the error for a key of the other type, since 42 and "42" would be two objects for one thing."""
+        if not self.key_type or self.key_type == _type_of_key(key_text):
+            return None
+        key = key_of(key_text)
+        advice = "Write str(key)" if isinstance(key, int) else "If it is a number, write int(key)"
+        return TypeError(
+            f"The keys of the family {family_name!r} are {self.key_type}, as its first key was, and {quoted(key)} is "
+            f"not. {advice}, or else use another family."
+        )
+
+    def record_key(self, key_text: str) -> None:
+        """Record that a key has got an object. The first fixes the family's type of key."""
+        if self.key_type == "":
+            self.key_type = _type_of_key(key_text)
 
     def construct(self, cls: type) -> Any:
         """Return a new instance. It gets its own copy of each argument, except for a shared lock."""
@@ -180,6 +207,10 @@ class KeyTemplate:
             sentinels = [argument for argument in (*args, *kwargs.values()) if type(argument) is object]
             args, kwargs = copy.deepcopy((args, kwargs), memo_sharing((*self.shared, *sentinels)))
         return cls(*args, **kwargs)
+
+
+def _type_of_key(key_text: str) -> str:
+    return "strings" if key_text.startswith("'") else "integers"
 
 
 def _has_as_new_check(cls: type) -> bool:
