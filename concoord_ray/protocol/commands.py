@@ -415,7 +415,7 @@ class CallKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     fingerprint: bytes
 
 
-@stored("Call")
+@stored("Call", version=2)
 class Call(_Command, frozen=True, array_like=True, tag=6):
     """Call a method. ``owner`` names the thread or task within the session; ``args`` is the encoded (args, kwargs).
 
@@ -440,6 +440,8 @@ class Call(_Command, frozen=True, array_like=True, tag=6):
     #: The key in ``version_compatibility.ADDITIONS`` of a keyword in ``args`` that older ensembles do not support. Only
     #: the caller reads this field.
     addition: str = ""
+    #: Whether the reply should include what the method has changed in its arguments. Proxies ask for that.
+    returns_arguments: bool = False
 
 
 class Cancel(_Command, frozen=True, array_like=True, tag=7):

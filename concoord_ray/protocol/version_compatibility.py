@@ -48,6 +48,10 @@ ADDITIONS: dict[str, Addition] = {
     "ReadResult": Addition("1.0.0rc5", "A result above max_frame_bytes"),
     "Deliver.piece": Addition("1.0.0rc5", ""),  # Only the leader proposes this, and the next.
     "DropCall": Addition("1.0.0rc5", ""),
+    "Call.returns_arguments": Addition("1.0.0rc5", ""),  # An older ensemble returns only the result.
+    "Map.alter_and_get(ephemeral)": Addition("1.0.0rc5", "alter_and_get(ephemeral=True)"),
+    "Map.alter_and_get(ttl)": Addition("1.0.0rc5", "alter_and_get(ttl=...)"),
+    "Set.add_if_absent": Addition("1.0.0rc5", "Set.add_if_absent"),
 }
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import warnings
-
 from concoord_ray.errors import IdempotencyError, NotDeterministic
 from concoord_ray.protocol.commands import Create, MethodFlag, ObjectInfo
+from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.given_values import shown
 
+#: The first ``RULES_VERSION`` in which a method cannot read an ambiguous ``handle.name``.
+_AMBIGUOUS_NAME_RULES = 14
 #: Special methods, called for ``len(x)``, ``x[key]``, ``with x:`` and the like. Only proxies offer them.
 OPERATORS = frozenset(
     f"__{name}__"
@@ -45,14 +46,14 @@ def no_method(info: ObjectInfo, method: str) -> AttributeError:
     return AttributeError(f"{info.class_name!r} object has no public method {method!r}{since}{instead}", name=None)
 
 
-def warn_of_hidden_name(info: ObjectInfo) -> None:
-    """Warn that ``handle.name`` shadows a property or method of the object's class, if the class has one so named."""
-    if "name" in info.methods:
-        text = (
-            f"handle.name is the name for concoord.get, and hides {info.class_name}.name. For the latter, write "
-            f"concoord.proxy(handle, {info.class_name}).name. If you mean the former, filter this warning."
+def check_name_is_unambiguous(info: ObjectInfo, name: str | None) -> None:
+    """Raise TypeError for ``handle.name`` if the object's class has its own ``name``, which the caller may mean."""
+    call = executing()
+    if "name" in info.methods and (call is None or call.effects.rules_version >= _AMBIGUOUS_NAME_RULES):
+        raise TypeError(
+            f"handle.name could be {info.class_name}.name, or the name for concoord.get, which is {name!r}. For the "
+            f"former, write concoord.proxy(handle, {info.class_name}).name in the caller."
         )
-        warnings.warn(text, stacklevel=3)
 
 
 def builtin_class_of(info: ObjectInfo | Create) -> str | None:

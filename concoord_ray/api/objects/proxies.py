@@ -34,8 +34,9 @@ def proxy(handle: object, cls: Callable[..., T]) -> T: ...
 def proxy(handle: object, cls: Any) -> Any:
     """Return a stand-in for a replicated object, for code that expects the object itself.
 
-    **Results are copies,** as with the managers of ``multiprocessing``, so ``graph[1][2]["weight"] = 5`` changes
-    nothing. That suits a storage backend, and not a container that hands out live parts.
+    Results are copies, as with the managers of ``multiprocessing``, so ``graph[1][2]["weight"] = 5`` raises TypeError.
+    That suits a storage backend, and not a container that hands out live parts. What a method changes in its arguments
+    is changed in yours too, when it returns.
 
     Each use of a public method, attribute, property or operator is one linearizable call. Plain methods block, and
     async methods are awaited. A method that is plain in ``cls`` blocks even if the object's class overrides it with an

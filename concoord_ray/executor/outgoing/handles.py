@@ -38,9 +38,9 @@ from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, ke
 from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime import block_calls
-from concoord_ray.runtime.accepted_calls import OPERATORS, check_bool_allowed, no_method, warn_of_hidden_name
+from concoord_ray.runtime.accepted_calls import OPERATORS, check_bool_allowed, check_name_is_unambiguous, no_method
 from concoord_ray.runtime.context import AlwaysPicklable, current, executing
-from concoord_ray.runtime.given_values import shown
+from concoord_ray.runtime.given_values import has_input_rules, shown
 from concoord_ray.runtime.pickling.references import OF_ANOTHER_ENSEMBLE, Reference, family_keys, mark_of, proxy_of
 from concoord_ray.runtime.wait_limits import checked_timeout
 
@@ -111,7 +111,7 @@ class StoredHandle(Reference, AlwaysPicklable):
         if info is None:
             return None
         if not info.is_family or self.concoord_key()[1]:
-            warn_of_hidden_name(info)
+            check_name_is_unambiguous(info, self._name_in(info))
         return self._name_in(info)
 
     def _name_in(self, info: ObjectInfo) -> str | None:
@@ -158,7 +158,8 @@ class StoredHandle(Reference, AlwaysPicklable):
         return self._for_key if info is not None and self._is_family(info) else StoredMethod(self, "__getitem__")
 
     def _for_key(self, key: str | int) -> StoredHandle:
-        return StoredHandle(self._lineage, (self.concoord_key()[0], text_of_key(key, shown)))
+        key_text = text_of_key(key, shown, advises_int=has_input_rules())
+        return StoredHandle(self._lineage, (self.concoord_key()[0], key_text))
 
     # ``__len__`` and ``__contains__`` come from ``__getattr__``, or ``collections.abc`` would report a collection.
     __setitem__ = _operator("__setitem__")

@@ -39,6 +39,7 @@ from concoord_ray.client.client_thread import Client
 from concoord_ray.client.context_managers import MakeCall
 from concoord_ray.client.current_grant import job_of, origin_of
 from concoord_ray.client.handle_base import HandleBase
+from concoord_ray.client.lost_changes import refuse_lost_change
 from concoord_ray.client.pending_call import (
     ACQUIRES,
     HAS_SITE,
@@ -54,6 +55,7 @@ from concoord_ray.client.sharded_families import in_each
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.executor.outgoing.call_arguments import call_key, check_key, sent_arguments
 from concoord_ray.inputs.durations import Duration
+from concoord_ray.interpreter.value_uses import AWAITED
 from concoord_ray.on_ray.caller.actor_compatibility import (
     HANDLE_ATTRIBUTES,
     RAY_ERROR_SUBCLASSES,
@@ -79,6 +81,7 @@ from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     FURTHER_REF,
+    PLAIN_TYPES,
     READY,
     Call,
     CallKey,
@@ -99,8 +102,8 @@ from concoord_ray.runtime.accepted_calls import (
     OPERATORS,
     check_bool_allowed,
     check_constructor_arguments,
+    check_name_is_unambiguous,
     no_method,
-    warn_of_hidden_name,
 )
 from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
 from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray_tasks
@@ -172,6 +175,7 @@ class Method(Generic[P, R]):
     """
 
     __slots__ = (
+        "_addition",
         "_family_keys",
         "_flags",
         "_handle",
@@ -197,6 +201,7 @@ class Method(Generic[P, R]):
         self._is_readonly = flags & _READONLY != 0 and key is None  # Only a logged call can record ``key``.
         self._key = key  # The idempotency key, which is unrelated to a family's keys.
         self._timeout_s = timeout_s
+        self._addition = addition_in(info, name, {})  # Set if older ensembles lack this method.
 
     def __repr__(self) -> str:
         return f"<method {self._name} of {self._handle!r}>"
@@ -305,6 +310,8 @@ class Method(Generic[P, R]):
         )
         if asyncio._get_running_loop() is not None:
             warn_if_awaited(self._name, result)  # Suggest ``.aio`` if the user wrote ``await h.m()``.
+        if type(result) not in PLAIN_TYPES:
+            refuse_lost_change(result, self._name, self._handle._info.methods)
         return result
 
     def aio(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
@@ -359,6 +366,8 @@ class Method(Generic[P, R]):
             await window.wait_async(owner, is_small=is_small, timeout_s=self._timeout_s)
         call, refs = self._pending_call(connection, args, kwargs, [], owner, line, is_blocked=is_blocked)
         result: R = await (connection.client.run_async(call) if refs is None else refs.run_async(call))
+        if type(result) not in PLAIN_TYPES:
+            refuse_lost_change(result, AWAITED, self._handle._info.methods)
         return result
 
     @overload
@@ -496,7 +505,7 @@ class Method(Generic[P, R]):
             ray_refs.deposit_refs(used, client.boot.name)  # The ensemble must keep the refs' values alive.
             needed_keys = family_keys(used, self._handle.concoord_info().methods, needed_keys)
         # Name any keyword that older ensembles do not support, so that the client can check the ensemble's version.
-        addition = addition_in(self._handle.concoord_info(), self._name, kwargs) if kwargs else ""
+        addition = addition_in(self._handle.concoord_info(), self._name, kwargs) if kwargs else self._addition
         return Call(
             self._object_id,
             self._name,
@@ -576,12 +585,25 @@ class _WithSeveralRefs(Method[..., Any]):
         return start_for_refs(connection, call, used, refs, count=1 + self._flags // FURTHER_REF)
 
 
+class _ReturningArguments(Method[..., Any]):
+    """A method of a proxy. If it changes its arguments, its result is a ``ChangedArguments``."""
+
+    __slots__ = ()
+
+    @override
+    def _command(self, *args: Any, **kwargs: Any) -> Call:
+        return replace(super()._command(*args, **kwargs), returns_arguments=True)
+
+
 def _class_of_method(name: str, flags: int) -> type[Method[Any, Any]]:
     if flags >= FURTHER_REF:
         return _WithSeveralRefs
     if flags & RELEASES:
         return _GivingBack
     return _Iter if name == "__iter__" else Method
+
+
+_ORDINARY = Method, _WithSeveralRefs
 
 
 def _make_method(handle: Handle[Any], name: str, flags: int) -> Method[..., Any]:
@@ -678,9 +700,12 @@ class Handle(HandleBase, Reference, Generic[T]):
 
     @property
     def name(self) -> str | None:
-        """The name by which ``concoord.get`` finds the object, or None if it is unnamed."""
+        """The name by which ``concoord.get`` finds the object, or None if it is unnamed.
+
+        Reading it raises TypeError if the object's class has its own ``name``.
+        """
         if not self._info.is_family:
-            warn_of_hidden_name(self._info)
+            check_name_is_unambiguous(self._info, self._info.name)
         return self._info.name
 
     @property
@@ -850,6 +875,10 @@ class Handle(HandleBase, Reference, Generic[T]):
     def concoord_proxy_method(self, name: str, flags: int) -> Method[..., Any]:
         """Return the method for one of the calls that only proxies make."""
         return Method(self, name, flags)
+
+    def concoord_returning_arguments(self, method: Any) -> Any:
+        """Return a method of this handle as one that also returns its changed arguments, unless it is a release."""
+        return _ReturningArguments(self, method._name, method._flags) if type(method) in _ORDINARY else method
 
     def concoord_help(self, method: str) -> Help:
         """Return the docstring and signature of a method."""

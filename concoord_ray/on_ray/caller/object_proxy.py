@@ -9,13 +9,27 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
+import sys
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterator, Sized
 from types import GeneratorType
 from typing import Any, ClassVar, Protocol
 
 from concoord_ray.client import calls
-from concoord_ray.protocol.commands import PROXY_CALL, PROXY_COPY, PROXY_GET, MethodFlag, ObjectInfo, any_has
+from concoord_ray.client.lost_changes import refuse_lost_change
+from concoord_ray.interpreter.value_uses import AWAITED, is_read_to_end, takes_items_from_self
+from concoord_ray.protocol.commands import (
+    PLAIN_TYPES,
+    PROXY_CALL,
+    PROXY_COPY,
+    PROXY_GET,
+    MethodFlag,
+    ObjectInfo,
+    any_has,
+)
+from concoord_ray.runtime.class_members import find_definition
+from concoord_ray.runtime.pickling.changed_arguments import Node, deliver_changes, nodes_of
 from concoord_ray.runtime.pickling.references import proxy_of
 
 _ARITHMETIC = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
@@ -37,6 +51,8 @@ class _Proxied(Protocol):
     def concoord_info(self) -> ObjectInfo: ...
 
     def concoord_proxy_method(self, name: str, flags: int) -> Callable[..., Any]: ...
+
+    def concoord_returning_arguments(self, method: Any) -> Any: ...
 
     def __getattr__(self, name: str) -> Callable[..., Any]: ...
 
@@ -87,12 +103,15 @@ class _ObjectProxy(metaclass=_ProxyType):
             with _as_self(self):  # If the value contains the object itself, substitute this proxy.
                 kind, value = _method_for(self, PROXY_GET)(name)
             if kind == "value":
+                refuse_lost_change(value, name)
                 return value
             method = functools.partial(_CALLS[kind], self, name)
             vars(method)["__name__"] = name
             return method
         if flags & MethodFlag.PROPERTY:
-            return _call(self, name)
+            value = _call(self, name)
+            refuse_lost_change(value, name)
+            return value
         method = functools.partial(_CALLS[self._concoord_kinds.get(name, "plain")], self, name)
         return functools.update_wrapper(method, _method_for(self, name))  # Libraries inspect a backend's signatures.
 
@@ -159,13 +178,18 @@ def _method_for(proxy_object: _ObjectProxy, name: str) -> Callable[..., Any]:
 
 def _prepare(
     proxy_object: _ObjectProxy, name: str, args: Any, kwargs: dict[str, Any]
-) -> tuple[Any, Any, dict[str, Any]]:
-    """Return the ``Method`` and the arguments for a call of the object's attribute ``name``."""
+) -> tuple[Any, Any, dict[str, Any], list[Node]]:
+    """Return the ``Method``, the arguments and their nodes, for a call of the object's attribute ``name``."""
     args = tuple(map(_sendable, args))
     kwargs = {keyword: _sendable(argument) for keyword, argument in kwargs.items()}
-    if name in proxy_object._concoord_handle.concoord_info().methods:
-        return _method_for(proxy_object, name), args, kwargs
-    return _method_for(proxy_object, PROXY_CALL), (name, *args), kwargs
+    handle = proxy_object._concoord_handle
+    if name in handle.concoord_info().methods:
+        method = _method_for(proxy_object, name)
+    else:
+        method = _method_for(proxy_object, PROXY_CALL)
+        args = (name, *args)
+    nodes = nodes_of(args, kwargs, hashes_leaves=False)
+    return handle.concoord_returning_arguments(method) if nodes else method, args, kwargs, nodes
 
 
 def _sendable(argument: Any) -> Any:
@@ -191,15 +215,42 @@ def _as_self(proxy_object: _ObjectProxy) -> Iterator[None]:
 
 
 def _call(proxy_object: _ObjectProxy, name: str, /, *args: Any, **kwargs: Any) -> Any:
-    method, args, kwargs = _prepare(proxy_object, name, args, kwargs)
+    if name != "__iter__":
+        _refuse_partial_drain(proxy_object, name)
+    method, args, kwargs, nodes = _prepare(proxy_object, name, args, kwargs)
     with _as_self(proxy_object):
-        return _restore_sentinel(method(*args, **kwargs), args, kwargs)
+        result = deliver_changes(method(*args, **kwargs), nodes, name)
+    if type(result) not in PLAIN_TYPES:
+        refuse_lost_change(result, name)
+    return _restore_sentinel(result, args, kwargs)
 
 
 async def _call_async(proxy_object: _ObjectProxy, name: str, /, *args: Any, **kwargs: Any) -> Any:
-    method, args, kwargs = _prepare(proxy_object, name, args, kwargs)
+    method, args, kwargs, nodes = _prepare(proxy_object, name, args, kwargs)
     with _as_self(proxy_object):
-        return _restore_sentinel(await method.aio(*args, **kwargs), args, kwargs)
+        result = deliver_changes(await method.aio(*args, **kwargs), nodes, name)
+    if type(result) not in PLAIN_TYPES:
+        refuse_lost_change(result, AWAITED)
+    return _restore_sentinel(result, args, kwargs)
+
+
+def _refuse_partial_drain(proxy_object: _ObjectProxy, name: str) -> None:
+    """Raise TypeError before a generator removes items from its object that the calling line might not read.
+
+    The call runs the generator to its end. Call this directly from the function that the user has called.
+    """
+    _, function = find_definition(proxy_object._concoord_class.__mro__, name)
+    function = inspect.unwrap(function) if inspect.isfunction(function) else None
+    if not inspect.isgeneratorfunction(function) or not takes_items_from_self(function.__code__):
+        return
+    frame = sys._getframe(2)
+    if not is_read_to_end(frame.f_code, frame.f_lasti, is_operator=name == "__iter__"):
+        every = "list(proxy)" if name == "__iter__" else f"list(proxy.{name}(...))"
+        raise TypeError(
+            f"{function.__qualname__} removes the items that it yields. Through a proxy it runs to its end at once, so "
+            f"unread items would be lost. It was not called. To take all items, write {every}. To take some, add a "
+            f"method to a subclass that returns list(itertools.islice(self.{name}(), n))."
+        )
 
 
 def _restore_sentinel(result: Any, args: Any, kwargs: dict[str, Any]) -> Any:
@@ -229,6 +280,10 @@ def _operate(proxy_object: _ObjectProxy, name: str, kind: str, /, *args: Any, **
         args = (other.concoord_proxy_method(PROXY_COPY, MethodFlag.READONLY)(), *args[1:])
     if name in ("__exit__", "__aexit__"):
         args = (*args[:2], None)  # A traceback cannot be pickled.
+    if name == "__iter__":
+        _refuse_partial_drain(proxy_object, name)
     result = _CALLS[kind](proxy_object, name, *args, **kwargs)
+    if name == "__getitem__":
+        refuse_lost_change(result, name)
     # A replica sends None if ``__enter__`` returns ``self``, so ``with proxy as x`` must get the proxy back here.
     return proxy_object if result is None and name == "__enter__" else result

@@ -466,7 +466,7 @@ def _unpickled(data: bytes) -> Any:
     return pickle.loads(data)
 
 
-def test_reading_a_handles_name_warns_if_that_hides_the_classs(library: Any) -> None:
+def test_reading_a_handles_name_raises_if_that_hides_the_classs(library: Any) -> None:
     @concoord.replicated
     class Person:
         @property
@@ -481,13 +481,12 @@ def test_reading_a_handles_name_warns_if_that_hides_the_classs(library: Any) -> 
 
     cls: Any = Person
     person, store = cls.remote(), concoord.replicated(library.Store).options(name="store").remote()
-    with pytest.warns(UserWarning, match=r"hides Person\.name.*concoord\.proxy\(handle, Person\)\.name") as caught:
-        assert person.name is None
-    assert caught[0].filename == __file__
-    with pytest.warns(UserWarning, match=r"hides Store\.name"):
-        assert store.name == "store"
-    with pytest.warns(UserWarning, match=r"hides Store\.name"):
-        assert person.name_of(store) == "store"
+    with pytest.raises(TypeError, match=r"concoord\.proxy\(handle, Person\)\.name"):
+        _ = person.name
+    assert concoord.proxy(person, cls).name == "Ada"
+    for read in (lambda: store.name, lambda: person.name_of(store)):
+        with pytest.raises(TypeError, match=r"could be Store\.name.*which is 'store'"):
+            read()
     assert ray.get(person.itself.remote()) == person
     assert cls.options(name="people").keyed().name == "people"
 

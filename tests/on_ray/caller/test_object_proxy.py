@@ -154,7 +154,8 @@ def test_a_new_proxy_of_an_old_handle_follows_an_upgrade() -> None:
 
 def test_results_are_copies() -> None:
     store = new_store()
-    store.items.append(1)
+    items = store.items
+    items.append(1)
     assert store.items == []
 
 
@@ -245,7 +246,7 @@ def test_proxies_compare_as_their_objects() -> None:
 def test_with_blocks_work() -> None:
     store = new_store()
     with store as entered:
-        del entered.items[0]
+        entered.items[0]
 
     async def main() -> None:
         async with store as entered:
