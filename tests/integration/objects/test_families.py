@@ -43,7 +43,7 @@ def test_keys_outlast_the_leader_a_crash_and_a_deletion(concoord_faults: Faults,
     @ray.remote
     def count(locks: Any, cells: Any, times: int) -> None:
         for turn in range(times):
-            with locks[turn % 3]:
+            with locks[str(turn % 3)]:
                 cells[turn % 3].set(cells[turn % 3].get() + 1)
 
     concoord_faults.wait_ready()
