@@ -26,6 +26,8 @@ from concoord_ray.runtime.pickling.values.exceptions import RemoteTraceback
 
 #: These are accepted in any case, since "False" and "FALSE" would be truthy as strings.
 _BOOLEANS = {"true": True, "false": False}
+#: The beginning of JSON, also after the comments that some editors allow.
+_LIKE_JSON = r"""(?://.*\n\s*|/\*(?:[^*]|\*(?!/))*\*/\s*)*[{["]"""
 #: The byte order marks of UTF-16, as Python decodes them in an argument.
 _UTF_16 = ("\udcff\udcfe", "\udcfe\udcff")
 
@@ -106,11 +108,10 @@ def _parse_value(text: str) -> Any:
     if word.startswith(_UTF_16):
         raise ConfigurationError("An argument is in UTF-16. Save its file as UTF-8.")
     try:
-        value = json.loads(word, parse_constant=_refuse_constant)
+        # As bytes, so that JSON in UTF-8 is read in any locale, and JSON in another encoding is refused.
+        value = json.loads(word.encode(errors="surrogateescape"), parse_constant=_refuse_constant)
     except ValueError as error:
         return _as_string(text.removeprefix(BYTE_ORDER_MARK), error)
-    if word.startswith(("{", "[")) and re.search(r"[\udc80-\udcff]", word):  # Bytes that Python could not decode.
-        raise ConfigurationError(f"The JSON in an argument is not in {sys.getfilesystemencoding()}. Convert its file.")
     # Refuse a number that does not print as it was typed: it may be a version such as 3.10, or a commit like 12e4567.
     if type(value) in (int, float) and repr(value) != word:
         raise ConfigurationError(
@@ -124,7 +125,7 @@ def _as_string(text: str, error: ValueError) -> str:
     """Return an argument that is not JSON. Raises ConfigurationError if it was probably not meant as this string."""
     word = text.strip()
     # The shell has probably removed quotes, or a file has a mistake. Storing it as a string would go unnoticed.
-    if word.startswith(("{", "[", '"')):
+    if re.match(_LIKE_JSON, word):
         raise ConfigurationError(  # The argument is not quoted, because settings often have secrets.
             f"""An argument begins like JSON, but is not: {error}. Put JSON into single quotes, as in '{{"a": 1}}'. """
             f"""If you mean a string, write it as JSON does, as in '"[draft]"'."""

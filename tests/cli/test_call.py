@@ -81,6 +81,7 @@ def test_a_number_that_would_change_is_refused_with_both_ways_to_write_it(shell:
     [
         ('\ufeff{"a": 1}', {"a": 1}),
         ('\r\n{"a":\r\n1}\r', {"a": 1}),
+        ('["Zo\udcc3\udcab"]', ["Zoë"]),
         ("False\r", False),
         ("FALSE", False),
         ("None\r", None),
@@ -98,7 +99,8 @@ def test_an_argument_from_a_file_is_the_same_as_a_typed_one(word: str, value: An
     ("arguments", "said"),
     [
         (["config", "set", "k", '\n{"key": "hunter2",}'], "begins like JSON"),
-        (["config", "set", "k", '{"a": "Zo\udceb"}'], "is not in"),
+        (["config", "set", "k", '{"a": "Zo\udceb"}'], "utf-8"),
+        (["config", "set", "k", "// exported\n/* by * hand */ {}"], "begins like JSON"),
         (["config", "set", "k", "\udcff\udcfe{}"], "UTF-16"),
         (["config", "set", "k", "NULL"], "Write null"),
         (["config", "set", "k\r", "1"], "carriage return"),
