@@ -168,6 +168,7 @@ def test_the_trial_passes_on_this_ray_and_reports_each_change() -> None:
     assert ray.get(actor.losses.remote("", ""), timeout=120) == ""
     of_signatures: tuple[str, ...] = (
         "retried in the same",
+        "list of jobs",
         "import shutdown",
         "is dropped",
         "another process",
