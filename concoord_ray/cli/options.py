@@ -16,6 +16,7 @@ from concoord_ray.api.names import or_default
 from concoord_ray.api.objects import lookup
 from concoord_ray.config import USER_SETTINGS
 from concoord_ray.errors import ConfigurationError, NoSuchObject
+from concoord_ray.inputs.durations import parse_seconds
 from concoord_ray.on_ray.caller.ensemble_connection import explain_missing
 from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.on_ray.cluster.records import gcs
@@ -96,8 +97,8 @@ def add_number(
 
     def parse(text: str) -> Any:
         with contextlib.suppress(ValueError):
-            if low <= kind(text) <= high:
-                return kind(text)
+            if low <= (number := int(text) if kind is int else parse_seconds(text)) <= high:
+                return number
         raise argparse.ArgumentTypeError(f"{text!r}: give a number from {low:g} to {high:g}")
 
     metavar = "N" if kind is int else "SECONDS"

@@ -7,7 +7,6 @@ cluster at a time, its *owner*. Each ``_add_*`` function defines a subcommand, w
 from __future__ import annotations
 
 import argparse
-import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -33,7 +32,7 @@ from concoord_ray.inputs.moments import parse_moment
 from concoord_ray.logs import printable
 from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.on_ray.cluster.progress import OnProgress
-from concoord_ray.on_ray.cluster.records.settings import variable_of
+from concoord_ray.on_ray.cluster.records.settings import read_variable, variable_of
 from concoord_ray.storage.archive.bucket import checked_url
 from concoord_ray.storage.archive.listing import Contents, list_archives
 
@@ -186,7 +185,7 @@ def _add_archive(subparsers: Any) -> None:
 
 def _archive(options: argparse.Namespace) -> int:
     """Print the contents of the archive. Return 1 if it is damaged."""
-    url = options.url or os.environ.get(variable_of("archive"), "").strip()
+    url = options.url or read_variable("archive")
     if not url:
         raise ConfigurationError(f"Give the URL of an archive, or set {variable_of('archive')}.")
     url = checked_url(url, "URL")

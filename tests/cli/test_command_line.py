@@ -196,5 +196,5 @@ def test_a_setting_is_emptied_only_by_its_own_flag(command: str) -> None:
     for flag in ("--storage", "--archive"):
         with pytest.raises(ConfigurationError, match=f"{flag} is empty"):
             parser.parse_args([command, flag, ""])
-    options = parser.parse_args([command, "--no-archive", "--timeout", "120"])
+    options = parser.parse_args([command, "--no-archive", "--timeout", "2 minutes"])
     assert (options.storage, options.archive, options.timeout) == (None, "", 120)
