@@ -83,6 +83,8 @@ class Leading(_ServiceMessage, frozen=True, array_like=True, tag=25):
     #: The replica's release, and the oldest one whose callers it serves.
     release: str = RELEASE
     oldest_caller: str = LAST_RELEASE
+    #: Whether the archive has each call before its reply is sent.
+    archives_synchronously: bool = False
 
 
 class Busy(_ServiceMessage, frozen=True, array_like=True, tag=26):

@@ -103,7 +103,9 @@ def measure(put_s: float, count: int, directory: Path) -> None:
         _requests.clear()
         show("write, one after another", _median_s(lambda: client.call(write), count), "at most 1.22")
         print(f"{'  requests for each':44} {_requests.total() / count:6.2f}")
+        _requests.clear()
         show("write, after a pause", _median_s(lambda: client.call(write), count // 10, 1.3))
+        print(f"{'  puts for each, with those in the background':44} {_requests['create'] / (count // 10):6.2f}")
         hold = calling(lock, "acquire"), calling(lock, "release")
         show("acquire and release", _median_s(lambda: [client.call(each) for each in hold], count // 2))
         with contextlib.closing(ensemble.another_client()) as reader, _in_flight(client, write) as answered_at_s:

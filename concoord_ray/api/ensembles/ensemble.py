@@ -199,10 +199,11 @@ def init(
             directory.** Without ``storage``, the state survives the crash of processes, but the nodes of a majority of
             acceptors and of one replica must stay up.
         archive: The URL of object storage in which the state outlives the cluster: ``s3://bucket/prefix``, ``gs://``,
-            ``az://`` or ``file://``. Calls are uploaded within two seconds, and a new cluster resumes from the archive.
-            After an unclean shutdown, ``init`` waits until the previous cluster has been silent for
-            ``archive_takeover_s``, and warns of calls that may be missing. If another cluster is running the ensemble,
-            this cluster becomes its guest: it calls the other cluster's members, and takes over when they stop.
+            ``az://`` or ``file://``. A call returns only when it is uploaded, which takes one request to the bucket.
+            With ``storage`` or ``archive_may_lose_calls=True``, calls are uploaded within two seconds instead. A new
+            cluster resumes from the archive. After an unclean shutdown, ``init`` waits until the previous cluster has
+            been silent for ``archive_takeover_s``. If another cluster is running the ensemble, this cluster becomes its
+            guest: it calls the other cluster's members, and takes over when they stop.
         takeover: Whether this cluster may take over the archive (default True, or ``$CONCOORD_TAKEOVER``). With False
             it starts no members and is only a client, so ``init`` waits until another cluster runs the ensemble. It has
             no effect on a cluster that already has members.
@@ -389,7 +390,8 @@ def _shut_down(plan: Plan, *, force: bool, timeout_s: float) -> None:
 def flush(ensemble: str | None = None, *, timeout_s: Duration = 60.0, name: str | None = None) -> None:
     """Wait until every call that has been acknowledged so far, to any process, is in the archive.
 
-    This takes about a second, and also verifies that no file that a restore needs is missing. Safe to retry.
+    Only an ensemble with ``storage`` or ``archive_may_lose_calls`` needs this. It takes the time of one upload, and
+    also verifies that no file that a restore needs is missing. Safe to retry.
 
     Args:
         ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".

@@ -139,7 +139,7 @@ class EnsembleStatus:
     notes: tuple[str, ...] = ()
     #: How busy the leader's executor has been recently, and the methods that took most of its time.
     load: ExecutorLoad = ExecutorLoad()  # noqa: RUF009  # It is frozen.
-    #: The age in seconds of the oldest acknowledged call that is not in the archive yet, or 0 if there is none. None if
+    #: The age in seconds of the oldest executed call that is not in the archive yet, or 0 if there is none. None if
     #: there is no archive or no leader.
     archive_lag_s: float | None = None
     #: Whether the members run in another cluster, which owns the archive. Only that cluster reports ``quarantined``.

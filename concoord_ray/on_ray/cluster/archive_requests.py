@@ -103,6 +103,8 @@ def await_executed_slots(plan: Plan, until_s: float) -> None:
             needs_snapshot = can_save and report.snapshot_slot < min(slot, report.code_slot)
             if report.is_over or (report.next_slot >= slot and not needs_snapshot):  # ``is_over``: released or fenced.
                 return
+            if report.holds_up_calls and report.error:  # A synchronous archive is out, and has every acknowledged call.
+                return
             if needs_snapshot:
                 notify_replicas(plan, "archive_snapshot", min(slot, report.code_slot))
         if time.monotonic() > until_s:

@@ -71,11 +71,12 @@ def log_start(plan: Plan, last: Manifest, state: Restored) -> None:
     if last.kind is ManifestKind.RELEASE:
         logger.info("%r continues from %s, at %s", plan.name, chain, state.end)
     else:
+        some_calls = f"call acknowledged before {time_text(last.as_of_ns)}; later calls may be missing"
         logger.warning(
             "%r continues from %s, whose last owner did not shut down gracefully. The state ends at %s, and has every "
-            "call acknowledged before %s; later calls may be missing. All processes' locks and permits are released, "
-            "and new fencing tokens are higher than all earlier tokens.",
-            *(plan.name, chain, state.end, time_text(last.as_of_ns)),
+            "%s. All processes' locks and permits are released, and new fencing tokens are higher than all earlier "
+            "tokens.",
+            *(plan.name, chain, state.end, "acknowledged call" if last.owner.archives_synchronously else some_calls),
         )
     # ``plan.replaced`` names superseded data directories, "ensemble id[.run id]". Warn of those of other ensembles.
     if others := [directory for directory in plan.replaced if directory.partition(".")[0] != plan.ensemble]:

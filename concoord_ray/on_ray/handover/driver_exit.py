@@ -148,7 +148,10 @@ def _flush_archives(gcs_address: str, level: int) -> bool:
     archived = _archived_connections()
     n_flushed = 0
     for connection in archived:
-        with _logged(f"ends before the archive of {connection.plan.name!r} has its calls", level), time_to_save():
+        leading = connection.client.tracker.requests.leading
+        is_safe = leading is not None and leading.archives_synchronously  # Then a failed flush loses nothing.
+        failure = f"ends before the archive of {connection.plan.name!r} has its calls"
+        with _logged(failure, logging.DEBUG if is_safe else level), time_to_save():
             if not _is_released(connection.plan):  # An owner that stopped gracefully has archived every call.
                 _flush(connection, gcs_address)
             n_flushed += 1  # Skipped after a failure, which ``_logged`` suppresses.

@@ -80,6 +80,7 @@ def run_info(boot: Boot) -> RunInfo:
         secret_id=blake2b(b"secret id", key=boot.secret, digest_size=8).hexdigest(),
         url=boot.config.archive,
         release=RELEASE,
+        archives_synchronously=boot.config.archives_synchronously,
     )
 
 
@@ -485,9 +486,10 @@ class Archiver:
         other = self.writer.successor
         if other is None or self.writer.is_released:
             return ""
+        loss = "may lack this one's last calls" if self._core.gate is None else "had all its acknowledged calls"
         text = (
             f"Another cluster has taken over {self._chain} (run {other.owner.run_id}), so this one has stopped serving "
-            f"for good. The archive may lack this one's last calls."
+            f"for good. The archive {loss}."
         )
         # "Its state" is this run's final state, which is saved separately since the archive may lack its last calls.
         # ``restore`` copies one object from that state, and ``recover`` replaces the whole ensemble with it.

@@ -47,6 +47,7 @@ class Announcer:
         self.progress_at_s: float | None = None
         self._replica = replica
         self._outbox = outbox
+        self._leading = Leading(RELEASE, LAST_RELEASE, config.archives_synchronously)
         #: The slow method last reported to the clients, and the earliest time to report another.
         self._slow_method = ""
         self._next_notice_at_s = now_s
@@ -65,7 +66,7 @@ class Announcer:
             message = NotLeader(leadership.leader_index, leadership.has_quorum, leadership.awaits_archive)
             self._outbox.send(client, message)
             return
-        self._outbox.send(client, Leading(RELEASE, LAST_RELEASE))
+        self._outbox.send(client, self._leading)
         if self._slow_method:
             self._outbox.send(client, HeldUp(self._slow_method))
 

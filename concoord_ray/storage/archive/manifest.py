@@ -58,6 +58,8 @@ class RunInfo(msgspec.Struct, frozen=True):
     url: str = ""
     #: Its release of this package. An earlier release cannot read what it writes.
     release: str = ""
+    #: Whether it acknowledges a call only when the archive has it.
+    archives_synchronously: bool = False
 
     @property
     def config(self) -> Config:

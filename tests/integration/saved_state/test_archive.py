@@ -114,7 +114,7 @@ def test_five_clusters_that_end_in_five_ways_keep_one_exact_count(tmp_path: Path
 
         # The server is killed for a while; later everything else is, after a flush.
         script = f"{_OUTAGE}{_LAST_CALLS}concoord.flush(); say(0); time.sleep(900)"
-        first = clusters.start(script, is_warned=False, replicas=2, acceptors=3)
+        first = clusters.start(script, is_warned=False, replicas=2, acceptors=3, archive_may_lose_calls=True)
         s3.kill()
         assert said(first) == ["behind"]
         s3.start()
@@ -132,6 +132,18 @@ def test_five_clusters_that_end_in_five_ways_keep_one_exact_count(tmp_path: Path
 
         clusters.finish(clusters.start(_LAST_CALLS, is_warned=True), ManifestKind.RELEASE)  # The script just ends.
         clusters.start("", is_warned=False).finish(_PATIENCE_S)
+
+
+@pytest.mark.weekly
+def test_a_killed_cluster_loses_no_acknowledged_call(tmp_path: Path) -> None:
+    with Drivers("") as drivers:
+        clusters = Clusters(drivers, tmp_path.as_uri())
+        first = clusters.start(f"{_LAST_CALLS}time.sleep(900)", is_warned=False)
+        clusters.note_count(first)
+        first.kill()
+        second = clusters.start(f"concoord.restart()\n{_LAST_CALLS}", is_warned=True)
+        assert "has every acknowledged call" in second.stderr()
+        clusters.finish(second, ManifestKind.RELEASE)
 
 
 @pytest.mark.weekly

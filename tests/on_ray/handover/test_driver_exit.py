@@ -473,6 +473,7 @@ def test_a_step_that_fails_does_not_keep_the_archive_from_being_released(
     parts = Mock(**{"_is_released.return_value": False, "is_worker.return_value": False})
     for listing in (parts.connections, parts.gcs.find_plans, parts.ray_nodes.alive_nodes):
         listing.return_value = [Mock()]
+    parts.connections.return_value[0].client.tracker.requests.leading = None
     getattr(parts, step).side_effect = RuntimeError("a fault")
     of_ray = "ray_nodes", "has_started_gcs", "is_worker", "ray", "gcs", "connection_id"
     for name in (*STEPS, *of_ray, "archive_requests", "connections", "refuse_calls"):

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections import Counter as Tally
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -17,7 +19,9 @@ from concoord_ray.api.ensembles.status_warnings import clock_notices
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.config import Config
 from concoord_ray.errors import ArchiveUnavailable, OutcomeUnknown, QuorumLost
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.cluster.records.settings import with_environment
+from concoord_ray.on_ray.handover import driver_exit
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.persistence import archiver
 from concoord_ray.roles.replication import archive_gate
@@ -196,6 +200,19 @@ def test_a_leader_that_alone_cannot_reach_the_bucket_hands_over(archived: Archiv
     store.refuses = lambda bucket: bucket is cut_off
     archived.add(3)
     assert (archived.await_leader() != leader, archived.count()) == (True, 3)
+
+
+@pytest.mark.parametrize("archived", [{"quorum_timeout_s": 0.5}], indirect=True)
+def test_a_driver_that_exits_in_an_outage_warns_of_no_loss(
+    archived: Archived, store: Store, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    client = archived.ensemble.client
+    monkeypatch.setattr(driver_exit, "connections", lambda: [Mock(client=client, plan=Plan.of(client.boot))])
+    monkeypatch.setattr(driver_exit, "_is_gcs_gone", lambda _: False)
+    archived.add(1)
+    store.refuse()
+    assert not driver_exit._flush_archives("", logging.CRITICAL)
+    assert not [record for record in caplog.records if record.levelno == logging.CRITICAL]
 
 
 def test_calls_go_on_after_deleted_files_are_written_again(archived: Archived) -> None:
