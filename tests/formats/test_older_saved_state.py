@@ -23,8 +23,8 @@ from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.on_ray.cluster import members
 from concoord_ray.on_ray.cluster.initial_snapshot import check_retained_calls
 from concoord_ray.on_ray.cluster.node_disks import disk_scan, node_disk, start_from_disks
-from concoord_ray.on_ray.cluster.node_disks.older_release import adopted_values
 from concoord_ray.on_ray.cluster.node_disks.state_on_disks import find_replaced, find_saved
+from concoord_ray.on_ray.cluster.older_disks import adopted_values
 from concoord_ray.on_ray.cluster.progress import ignore_progress
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.paxos.messages import Accepted, Ballot, PValue, stop_sign

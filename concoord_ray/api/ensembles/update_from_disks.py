@@ -5,7 +5,7 @@ from __future__ import annotations
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from concoord_ray.on_ray.cluster import members
 from concoord_ray.on_ray.cluster.initial_snapshot import retry_missing_code
-from concoord_ray.on_ray.cluster.node_disks.older_release import plan_update
+from concoord_ray.on_ray.cluster.older_disks import plan_update
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.handover.claiming import record_rollback_backup
@@ -13,7 +13,7 @@ from concoord_ray.storage.disk.data_directories import directory_of
 
 
 class UpdateFromDisks:
-    """Starts one ensemble from an earlier release's data, as ``node_disks.older_release`` describes."""
+    """Starts one ensemble from an earlier release's data, as ``cluster.older_disks`` describes."""
 
     def __init__(self, old: Plan, until_s: float) -> None:
         """Read the state of the stopped run ``old``, and plan the new run. Raises as ``plan_update`` does."""

@@ -32,7 +32,7 @@ from concoord_ray.logs import ProcessLog
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from concoord_ray.on_ray.cluster import archive_requests, environment, members, named_actors
 from concoord_ray.on_ray.cluster.initial_snapshot import Restored, retry_missing_code
-from concoord_ray.on_ray.cluster.node_disks.older_release import read_older_state
+from concoord_ray.on_ray.cluster.older_disks import read_older_state
 from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress
 from concoord_ray.on_ray.cluster.reconciler import create_on_head
 from concoord_ray.on_ray.cluster.records import gcs, gcs_entries

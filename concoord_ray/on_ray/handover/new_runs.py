@@ -23,8 +23,8 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.errors.advice import advise
 from concoord_ray.on_ray.cluster import members
-from concoord_ray.on_ray.cluster.node_disks.older_release import plan_update
 from concoord_ray.on_ray.cluster.node_disks.state_on_disks import find_replaced
+from concoord_ray.on_ray.cluster.older_disks import plan_update
 from concoord_ray.on_ray.cluster.records import gcs, run_plan
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan

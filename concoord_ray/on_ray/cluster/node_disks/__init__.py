@@ -2,5 +2,5 @@
 
 ``disk_scan`` runs one of the ``node_tasks`` on each node, which reads the local disk (``node_disk``). The results serve
 restarts (``start_from_disks``), running members (``return_to_data``), recoveries (``state_on_disks``), and updates
-(``older_release``).
+(``cluster.older_disks``).
 """
