@@ -146,3 +146,31 @@ def test_a_second_script_names_the_first_and_leaves_its_data_alone(
         assert said(second) == "1"
         second.finish()
         assert "in case that is ending" in second.stderr()
+
+
+@pytest.mark.weekly
+def test_init_waits_for_the_nodes_with_the_data_if_only_the_head_is_up(
+    start: Callable[[str], Driver], tmp_path: Path
+) -> None:
+    driver = start(
+        f"""
+from pathlib import Path
+concoord.Counter.options(name="n").remote().increment()
+concoord.shutdown()
+storage = Path({str(tmp_path)!r})
+on_workers = [path for path in storage.glob("default/*/*") if path.is_dir()]
+for path in on_workers:
+    path.rename(storage / path.name)
+try:
+    say(concoord.init(storage=storage, timeout_s=3))
+except concoord.ConfigurationError as error:
+    say(error)
+for path in on_workers:
+    (storage / path.name).rename(path)
+concoord.init(storage=storage)
+say(concoord.get("n").getvalue())
+"""
+    )
+    assert "on the head node" in said(driver)
+    assert said(driver) == "1"
+    driver.finish()
