@@ -194,8 +194,8 @@ def init(
         acceptors: The number of members that store the log (default 3). Any minority of them may fail.
         registries: The number of members that keep the members' addresses (default 1).
         storage: A directory on the local disk of every node. Each call is then synced to disk before it is
-            acknowledged, and the same ``init`` restores the state after a full restart. **Start Ray on all nodes
-            first:** if no node with data is up, an empty ensemble starts. **Never copy or restore an acceptor's
+            acknowledged, and the same ``init`` restores the state after a full restart. It waits for the nodes with the
+            data, provided that the head node has kept its directory. **Never copy or restore an acceptor's
             directory.** Without ``storage``, the state survives the crash of processes, but the nodes of a majority of
             acceptors and of one replica must stay up.
         archive: The URL of object storage in which the state outlives the cluster: ``s3://bucket/prefix``, ``gs://``,
