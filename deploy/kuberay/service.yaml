@@ -36,6 +36,7 @@ spec:
             - name: ray
               image: &image registry.example.com/concoord:1
               env: &settings
+                # A write returns only when the bucket has it, so the loss of the head loses no answered call.
                 - {name: CONCOORD_ARCHIVE, value: "s3://your-bucket/concoord"}
                 - {name: CONCOORD_LABEL_SELECTOR, value: concoord=member}
                 # Serve goes on trying a constructor while the bucket is away. visits/service.py raises its other limit.
@@ -54,7 +55,7 @@ spec:
                       - bash
                       - -c
                       - until concoord init --timeout 600; do sleep 5; done >> /proc/1/fd/1 2>&1 &
-                # Ends the ensemble in order, so that the next cluster takes over at once and nothing is lost.
+                # Ends the ensemble in order, so that the next cluster takes over at once, and locks are kept.
                 preStop:
                   exec:
                     command: [concoord, drain, --timeout, "240"]

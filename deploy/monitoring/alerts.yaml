@@ -127,8 +127,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The archive of ensemble {{ $labels.ensemble }} is behind, or cannot be written. Calls go on."
-          description: "Run `concoord status`, which has the store's error. Do not delete the cluster until it has caught up."
+          summary: "The archive of ensemble {{ $labels.ensemble }} is behind, or cannot be written."
+          description: "Run `concoord status`, which has the store's error. With archive= alone, calls wait meanwhile. Otherwise do not delete the cluster until it has caught up."
 
       - alert: ConcoordAnswersDiffer
         expr: max by (ensemble) (ray_concoord_objects_with_other_answers) > 0

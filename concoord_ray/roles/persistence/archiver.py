@@ -278,7 +278,7 @@ class Archiver:
         """Set the archive's gauges. They are 0 on followers."""
         report = self.report
         meter.gauges[ARCHIVE_LAG, ""] = 0.0 if report is None else report.lag_s
-        meter.gauges[ARCHIVE_FAILING, ""] = float(report is not None and bool(report.error))
+        meter.gauges[ARCHIVE_FAILING, ""] = float(report is not None and (bool(report.error) or report.holds_up_calls))
 
     def close(self) -> None:
         """Stop waiting for the requests in flight."""
