@@ -119,7 +119,8 @@ class ArchiveGate:
             self.outage_since_s = now_s
 
         was_holding = self.executable_below != NEVER
-        may_begin = self._has_written and not is_out and self._archived_slot >= replica.learner.next_slot
+        # The read barrier includes adopted slots that are not decided yet. Reads wait for no slot beyond the archive.
+        may_begin = self._has_written and not is_out and self._archived_slot >= replica.read_barrier
         is_holding = leads and self._archived_slot != NO_STATE and (was_holding or may_begin)
         self.executable_below = self._archived_slot if is_holding else NEVER
         self.is_closed = leads and (is_out or not is_holding)
