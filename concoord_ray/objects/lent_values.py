@@ -103,14 +103,14 @@ class LendsValues(Watchable[K, V]):
         if type(stored) in PLAIN_TYPES or is_for_caller or not is_guarded():
             return
         try:
-            call.effects.check_tasks_writable()
+            call.effects.check_writable()
             tasks = call.effects.tasks_of(call.object_id)
             task = tasks.running()
             borrower = 0 if task is None else task.number
             copies = (self._lent_values or {}).get(borrower, {})
             if key not in copies:
                 copies[key] = copy_of(opened(stored))
-        except TypeError:  # A read changes nothing, and a value without a copy, such as a lock, is no data to watch.
+        except TypeError:  # Reads and migrations do not borrow. A value without a copy, such as a lock, is no data.
             return
         if borrower not in (self._lent_values or {}):
             self._lent_values = (self._lent_values or {}) | {borrower: copies}

@@ -39,7 +39,6 @@ from concoord_ray.client.client_thread import Client
 from concoord_ray.client.context_managers import MakeCall
 from concoord_ray.client.current_grant import job_of, origin_of
 from concoord_ray.client.handle_base import HandleBase
-from concoord_ray.client.lost_changes import refuse_lost_change
 from concoord_ray.client.pending_call import (
     ACQUIRES,
     HAS_SITE,
@@ -55,7 +54,6 @@ from concoord_ray.client.sharded_families import in_each
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.executor.outgoing.call_arguments import call_key, check_key, sent_arguments
 from concoord_ray.inputs.durations import Duration
-from concoord_ray.interpreter.value_uses import AWAITED
 from concoord_ray.on_ray.caller.actor_compatibility import (
     HANDLE_ATTRIBUTES,
     RAY_ERROR_SUBCLASSES,
@@ -311,6 +309,8 @@ class Method(Generic[P, R]):
         if asyncio._get_running_loop() is not None:
             warn_if_awaited(self._name, result)  # Suggest ``.aio`` if the user wrote ``await h.m()``.
         if type(result) not in PLAIN_TYPES:
+            from concoord_ray.client.lost_changes import refuse_lost_change  # noqa: PLC0415
+
             refuse_lost_change(result, self._name, self._handle._info.methods)
         return result
 
@@ -367,6 +367,9 @@ class Method(Generic[P, R]):
         call, refs = self._pending_call(connection, args, kwargs, [], owner, line, is_blocked=is_blocked)
         result: R = await (connection.client.run_async(call) if refs is None else refs.run_async(call))
         if type(result) not in PLAIN_TYPES:
+            from concoord_ray.client.lost_changes import refuse_lost_change  # noqa: PLC0415
+            from concoord_ray.interpreter.value_uses import AWAITED  # noqa: PLC0415
+
             refuse_lost_change(result, AWAITED, self._handle._info.methods)
         return result
 
