@@ -59,7 +59,7 @@ def test_recover_restarts_an_ensemble_without_a_majority_from_a_replica(
 def test_recover_finds_the_calls_on_disk_when_all_acceptors_have_lost_their_last_votes(
     own_ensemble: MakeEnsemble, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """That happens if all members are killed after a long fault of the disk."""
+    """That happens if their files in shared memory are deleted, and all members are then killed."""
     name = own_ensemble().name
     counter = concoord.Counter.options(name="counter", ensemble=name).remote()
     for _ in range(50):
