@@ -1,4 +1,4 @@
-# A service that loses no answered call: cluster.yaml runs the ensemble, and service.yaml only calls it.
+# A service whose writes do not wait for the bucket: cluster.yaml runs the ensemble, and service.yaml only calls it.
 # README.md says how to use it.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization

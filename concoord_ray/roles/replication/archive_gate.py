@@ -78,6 +78,11 @@ class ArchiveGate:
             return False
         return not (self.expected_commands and self.admits_slot)
 
+    @property
+    def needs_slot(self) -> bool:
+        """Whether to propose an empty batch: the archive needs a snapshot, and an empty log has none."""
+        return self._has_written and self._archived_slot == NO_STATE and self._replica.leader.next_slot == 0
+
     # Events. ``update`` has to follow each.
 
     def begin_request(self, size_bytes: int, now_s: float) -> None:

@@ -7,6 +7,7 @@ Most batches carry the commands that wait in the ``Backlog``. Replicated time ad
 - a time slice, which is a slot in which repeated timers may fire (``timer_slices``);
 - an outbox batch, with object-to-object calls and their replies (``outbox_schedule``);
 - an empty batch when its executor is stuck, so that followers can show that they are ahead (``leadership_transfer``);
+- an empty first batch, if a synchronous archive can continue only from a snapshot (``archive_gate``);
 - fault records, which quarantine objects whose code has crashed or hung (``quarantine_proposals``);
 - the digests, comparisons and reports by which ``anti_entropy`` detects divergent replicas.
 
@@ -258,6 +259,8 @@ class Batcher:
         """
         if self._may_propose():
             self._propose_fault_records(now_s, wall_ns)
+        if self._gate is not None and self._gate.needs_slot and self._may_propose():
+            self._propose_stamped((), now_s, wall_ns)
         if self._may_propose() and not self._replica.is_ending:
             compare_at_ns = self._anti_entropy.digests.compare_at_ns
             may_compare = compare_at_ns is not None and (self.is_stopping or compare_at_ns <= self._clock.now_ns(now_s))
