@@ -78,6 +78,7 @@ def report_as_plain(report: ObjectReport) -> dict[str, Any]:
         "source": info.about.place or None,  # The class's "file:line".
         "version": info.about.class_id.hex(),
         "version_number": info.version,
+        "release": report.release or None,
         "methods": {name: _kind(flags) for name, flags in info.methods.items()},
         # The constructor's arguments. ``given`` also has entries for their parts, such as "config.size": omit those.
         "arguments": {name: text for name, text in info.given.items() if not is_field(name)},
@@ -105,6 +106,7 @@ def report_as_text(report: ObjectReport) -> str:
         ("class", report.origin),
         ("source", info.about.place or "comes with concoord_ray"),  # Built-in classes record no "file:line".
         ("version", f"{info.version} ({info.about.class_id.hex()[:6]})"),
+        *([("release", printable(report.release))] if report.release else []),
         ("methods", ", ".join(methods)),
         ("size", _size_as_text(report)),
     ]

@@ -15,6 +15,7 @@ from typing import NamedTuple, Union
 import msgspec
 
 from concoord_ray.protocol.callers import BlockId, CallSite, Creator, JobEnvironment
+from concoord_ray.protocol.deployments import Deployment, Fingerprints
 from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.protocol.outgoing import CallNews, Grounds, TaskHistory
 from concoord_ray.protocol.tags import stored
@@ -340,6 +341,8 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     uses_asyncio: bool = False
     #: The maximum number of the object's calls in progress; 0 for no limit.
     max_concurrency: int = 0
+    #: What identifies the class as its author wrote it, by part (``deployments``). Empty if it was not computed.
+    fingerprints: dict[str, Fingerprints] = {}
 
 
 class LinkShards(_Command, frozen=True, array_like=True, tag=43):
@@ -391,6 +394,10 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     is_routine: bool = False
     #: As in ``Create``. With None the object keeps its current limit, which may come from its creation options.
     max_concurrency: int | None = None
+    #: The fingerprints of all its code. Without them only class ids are compared (``upgrades.version_rules``).
+    deployment: Deployment | None = None
+    #: The user's build number or version, which ``packaging`` can order; empty for none.
+    release: str = ""
 
 
 class Delete(_Command, frozen=True, array_like=True, tag=5):
@@ -489,6 +496,16 @@ class Lookup(_Command, frozen=True, array_like=True, tag=9):
     object_id: int = 0
     #: Whether to return instead the classes that the object has received in arguments, as "module:Class".
     stored_classes: bool = False
+
+
+class ListVersions(_Command, frozen=True, array_like=True, tag=73):
+    """Read: return the encoded ``deployments.ObjectVersions`` of an object or a family."""
+
+    object_id: int
+    #: Whether to include the classes of its stored values, and its variables.
+    with_stored: bool = False
+    #: The names of the parts whose pickled classes are wanted.
+    pickles: tuple[str, ...] = ()
 
 
 class ListObjects(_Command, frozen=True, array_like=True, tag=10):
@@ -829,6 +846,7 @@ Command = Union[
     Acknowledge,
     ReadResult,
     Lookup,
+    ListVersions,
     ListObjects,
     Flush,
     KeptUntil,

@@ -257,20 +257,19 @@ class UpgradeReport:
 
     #: The object's version before the upgrade.
     old_version: int
-    #: The object's version after the upgrade. It equals ``old_version`` if the object has or had this version of the
-    #: class.
+    #: The object's version after the upgrade. It equals ``old_version`` if the object has this code already, or a
+    #: higher release.
     new_version: int
     #: The number of objects for which ``migrate`` runs: one, or one for each key of a family.
     n_migrated: int = 0
-    #: Whether ``migrate`` is skipped, because the object was already upgraded to this class without it.
+    #: Whether ``migrate`` is skipped although it has never run. Such an upgrade is refused, so callers see False.
     skips_migrate: bool = False
     #: The calls and tasks that continue with older code.
     older: tuple[OlderTasks, ...] = ()
     #: The number of calls and tasks that are cancelled, because they were suspended under another Python version, or
     #: because they hung or crashed and would keep the old code.
     n_cancelled: int = 0
-    #: Whether the object keeps its current version, because it already had this version of its class, or of a class in
-    #: ``classes``, before a later upgrade.
+    #: Whether the object keeps its current version, because it has a later release.
     keeps_later: bool = False
 
     def __str__(self) -> str:
@@ -279,17 +278,10 @@ class UpgradeReport:
             lines = [f"The object would stay at version {self.old_version}."]
         else:
             lines = [f"The object would go from version {self.old_version} to {self.new_version}."]
-        if self.keeps_later:  # The upgrade would revert a later upgrade, so by default it changes nothing.
-            lines.append(
-                "It has had this version of the class before. To go back, pass force=True (--force), which runs "
-                "migrate again."
-            )
+        if self.keeps_later:
+            lines.append("It has a later release. To go back, give this code a higher one.")
         if self.n_migrated:  # A family has one object for each key.
             lines.append("migrate would run" + ("." if self.n_migrated == 1 else f" for {self.n_migrated:,} keys."))
-        if self.skips_migrate:  # The object was already upgraded to this class, without ``migrate``.
-            lines.append(
-                "migrate would be skipped, though it has not run for this class. To run it, pass force=True (--force)."
-            )
         if self.n_cancelled:
             lines.append(f"Calls and tasks that cannot go on would be cancelled: {self.n_cancelled:,}.")
         if self.older:  # Calls and tasks that are suspended at an ``await`` in the old code.
@@ -445,6 +437,8 @@ class ObjectReport:
     n_state: int = 0
     #: The calls and tasks that run an older version of the class; ``limit`` locations at most.
     older: tuple[OlderTasks, ...] = ()
+    #: The ``release`` of the object's latest upgrade, or of its family's. Empty if none was ever given.
+    release: str = ""
 
     @property
     def version(self) -> int:

@@ -45,6 +45,10 @@ class Addition(NamedTuple):
 #: built-in class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``). A field counts only if its
 #: value is not the default, and a keyword only if it is neither None nor False.
 ADDITIONS: dict[str, Addition] = {
+    "Create.fingerprints": Addition("1.0.0rc5", ""),
+    "ListVersions": Addition("1.0.0rc5", "Comparing the versions of a class"),
+    "Upgrade.deployment": Addition("1.0.0rc5", "Comparing the versions of a class"),
+    "Upgrade.release": Addition("1.0.0rc5", "upgrade(release=)"),
     "ReadResult": Addition("1.0.0rc5", "A result above max_frame_bytes"),
     "Deliver.piece": Addition("1.0.0rc5", ""),  # Only the leader proposes this, and the next.
     "DropCall": Addition("1.0.0rc5", ""),

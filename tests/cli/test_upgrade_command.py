@@ -25,19 +25,15 @@ class Broken:
 """
 
 
-@pytest.mark.filterwarnings("always::concoord_ray.EditedClassWarning")
-def test_an_earlier_version_has_its_own_exit_code(
-    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_lower_release_has_its_own_exit_code(shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "tills.py").write_text(TILLS)
     monkeypatch.syspath_prepend(tmp_path)
     old: Any = load_class("tills.Old")
     till = concoord.replicated(old).options(name="till").remote()
-    for cls, expected in (("New", 0), ("New", 0), ("Broken", 1), ("Old", 3)):
+    deploys = ("New", "2", 0), ("New", "2", 0), ("Broken", "3", 1), ("Old", "1", 3), ("Old", "2", 1), ("Old", "x", 2)
+    for cls, release, expected in deploys:
         for flags in (["--dry-run"], []):
-            exit_code, output, errors = shell("upgrade", "till", "-o", f"tills.{cls}", *flags)
-            assert exit_code == expected
-            assert ("--force" in output + errors) == (cls == "Old")
+            assert shell("upgrade", "till", "-o", f"tills.{cls}", "--release", release, *flags)[0] == expected
     assert till.total() == 90_000
     assert shell("upgrade", "till", "-o", "tills.Old", "--force")[0] == 0
     assert till.total() == 900
@@ -48,8 +44,7 @@ def test_the_upgrade_of_a_shipped_object_succeeds(shell: Shell) -> None:
     assert shell("upgrade", "prices", "-o", "concoord_ray.Map")[0] == 0
 
 
-@pytest.mark.filterwarnings("always::concoord_ray.EditedClassWarning")
-def test_an_earlier_version_of_a_stored_class_has_that_exit_code_too(
+def test_an_earlier_version_of_a_stored_class_is_refused(
     shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.syspath_prepend(tmp_path)
@@ -61,8 +56,8 @@ def test_an_earlier_version_of_a_stored_class_has_that_exit_code_too(
         prices.set(rate, load_class("taxes.Tax")())
         command = "upgrade", "prices", "-o", "concoord_ray.Map", "--classes", "taxes.Tax"
         exit_code, output, errors = shell(*command, *flags)
-        assert ("--force" in output + errors) == (exit_code == 3)
+        assert ("--force" in output + errors) == (exit_code == 1)
         return exit_code
 
-    assert [deploy(7), deploy(19), deploy(19), deploy(7), deploy(7, "--dry-run")] == [0, 0, 0, 3, 3]
-    assert [deploy(7, "--force"), deploy(7), deploy(19)] == [0, 0, 3]
+    assert [deploy(7), deploy(19), deploy(19), deploy(7), deploy(7, "--dry-run")] == [0, 0, 0, 1, 1]
+    assert [deploy(7, "--force"), deploy(7), deploy(19)] == [0, 0, 1]

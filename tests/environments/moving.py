@@ -86,8 +86,9 @@ def new():
         concoord.get("prices").get(Key("tea"))
     assert concoord.upgrade("prices", concoord.Map).get(Key("tea")) == 3
 
-    with pytest.warns(concoord.EditedClassWarning, match="migrate function was skipped.*force=True"):
+    with pytest.raises(concoord.UpgradeRefused, match=r"not known to have had this migrate function.*force=True"):
         concoord.upgrade("spare", Drawer, migrate=lambda drawer: drawer.add(1))
+    concoord.upgrade("spare", Drawer)
     with pytest.warns(concoord.EditedClassWarning, match="has cancelled"):
         till = concoord.upgrade("till", Till, migrate=restart_sweeper, force=True)
     (drawer,) = (each for each in concoord.status().quarantined if each.name is None)

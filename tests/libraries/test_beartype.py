@@ -66,12 +66,10 @@ def test_an_edited_hint_takes_effect(tmp_path: Path, old: str, new: str) -> None
 
 
 def test_migrate_does_not_run_for_the_unedited_class_of_an_object_of_rc3(tmp_path: Path) -> None:
-    with mock.patch.dict(code_versions._Graph.__init__.__kwdefaults__, hashes_hints=False):
+    with mock.patch.object(code_versions, "annotations_of", return_value={}):  # Its ids ignored the hints.
         account = _account(tmp_path / "old.py", "int").remote()
     unedited = _account(tmp_path / "new.py", "int")
-    with pytest.raises(concoord.UpgradeRefused, match="Remove migrate if it has run already"):
-        concoord.upgrade(account, unedited, lambda _: 1 / 0)
-    concoord.upgrade(account, unedited)
+    assert concoord.upgrade(account, unedited, lambda _: 1 / 0).concoord_info().version == 1
     with pytest.raises(ZeroDivisionError):
         concoord.upgrade(account, _account(tmp_path / "next.py", "float"), lambda _: 1 / 0)
 

@@ -10,10 +10,7 @@ finds objects created by earlier releases, which replicated the library's class 
 from __future__ import annotations
 
 import sys
-from contextlib import suppress
 from functools import cache
-from hashlib import sha256
-from pathlib import Path
 from types import new_class
 from typing import Any
 
@@ -21,16 +18,14 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import OnClass
 from concoord_ray.runtime.pickling.class_versions.class_names import found_at
+from concoord_ray.runtime.pickling.class_versions.installed_packages import LIBRARY_MARK, PACKAGE_HASH, hash_folders
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import is_installed
 from concoord_ray.runtime.pickling.values.class_resolution import package_of
 
 #: A placeholder for such a subclass's module name, so that the library's package is not sent by value.
 LIBRARY = "<library>"
-#: The class attribute that marks such a subclass, also in Ray's copies of it.
-_MARK = "__concoord_library_subclass__"
-#: In the ``About.place`` of such a subclass, this text precedes the hash of its package. ``About`` cannot get a new
-#: field, and 1.0.0rc3 clients would mistake a change of ``About.source`` for an edit.
-PACKAGE_HASH = ", package hash "
+
+package_hash = cache(hash_folders)
 
 
 def module_name_in(namespace: dict[str, Any]) -> str:
@@ -54,7 +49,12 @@ def is_library_class(cls: type, caller: str) -> bool:
 
 def empty_subclass(cls: type) -> type:
     """Return a new subclass that stands for a library's class."""
-    members = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, "__doc__": cls.__doc__, _MARK: True}
+    members = {
+        "__module__": cls.__module__,
+        "__qualname__": cls.__qualname__,
+        "__doc__": cls.__doc__,
+        LIBRARY_MARK: True,
+    }
     try:
         return new_class(cls.__name__, (cls,), exec_body=lambda namespace: namespace.update(members))
     except TypeError as error:
@@ -66,7 +66,7 @@ def empty_subclass(cls: type) -> type:
 
 def authors_module(cls: type) -> str:
     """Return the module in which the user has written a class, or ``LIBRARY`` for an ``empty_subclass``."""
-    return LIBRARY if _MARK in vars(cls) else str(cls.__module__)
+    return LIBRARY if LIBRARY_MARK in vars(cls) else str(cls.__module__)
 
 
 def class_to_send(cls: type, recorded_module: str) -> type:
@@ -75,7 +75,7 @@ def class_to_send(cls: type, recorded_module: str) -> type:
     An object that stores an installed package's class by value, as do all that 1.0.0rc2 created, keeps receiving it by
     value. With the empty subclass, an unchanged class would count as a new version, and an edited class would not.
     """
-    has_by_value = _MARK in vars(cls) and package_of(recorded_module) == package_of(cls.__module__)
+    has_by_value = LIBRARY_MARK in vars(cls) and package_of(recorded_module) == package_of(cls.__module__)
     return cls.__bases__[0] if has_by_value else cls
 
 
@@ -88,20 +88,9 @@ def library_modules(cls: type) -> list[str]:
 def with_package_hash(cls: type, location: str) -> str:
     """Return a class's source ``location``. For an ``empty_subclass``, append a hash of the library's package."""
     package = package_of(cls.__module__)
-    if _MARK not in vars(cls) or package in sys.stdlib_module_names:
+    if LIBRARY_MARK not in vars(cls) or package in sys.stdlib_module_names:
         return location
     return (location.partition(PACKAGE_HASH)[0] or package) + PACKAGE_HASH + package_hash(package)
-
-
-@cache
-def package_hash(package: str) -> str:
-    """Return a hash of the relative paths and the contents of a package's Python files. A reinstall keeps it."""
-    hashes = set()
-    for folder in getattr(sys.modules.get(package), "__path__", ()):  # ``About.source`` covers a single module.
-        for file in Path(folder).rglob("*.py"):
-            with suppress(OSError):  # Python cannot import an unreadable file either.
-                hashes.add(sha256(bytes(file.relative_to(folder)) + file.read_bytes()).digest())
-    return sha256(b"".join(sorted(hashes))).hexdigest()[:16]
 
 
 def is_users_base(cls: type, base: type) -> bool:

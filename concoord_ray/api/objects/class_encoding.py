@@ -25,6 +25,7 @@ from concoord_ray.api.objects.class_warnings import warn_of_settings
 from concoord_ray.errors import NotDeterministic
 from concoord_ray.on_ray.caller.actor_compatibility import option_of_method, with_num_returns
 from concoord_ray.protocol.commands import About, Help, MethodFlag, encode_message
+from concoord_ray.protocol.deployments import OWN_CLASS, Fingerprints
 from concoord_ray.runtime.class_members import OnClass, functions_in, is_builtin, nested_code
 from concoord_ray.runtime.coroutines.checks import (
     async_functions,
@@ -36,6 +37,7 @@ from concoord_ray.runtime.coroutines.checks import (
 from concoord_ray.runtime.coroutines.source import has_async_code, has_source, needs_source
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.pickling.class_versions.class_names import found_at
+from concoord_ray.runtime.pickling.class_versions.code_fingerprints import fingerprints_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
     PYTHON,
     recompute_version,
@@ -43,6 +45,7 @@ from concoord_ray.runtime.pickling.class_versions.code_versions import (
     sent_functions,
     version_of,
 )
+from concoord_ray.runtime.pickling.class_versions.mutated_variables import mutated_variables
 from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.tracebacks import clear_source_cache, with_source
@@ -63,6 +66,8 @@ class DescribedClass(NamedTuple):
 
 
 _last_encoded: WeakKeyDictionary[type, DescribedClass] = WeakKeyDictionary()
+#: The results of ``fingerprints_for``, each with the pickle for which it holds.
+_fingerprints: WeakKeyDictionary[type, tuple[bytes, dict[str, Fingerprints]]] = WeakKeyDictionary()
 
 
 class _RefusedMethods(OnClass):
@@ -139,6 +144,17 @@ def _describe(cls: type, pickled: bytes) -> DescribedClass:
         )
     # ``with_declarations`` adds what handles must know of the methods' parameters, such as which are only stored.
     return DescribedClass(pickled, methods, with_declarations(about, cls, methods), uses_asyncio, _mentions_remote(cls))
+
+
+def fingerprints_for(cls: type) -> dict[str, Fingerprints]:
+    """Return the fingerprints of a class that was just encoded, and of the variables that its code mutates."""
+    if not goes_by_value(cls):
+        return {OWN_CLASS: ()}
+    encoded = _last_encoded[cls].encoded
+    if cls not in _fingerprints or _fingerprints[cls][0] != encoded:
+        variables = {name: variable.fingerprints for name, variable in mutated_variables(cls).items()}
+        _fingerprints[cls] = encoded, {OWN_CLASS: fingerprints_of(cls), **variables}
+    return _fingerprints[cls][1]
 
 
 def _mentions_remote(cls: type) -> bool:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from concoord_ray.api.class_checks.library_classes import LIBRARY, PACKAGE_HASH
+from concoord_ray.api.class_checks.library_classes import LIBRARY
 from concoord_ray.api.ensembles.ensemble import has_ray
 from concoord_ray.api.names import or_default
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
@@ -23,7 +23,6 @@ from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import is_builtin
 from concoord_ray.runtime.pickling.class_versions.class_names import found_at
 from concoord_ray.runtime.pickling.class_versions.code_versions import required_packages
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.digests.constructor_arguments import differing_fields, is_field, texts_differ
 
 
@@ -79,25 +78,6 @@ def warn_of_edit(cls: type, local: About, info: ObjectInfo, ensemble: str) -> No
         f"its state: handle = concoord.upgrade({info.name!r}, {cls.__name__}{keyword})."
     )
     warn_caller(text, EditedClassWarning)
-
-
-def warn_of_unsent_edit(cls: type, local: About, info: ObjectInfo, ensemble: str) -> None:
-    """Warn if a library class's source has changed locally: the replicas import it, so an upgrade cannot send it."""
-    sources = local.source, info.about.source  # Hashes of the class's modules. ``packages`` covers its whole package.
-    packages = [about.place.partition(PACKAGE_HASH)[2] for about in (local, info.about)]  # Empty from old releases.
-    has_other_source = any(ours and theirs and ours != theirs for ours, theirs in (sources, packages))
-    # ``cls.__base__`` is the library's class. If it is sent by value after all, an upgrade does include the edit.
-    if has_other_source and info.about.module == local.module == LIBRARY and not goes_by_value(cls.__base__):
-        text = (
-            f"The installed package of {cls.__module__}.{cls.__qualname__} has changed, but an upgrade does not send "
-            f"it: the class was not decorated in its own package, so the replicas import it as a library. Install the "
-            f"package on every node, and call concoord.restart({ensemble!r}) now. Until then the old code runs, and a "
-            f"replica that fails replays earlier calls with the new code, which can change or quarantine the object. "
-            f"After the restart, one upgrade with force=True and without migrate ends this warning. If the class is "
-            f"your own, then put @concoord.replicated on its definition, upgrade, and restart once more. From then on, "
-            f"upgrades send its edits."
-        )
-        warn_caller(text, EditedClassWarning)
 
 
 def warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:

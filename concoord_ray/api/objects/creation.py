@@ -19,7 +19,12 @@ from concoord_ray.api.class_checks.library_classes import class_to_send
 from concoord_ray.api.ensembles.ensemble import advising_take_over, attach_or_init
 from concoord_ray.api.names import ensembles_in, full_name, name_prefix
 from concoord_ray.api.objects import import_time_handles
-from concoord_ray.api.objects.class_encoding import encode_for_ensemble, imports_unchanged, may_call_ray
+from concoord_ray.api.objects.class_encoding import (
+    encode_for_ensemble,
+    fingerprints_for,
+    imports_unchanged,
+    may_call_ray,
+)
 from concoord_ray.api.objects.class_warnings import (
     has_compared_libraries,
     warn_caller,
@@ -317,6 +322,8 @@ class ReplicatedClass(Generic[P, H_co]):
             origin=f"{self._cls.__module__}.{self._cls.__qualname__}",
             given={} if self._name is None else with_default_texts(self._cls, texts or {}),
             about=described.about,
+            # They take milliseconds, and an unnamed object is rarely upgraded.
+            fingerprints=fingerprints_for(self._cls) if self._name and not is_builtin(self._cls) else {},
             is_family=is_family,
             uses_asyncio=described.uses_asyncio,
             family_keys=family_keys(used, described.methods),  # Locks from a family, as for a ``Condition``.

@@ -8,6 +8,7 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from types import FunctionType
 from typing import Any, Literal, NamedTuple, overload
 
@@ -22,11 +23,13 @@ from concoord_ray.api.class_checks.library_classes import (
     with_package_hash,
 )
 from concoord_ray.api.ensembles.ensemble import advising_take_over
-from concoord_ray.api.objects.class_encoding import encode_for_ensemble, imports_unchanged
-from concoord_ray.api.objects.class_warnings import EditedClassWarning, warn_caller, warn_of_unsent_edit
+from concoord_ray.api.objects.class_encoding import encode_for_ensemble
+from concoord_ray.api.objects.class_warnings import EditedClassWarning, warn_caller
 from concoord_ray.api.objects.creation import ClassWithOptions, find_options
 from concoord_ray.api.objects.decorator import check_class
+from concoord_ray.api.objects.deploying import checked_release, prepare_for, refuse_if_skipped
 from concoord_ray.api.objects.lookup import handle_of
+from concoord_ray.api.objects.versions import migrate_fingerprints
 from concoord_ray.api.outgoing_calls import moving_calls
 from concoord_ray.client.call_sites import current_site
 from concoord_ray.client.client_thread import Client
@@ -43,12 +46,12 @@ from concoord_ray.errors import (
 )
 from concoord_ray.on_ray.caller.actor_compatibility import concurrency_limit, with_call_order
 from concoord_ray.on_ray.caller.handle import Handle, SpreadHandle
-from concoord_ray.protocol.commands import About, EndWait, Lookup, MethodFlag, ObjectInfo, Upgrade, any_has
+from concoord_ray.protocol.commands import EndWait, Lookup, MethodFlag, ObjectInfo, Upgrade, any_has
 from concoord_ray.protocol.lineage import lineage_of
 from concoord_ray.protocol.reports import UpgradeReport, decode_upgrade_report
 from concoord_ray.runtime.constructor_attributes import constructed_attributes
 from concoord_ray.runtime.pickling.class_versions.class_names import found_at
-from concoord_ray.runtime.pickling.class_versions.code_versions import OtherPython, function_version, id_without_hints
+from concoord_ray.runtime.pickling.class_versions.code_versions import OtherPython
 from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.state.state import named
@@ -65,6 +68,8 @@ _RESTART_ADVICE = (
 
 _Target = str | int | Handle[Any] | Typed | Family[Any]
 _Migrate = Callable[[Any], object] | None
+#: Completes a command for one object or shard.
+_Prepare = Callable[[Handle[Any], Upgrade], Upgrade]
 
 
 @overload
@@ -73,6 +78,7 @@ def upgrade(
     cls: Any,
     migrate: _Migrate = None,
     *,
+    release: int | str | None = None,
     classes: Iterable[type] = (),
     force: bool = False,
     check: bool = True,
@@ -85,6 +91,7 @@ def upgrade(
     cls: Any,
     migrate: _Migrate = None,
     *,
+    release: int | str | None = None,
     classes: Iterable[type] = (),
     force: bool = False,
     check: bool = True,
@@ -96,6 +103,7 @@ def upgrade(
     cls: Any,
     migrate: Callable[[Any], object] | None = None,
     *,
+    release: int | str | None = None,
     classes: Iterable[type] = (),
     force: bool = False,
     check: bool = True,
@@ -108,13 +116,13 @@ def upgrade(
     class attributes take the values in the new source. A family is upgraded as a whole. [The
     manual](../docs/changing-code.md) has the details.
 
-    The call is idempotent. If the object already has this version, ``migrate`` does not run again. If it had this
-    version earlier and has been upgraded since, as when a worker with old code restarts, it keeps the later version.
-    EditedClassWarning reports a version that was kept, and a ``migrate`` that never ran.
+    If the call returns, the object runs the code that you gave, or that of a higher ``release``. That includes this
+    process's versions of the classes of its stored values. The call is idempotent: unchanged code is no new version,
+    and ``migrate`` does not run again for it.
 
-    Suspended calls and background tasks finish with the code that they started with, and EditedClassWarning lists them.
-    Only a change of Python version cancels them. An upgrade to a new version also ends a quarantine, and replays any
-    calls that were retained for the object (see ``resume``) with the new class.
+    Suspended calls finish with the code that they started with, and EditedClassWarning lists them. Only a change of
+    Python version cancels them. An upgrade to a new version also ends a quarantine, and replays any calls that were
+    retained for the object (see ``resume``) with the new class.
 
     From now on, the Ray tasks that the object submits run in this Ray job, even if the class is unchanged. They stay in
     the old job, with a warning, if this job has a ``runtime_env`` that the object had earlier, or lacks the old job's
@@ -126,10 +134,10 @@ def upgrade(
         migrate: A function ``migrate(obj)`` that adapts the object's attributes in place. It must be deterministic,
             like a method. If it raises an exception, ``upgrade`` raises it too, and nothing changes. In a family, it
             runs for each key's object.
-        classes: Classes of values in the object's state that should be upgraded too. Classes that ``cls`` uses are
-            included automatically. Other imported classes of the same package are upgraded along with them, but editing
-            only such a class does not make a new version.
-        force: Whether to upgrade and migrate even if the object has or had this version, for example to roll back. With
+        release: Your program's build number or version, such as 41 or "2.10.0". A higher release than the object's is
+            deployed, even if it reverts to earlier code. A lower release is an old worker, and does nothing.
+        classes: More classes of stored values, which this process cannot find by their module and name.
+        force: Whether to upgrade and migrate whatever version and release the object has, or has had. With
             the current class and no ``migrate``, this reloads the classes, as may be needed after a library update. It
             also moves the object's Ray tasks to this job in every case, and lets the replayed calls of a quarantined
             object return different results than their callers got.
@@ -142,9 +150,9 @@ def upgrade(
         The object's handle, or with ``dry_run`` an ``UpgradeReport``.
 
     Raises:
-        UpgradeRefused: If the object lacks an attribute that the new ``__init__`` assigns, a stored dataclass lacks a
-            new field, a suspended call or a timer needs a method that was removed, or the upgrade would reset a
-            modified global or class attribute.
+        UpgradeRefused: If the upgrade would break the object, or would not deploy what you gave. For example, the
+            object lacks an attribute that the new ``__init__`` assigns, a background task would keep its old code, or
+            the code is an earlier version and has no higher ``release``. Nothing has changed.
         NotDeterministic: If the new class or ``migrate`` fails the determinism check.
         NoSuchObject: If there is no such object.
 
@@ -181,23 +189,22 @@ def upgrade(
     decorated = _with_options(cls)
     classes = tuple(classes)
     _check_arguments(decorated.cls, classes, migrate)
+    release_text = checked_release(release)
     handle = _find_handle(name_or_handle, decorated, ensemble)
     decorated = _with_preserved_order(_with_sent_class(decorated, handle), handle)
     command, may_call_ray = _make_command(decorated, migrate, classes)
-    if migrate is not None and not force:
-        _refuse_repeated_migration(decorated.cls, command.about, handle.concoord_info())
-    warn_of_unsent_edit(decorated.cls, command.about, handle.concoord_info(), handle.concoord_connection().plan.name)
     was_imported = handle.concoord_info().about.module == LIBRARY != command.about.module
-    command = replace(command, force=force, skips_checks=not check, is_trial=dry_run)
+    command = replace(command, release=release_text, force=force, skips_checks=not check, is_trial=dry_run)
+    prepare = partial(prepare_for, cls=decorated.cls, classes=classes, migrate=migrate)
     if dry_run:
-        return _dry_run_shards(handle, command)
+        return _dry_run_shards(handle, command, prepare)
     with moving_calls(list(_shards_of(handle)), may_call_ray=may_call_ray, force=force) as claim:
         command = replace(command, claim=claim)
         if isinstance(handle, SpreadHandle):
-            _upgrade_shards(handle, command)
+            _upgrade_shards(handle, command, prepare)
         else:
-            _upgrade_one(handle, command)
-    if was_imported:
+            _upgrade_one(handle, prepare(handle, command))
+    if was_imported and handle.concoord_info().about.module != LIBRARY:
         logger.warning(_RESTART_ADVICE, handle, handle.concoord_connection().plan.name)
     return handle
 
@@ -266,31 +273,10 @@ def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Seque
         site=current_site(),
         uses_asyncio=new_class.uses_asyncio,
         constructed=constructed_attributes(cls),  # What the new ``__init__`` assigns, which the object must have.
-        migration_id=b"" if migrate is None else _version_of_migration(migrate),  # Tells whether it has already run.
+        migration_id=b"" if migrate is None else migrate_fingerprints(migrate)[0],  # Tells whether it has already run.
         max_concurrency=concurrency_limit(cls, decorated.options),
     )
     return command, new_class.may_call_ray
-
-
-def _refuse_repeated_migration(cls: type, new: About, info: ObjectInfo) -> None:
-    """Raise UpgradeRefused if a class is a new version only because 1.0.0rc3 computed its version differently.
-
-    A deployment script relies on ``migrate`` being skipped for unedited code, so running it could convert data twice.
-    """
-    if info.about.class_id == new.class_id:
-        return
-    if imports_unchanged(info.about, cls) or (goes_by_value(cls) and info.about.class_id == id_without_hints(cls)):
-        raise UpgradeRefused(
-            f"migrate might convert the data of {named(info)} a second time. The methods of {cls.__name__} are "
-            f"unchanged, and it is a new version only because it uses beartype, or was imported as a library so far. "
-            f"Nothing was changed. Remove migrate if it has run already. If it has not, pass force=True (--force)."
-        )
-
-
-def _version_of_migration(migrate: Callable[[Any], object]) -> bytes:
-    # Only functions have versions. A version covers the closure, so wrap a partial or a method in a lambda.
-    function: Any = migrate if isinstance(migrate, FunctionType) else lambda: migrate
-    return function_version(function)
 
 
 def _check_arguments(cls: Any, classes: tuple[Any, ...], migrate: Any) -> None:
@@ -311,32 +297,16 @@ def _check_arguments(cls: Any, classes: tuple[Any, ...], migrate: Any) -> None:
 
 
 def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
-    """Upgrade one object or shard, and update its handle's methods. Warn if the object keeps a later version."""
+    """Upgrade one object or shard, and update its handle's methods."""
     info, cancelled, report = _send_upgrade(handle, command)
     confirm_upgrade(handle.concoord_connection().client, info)  # Raises if a failover has rolled it back.
     handle.concoord_update(info)
-    if report.keeps_later:  # The object had this version earlier, as when old code restarts, so it was not applied.
-        # If the object's own class is current, the outdated class is one that the user named for its stored values.
-        has_class = info.about.class_id == command.about.class_id
-        earlier = " or ".join(command.class_names) if has_class else command.class_name
-        text = (
-            f"{handle!r} has had this version of {earlier} before, and keeps its later one (version "
-            f"{info.version}). To go back, upgrade with force=True (--force). That runs migrate again, on the present "
-            f"data, so pass only a function that converts these back."
-        )
-        warn_caller(text, EditedClassWarning)
     for text in _warnings(info, cancelled, report):
         warn_caller(text, EditedClassWarning)
 
 
 def _warnings(info: ObjectInfo, cancelled: dict[str, int], report: UpgradeReport) -> Iterator[str]:
-    """Yield warnings about an upgrade: a skipped ``migrate``, cancelled tasks, and tasks that still run old code."""
-    if report.skips_migrate:
-        yield (
-            f"The migrate function was skipped: {named(info)} has this version of its class already, perhaps from "
-            f"another Python, and is not known to have had that function. "
-            f"To run it now, upgrade once with force=True (--force)."
-        )
+    """Yield warnings about an upgrade: cancelled tasks, and calls that still run old code."""
     if cancelled:  # Counts by location, such as "Class.method at file:line".
         locations = "; ".join(f"{count} in {location}" for location, count in cancelled.items())
         method = locations.partition(" at ")[0].rpartition(" ")[2].rpartition(".")[2]  # The first location's method.
@@ -347,28 +317,24 @@ def _warnings(info: ObjectInfo, cancelled: dict[str, int], report: UpgradeReport
             f"def migrate(self):\n"
             f"    self.task = asyncio.create_task(self.{method}())"
         )
-    if report.older:  # Calls and background tasks that were suspended during the upgrade.
-        text = f"After the upgrade of {named(info)}, these go on with older code: {'; '.join(map(str, report.older))}."
-        if not all(tasks.is_call for tasks in report.older):
-            text += " A task that never ends keeps that code, unless migrate cancels it and starts it anew."
-        yield text
+    if report.older:
+        yield f"After the upgrade of {named(info)}, these go on with older code: {'; '.join(map(str, report.older))}."
 
 
-def _dry_run_shards(handle: Handle[Any], dry_run: Upgrade) -> UpgradeReport:
+def _dry_run_shards(handle: Handle[Any], dry_run: Upgrade, prepare: _Prepare) -> UpgradeReport:
     """Implement ``upgrade(dry_run=True)``: combine all shards' reports of what it would do, and change nothing."""
-    reports = [_send_upgrade(shard, dry_run).report for shard in _shards_of(handle)]
+    reports = [_send_upgrade(shard, prepare(shard, dry_run)).report for shard in _shards_of(handle)]
     return UpgradeReport(  # Versions may differ if an earlier upgrade reached only some shards.
         old_version=min(report.old_version for report in reports),
         new_version=max(report.new_version for report in reports),
         n_migrated=sum(report.n_migrated for report in reports),
-        skips_migrate=any(report.skips_migrate for report in reports),
         older=tuple(tasks for report in reports for tasks in report.older),  # Suspended tasks that keep their old code.
         n_cancelled=sum(report.n_cancelled for report in reports),
         keeps_later=any(report.keeps_later for report in reports),  # Whether it would be skipped as a downgrade.
     )
 
 
-def _upgrade_shards(family: SpreadHandle, command: Upgrade) -> None:
+def _upgrade_shards(family: SpreadHandle, command: Upgrade, prepare: _Prepare) -> None:
     """Upgrade all shards of a family, after a dry run on each.
 
     A forced upgrade is not idempotent, so it gets an id with which the shards deduplicate retries. The id contains the
@@ -382,17 +348,16 @@ def _upgrade_shards(family: SpreadHandle, command: Upgrade) -> None:
         ensemble_id, _ = last_shard.concoord_reference()
         upgrade_id = f"{lineage_of(ensemble_id)} {info.object_id} {info.version}"  # A recovery keeps the lineage.
         command = replace(command, upgrade_id=upgrade_id.encode())
-    if not command.skips_checks:
-        _raise_any_refusal(family, replace(command, is_trial=True))
-    family.concoord_in_each("upgrade", lambda shard: _upgrade_one(shard, command), last)
+    _raise_any_refusal(family, replace(command, is_trial=True), prepare)
+    family.concoord_in_each("upgrade", lambda shard: _upgrade_one(shard, prepare(shard, command)), last)
     family.concoord_update(family.concoord_look_up())  # Refresh the family handle's methods.
 
 
-def _raise_any_refusal(family: SpreadHandle, dry_run: Upgrade) -> None:
+def _raise_any_refusal(family: SpreadHandle, dry_run: Upgrade, prepare: _Prepare) -> None:
     """Dry-run an upgrade on every shard, so that nothing has changed if any shard refuses it."""
     for shard in _shards_of(family):
         try:
-            _send_upgrade(shard, dry_run)
+            _send_upgrade(shard, prepare(shard, dry_run))
         except UpgradeRefused:
             raise
         except ConcoordError:  # The real upgrade reports this error, and continues with the reachable shards.
@@ -412,8 +377,11 @@ def _send_upgrade(handle: Handle[Any], command: Upgrade) -> _UpgradeReply:
     """Send an upgrade for one object or shard."""
     with advising_take_over(handle.concoord_connection()):
         answer = _send_with_spares(handle, replace(command, object_id=handle.concoord_info().object_id))
-    info, cancelled, report = answer
-    return _UpgradeReply(info, cancelled, decode_upgrade_report(report))
+    info, cancelled, encoded = answer
+    report = decode_upgrade_report(encoded)
+    if command.deployment is None:
+        refuse_if_skipped(info, report)
+    return _UpgradeReply(info, cancelled, report)
 
 
 def _send_with_spares(handle: Handle[Any], command: Upgrade) -> Any:

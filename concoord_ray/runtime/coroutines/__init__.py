@@ -49,6 +49,8 @@ if TYPE_CHECKING:
         all_frames,
         cancel_for_other_python,
         runs_older_code,
+        stays_in_older_code,
+        with_awaited,
         with_dependants,
     )
 
@@ -66,6 +68,8 @@ _MODULES = {
     "all_frames": "upgrades",
     "cancel_for_other_python": "upgrades",
     "runs_older_code": "upgrades",
+    "stays_in_older_code": "upgrades",
+    "with_awaited": "upgrades",
     "with_dependants": "upgrades",
     "Arguments": "later_uses",
     "LaterUse": "later_uses",
@@ -94,8 +98,10 @@ __all__ = [
     "reducer_of",
     "running",
     "runs_older_code",
+    "stays_in_older_code",
     "task_of",
     "uses_after",
+    "with_awaited",
     "with_dependants",
 ]
 

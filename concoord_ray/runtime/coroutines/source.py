@@ -114,8 +114,11 @@ def lines_of_file(code: CodeType) -> list[str]:
 
 def read_source(code: CodeType) -> AsyncSource | None:
     """Read an async function or a generator from its file. Return None if no text there gives the same bytecode."""
-    if not is_resumable(code):
-        return None
+    return find_source(code) if is_resumable(code) else None
+
+
+def find_source(code: CodeType) -> AsyncSource | None:
+    """Read any function with a name from its file. Return None if no text there gives the same bytecode."""
     lines = lines_of_file(code)
     text = "".join(lines)
     # The function may have moved in its file, and ``%autoreload`` renumbers lines. So try the nearest candidates first.
@@ -131,7 +134,8 @@ def read_source(code: CodeType) -> AsyncSource | None:
             future_flags=code.co_flags & __future__.annotations.compiler_flag,
         )
         try:  # Compile it as an import, a notebook or pytest would, and compare without line numbers.
-            if _behaviour(code) in map(_behaviour, _compilations(source, function, _rewriter_of(code, text))):
+            compiled = _compilations(source, function, _rewriter_of(code, text))
+            if comparison_key(code) in map(comparison_key, compiled):
                 return source
         except SyntaxError:  # For example, the candidate has different nonlocal variables.
             continue
@@ -154,6 +158,14 @@ def _parse(text: str) -> ast.Module:
         return ast.parse(text)
 
 
+def parse_file(text: str) -> ast.Module:
+    """Return the syntax tree of a file's text. It is empty if the file is being edited, and has an error."""
+    try:
+        return _parse(text)
+    except (SyntaxError, ValueError):
+        return ast.Module([], [])
+
+
 @functools.lru_cache(maxsize=8)
 def _functions(text: str) -> dict[str, list[_FoundFunction]]:
     """Index all functions in a file's text by name, as candidates to compile and compare with a function's bytecode.
@@ -161,10 +173,7 @@ def _functions(text: str) -> dict[str, list[_FoundFunction]]:
     Python compiles ``a.b()`` differently if ``a`` was imported in the same compilation. That may have covered the whole
     file, one top-level statement, or that statement's body (a marimo cell), so all three import lists are recorded.
     """
-    try:
-        module = _parse(text)
-    except (SyntaxError, ValueError):  # The file is being edited.
-        return {}
+    module = parse_file(text)
     file_imports = list(_imports(module))
     todo: list[tuple[ast.AST, str, str, list[list[str]]]] = []
     for statement in module.body:
@@ -219,7 +228,7 @@ def _rewriter_of(code: CodeType, text: str) -> _Rewriter:
     return functools.partial(rewriting.rewrite_asserts, source=text.encode(), config=config)
 
 
-def _behaviour(value: Any) -> Any:
+def comparison_key(value: Any) -> Any:
     """Return a comparison key for bytecode or a constant that ignores where it was defined, such as line numbers."""
     kind = type(value)
     if kind is CodeType:
@@ -228,10 +237,10 @@ def _behaviour(value: Any) -> Any:
             is_constant = step.opcode in dis.hasconst
             if step.opname == "STORE_NAME" and step.argval == "__firstlineno__":
                 steps.pop()  # The previous instruction loads the line number of a nested class.
-            steps.append((step.opcode, _behaviour(value.co_consts[step.arg]) if is_constant else step.argval))
+            steps.append((step.opcode, comparison_key(value.co_consts[step.arg]) if is_constant else step.argval))
         return steps, inspect.getargs(value), value.co_flags & _RESUMABLE, getattr(value, "co_exceptiontable", b"")
     if kind in (tuple, frozenset):
-        return kind(map(_behaviour, value))
+        return kind(map(comparison_key, value))
     if kind is str:  # The qualified name of a nested class is a constant, and includes the enclosing functions.
         return value.rpartition(".<locals>.")[2]
     return hex(value) if kind is int else repr(value), kind  # ``==`` would equate 1 with 1.0, and 0.0 with -0.0.

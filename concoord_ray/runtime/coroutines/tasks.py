@@ -167,6 +167,15 @@ class Task(Future, Owned):
                     yield from _tasks_behind(value)
                 yield from asyncio_private.tasks_in_group(value, self)
 
+    def awaited_tasks(self) -> Iterator[Task]:
+        """Yield the ``dependants``, the tasks that this task awaits, and those that its variables hold for later."""
+        yield from self.dependants()
+        yield from _tasks_behind(self._waiting)
+        for frame in self.frames:
+            for value in (*frame.variables().values(), *frame.saved.values()):
+                items = value.values() if type(value) is dict else value if type(value) in (list, set, tuple) else ()
+                yield from (task for each in (value, *items) for task in _tasks_behind(each))
+
     def get_coro(self) -> NoReturn:
         """Raise TypeError, since a frame has replaced the coroutine."""
         raise TypeError(

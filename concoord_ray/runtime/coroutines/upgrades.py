@@ -109,6 +109,23 @@ def runs_older_code(task: Task) -> bool:
     return any(OLDER in frame.definition.namespace for frame in task.frames)
 
 
+def stays_in_older_code(task: Task) -> bool:
+    """Return whether an upgrade has replaced a task's own function, or a function in whose loop it is suspended.
+
+    From any other function the task returns, and its next call gets the new code.
+    """
+    frames = [frame for frame in task.frames if not frame.definition.is_installed]
+    older = (frame for frame in frames if OLDER in frame.definition.namespace)
+    return any(frame is frames[0] or _is_in_loop(frame) for frame in older)
+
+
+def _is_in_loop(frame: Frame) -> bool:
+    source = frame.definition.source
+    nodes = ast.walk(source.parse()) if source is not None and frame.position else ()
+    loops = (node for node in nodes if isinstance(node, (ast.While, ast.For, ast.AsyncFor)))
+    return any(loop.lineno <= frame.site.line <= (loop.end_lineno or 0) for loop in loops)
+
+
 def cancel_for_other_python(tasks: Tasks) -> list[str]:
     """Cancel an object's tasks, which were suspended under another Python version. Return their awaits' locations."""
     locations = []
@@ -122,10 +139,19 @@ def cancel_for_other_python(tasks: Tasks) -> list[str]:
 
 def with_dependants(cancelled: Iterable[Task]) -> set[Task]:
     """Return the tasks that were just cancelled, plus the tasks that they will cancel in their next steps."""
-    found = set(cancelled)
+    return _closure(cancelled, Task.dependants)
+
+
+def with_awaited(tasks: Iterable[Task]) -> set[Task]:
+    """Return some tasks, plus the tasks that they await, directly or not."""
+    return _closure(tasks, Task.awaited_tasks)
+
+
+def _closure(tasks: Iterable[Task], next_to: Callable[[Task], Iterable[Task]]) -> set[Task]:
+    found = set(tasks)
     todo = list(found)
     for task in todo:  # The loop appends to it.
-        dependants = set(task.dependants()) - found
-        found |= dependants
-        todo += dependants
+        others = set(next_to(task)) - found
+        found |= others
+        todo += others
     return found

@@ -251,22 +251,16 @@ def test_an_object_that_has_an_installed_class_by_value_keeps_getting_its_edits(
         assert not hasattr(module.Till, "remote")
 
 
-@pytest.mark.parametrize("is_own", [True, False])
-def test_an_upgrade_warns_of_an_edit_that_it_does_not_send(install: Callable[[str], Any], *, is_own: bool) -> None:
+def test_an_edit_that_an_upgrade_does_not_send_is_refused(install: Callable[[str], Any]) -> None:
     with local():
         module = install(_TILL.format(decorator="", release="first"))
-        _deploy(module)
+        till = _deploy(module)
         module = _reinstalled(module, _TILL.format(decorator="", release="the second"))
-        with pytest.warns(concoord.EditedClassWarning, match="an upgrade does not send it"):
-            assert _deploy(module).release() == "first"
-
-        if is_own:
-            module = _reinstalled(module, _TILL.format(decorator="@concoord.replicated", release="the second"))
-            assert concoord.upgrade("till", module.Till).release() == "the second"
-        else:
-            with pytest.warns(concoord.EditedClassWarning, match="an upgrade does not send it"):
-                concoord.upgrade("till", module.Till, force=True)
-            _deploy(module)  # The advice has ended the warning.
+        with pytest.raises(concoord.UpgradeRefused, match="differ from those that the replicas have imported"):
+            _deploy(module)
+        assert till.release() == "first"
+        module = _reinstalled(module, _TILL.format(decorator="@concoord.replicated", release="the second"))
+        assert concoord.upgrade("till", module.Till).release() == "the second"
 
 
 @pytest.fixture
@@ -284,15 +278,14 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         del sys.modules[name]
 
 
-def test_an_upgrade_warns_of_an_edit_anywhere_in_the_package(shop: Path) -> None:
+def test_an_edit_anywhere_in_the_package_is_refused(shop: Path) -> None:
     models = importlib.import_module(f"{shop.name}.models")
     _deploy(models)
     (shop / "prices" / "fees.py").write_text("FEE = 1")
-    with pytest.warns(concoord.EditedClassWarning, match=r"does not send it.*call concoord\.restart\('default'\) now"):
+    with pytest.raises(concoord.UpgradeRefused, match=r"does not send.*call concoord\.restart\('default'\)"):
         _deploy(models)
-    with pytest.warns(concoord.EditedClassWarning, match="an upgrade does not send it"):
-        concoord.upgrade("till", models.Till, force=True)
-    _deploy(models)
+    concoord.upgrade("till", models.Till, check=False, release=2)
+    concoord.upgrade("till", models.Till, release=1)  # An old worker has the old package.
 
 
 def test_the_same_files_in_another_environment_are_no_edit(shop: Path, tmp_path: Path) -> None:
@@ -354,9 +347,8 @@ def test_python_m_takes_over_an_object_that_imports_its_class(
         importlib.import_module(f"{shop.name}.other")
     till = _deploy(importlib.import_module(f"{shop.name}.models"))  # As 1.0.0rc3 created it under ``python -m``.
     main = _run_main(shop, "concoord.replicated(models.Till).options(name='till', get_if_exists=True).remote()")
-    with pytest.raises(concoord.UpgradeRefused, match="Remove migrate if it has run already"):
-        concoord.upgrade(till, main["models"].Till, _count_migration)
-    assert concoord.upgrade(till, main["models"].Till).concoord_info().about.module == f"{shop.name}.models"
+    info = concoord.upgrade(till, main["models"].Till, _count_migration).concoord_info()
+    assert (info.about.module, info.version) == (f"{shop.name}.models", 1)
     assert concoord.upgrade(till, main["models"].Till).release() == "first"
     assert caplog.text.count("Call concoord.restart('default') once now") == 1
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import re
 import textwrap
-from collections.abc import Callable
 from functools import partial
-from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -17,29 +15,12 @@ import concoord_ray as concoord
 from concoord_ray.cli.inspect import report_as_text
 from concoord_ray.cli.ps import lock_table_as_text
 from concoord_ray.testing import LocalEnsemble
+from tests.api.objects.deploying import Release, release_fixture  # noqa: F401
 from tests.executor.state_machine.log import result
 from tests.runtime.coroutines.restored import RebornLog
 from tests.runtime.pickling.releases import Load
 
-Release = Callable[..., Any]
 goes_on_with_older_code = pytest.mark.filterwarnings("ignore:.*older code")
-
-
-@pytest.fixture
-def release(load: Load, tmp_path: Path, concoord_local: LocalEnsemble) -> Release:
-    """Return a function that loads a module from a file, after replacing each old text by the new one behind it."""
-    numbers = count()
-
-    def release(source: str, *edits: str, name: str = "shop") -> Any:
-        source = textwrap.dedent(source)
-        for old, new in zip(edits[::2], edits[1::2], strict=True):
-            assert old in source
-            source = source.replace(old, new)
-        (folder := tmp_path / str(next(numbers))).mkdir()
-        (folder / f"{name}.py").write_text(source)
-        return load(source, name, str(folder))
-
-    return release
 
 
 SHOP = """
@@ -289,20 +270,17 @@ def add_event(self: Any, text: str = "migrated") -> None:
     self.events.append(text)
 
 
-def test_a_migrate_function_that_comes_too_late_draws_a_warning(
-    release: Release, concoord_local: LocalEnsemble
-) -> None:
+def test_a_migrate_function_that_comes_too_late_is_refused(release: Release, concoord_local: LocalEnsemble) -> None:
     old = release(SHOP).Shop
     shop = old.remote()
-    concoord.upgrade(shop, old, add_event)  # The object was created with this class, and needs no migration.
+    concoord.upgrade(shop, old, add_notes)  # The object was created with this class, and needs no migration.
     new = release(SHOP, "self.events = []", "self.events = []\n        self.notes = []").Shop
     concoord.upgrade(shop, new, add_notes)
     concoord_local.restart()
     for migrate in (add_notes, None):  # As the other workers of a rolling deploy do.
         concoord.upgrade(shop, new, migrate)
     for late in (add_event, partial(add_event, text="other")):
-        assert concoord.upgrade(shop, new, late, dry_run=True).skips_migrate
-        with pytest.warns(concoord.EditedClassWarning, match="skipped.*force=True"):
+        with pytest.raises(concoord.UpgradeRefused, match=r"never run.*force=True"):
             concoord.upgrade(shop, new, late)
     concoord.upgrade(shop, new, add_event, force=True)
     for migrate in (add_notes, add_event):
@@ -614,7 +592,7 @@ def test_the_workers_of_a_release_may_pass_its_migrate_function_after_a_rollback
     second, third = (release(SHOP, "shipped", word).Shop for word in ("sent", "posted"))
     concoord.upgrade(shop, second, add_event)
     concoord.upgrade(shop, third)
-    assert concoord.upgrade(shop, third, add_event, dry_run=True).skips_migrate
+    assert concoord.upgrade(shop, third, add_event, dry_run=True).n_migrated == 0
     concoord.upgrade(shop, second, force=True)
     assert concoord.upgrade(shop, second, add_event).show() == ["migrated"]
 
@@ -966,12 +944,12 @@ def test_a_value_of_a_moved_class_is_not_mended_by_renaming_its_field_in_place(r
     assert budget.show() == (900, 900)
 
 
-def test_a_value_in_a_map_is_checked_only_if_the_upgrade_opens_it(release: Release) -> None:
+def test_a_value_in_a_map_is_checked(release: Release) -> None:
     accounts = concoord.Map.remote({"ann": release(BUDGET).Account(900)})
     new = release(BUDGET, *NEW_FIELD).Account
-    concoord.upgrade(accounts, concoord.Map, force=True)
-    with pytest.raises(concoord.UpgradeRefused, match="A stored Account lacks region"):
-        concoord.upgrade(accounts, concoord.Map, classes=[new])
+    for classes in ([], [new]):
+        with pytest.raises(concoord.UpgradeRefused, match="A stored Account lacks region"):
+            concoord.upgrade(accounts, concoord.Map, classes=classes)
 
 
 def test_migrate_need_not_reach_the_past_values_that_a_map_keeps_for_watchers(release: Release) -> None:
@@ -1002,10 +980,10 @@ def test_a_class_moves_or_is_renamed_in_a_rolling_deploy(
         new.options(name="till", get_if_exists=True).remote()
     (advised,) = re.findall(r"concoord\.upgrade\(.*?\)", str(refusal.value))
     lines = advised if follows == "the error" else in_manual("suppress")
-    exec(f"import contextlib\n{lines}", {"concoord": concoord, "Budget": new, "Register": new})
-    for cls in (new, old):
+    exec(f"import contextlib\n{lines}", {"concoord": concoord, "RELEASE": 2, "Budget": new, "Register": new})
+    for cls, number in (new, 2), (old, 1):
         cls.options(name="till", get_if_exists=True).remote()
-        till = concoord.upgrade("till", cls)
+        till = concoord.upgrade("till", cls, release=number)
         assert (till.show(), till.concoord_info().version) == ((900, 900), 2)
 
 
@@ -1026,6 +1004,6 @@ def test_the_advice_to_go_back_says_that_migrate_runs_again(release: Release) ->
     second = release(SHOP, "shipped", "sent").Shop
     concoord.upgrade(shop, second, add_event)
     concoord.upgrade(shop, release(SHOP, "shipped", "posted").Shop)
-    with pytest.warns(concoord.EditedClassWarning, match="force=True.* runs migrate again"):
+    with pytest.raises(concoord.UpgradeRefused, match=r"force=True.* runs migrate again"):
         concoord.upgrade(shop, second, add_event)
     assert concoord.upgrade(shop, second, add_event, force=True).show() == ["migrated"] * 2

@@ -53,14 +53,14 @@ WORKER = """
 import sys, time
 sys.path.insert(0, folder)
 from tally import Key, Tally, migrate
-tally = concoord.upgrade(Tally.options(get_if_exists=True).remote(), Tally, migrate)
+tally = concoord.upgrade(Tally.options(get_if_exists=True).remote(), Tally, migrate, release=release)
 print("upgraded")
 calls = 1
 while tally.add(Key("all"), release):
     calls += 1
     time.sleep(0.002)
     if calls % 50 == 0:
-        concoord.upgrade("tally", Tally, migrate)
+        concoord.upgrade("tally", Tally, migrate, release=release)
 print(calls)
 """
 
@@ -75,7 +75,17 @@ def test_three_releases_under_load_count_exactly(own_ensemble: MakeEnsemble, dri
         folder.mkdir(parents=True)
         (folder / "tally.py").write_text(TALLY.format(release=release))
         if by_command:
-            arguments = "upgrade", "tally", "-o", "tally.Tally", "--migrate", "tally.migrate", "--ensemble", "releases"
+            arguments: tuple[str, ...] = (
+                "upgrade",
+                "tally",
+                "-o",
+                "tally.Tally",
+                "--migrate",
+                "tally.migrate",
+                "--ensemble",
+                "releases",
+            )
+            arguments += "--release", str(release)
             trial = drivers.command(*arguments, "--dry-run", cwd=folder).finish()
             assert f"from version {release - 1} to {release}" in "".join(trial)
             assert f"'tally' has version {release}" in drivers.command(*arguments, cwd=folder).finish()[-1]
@@ -99,7 +109,8 @@ def test_three_releases_under_load_count_exactly(own_ensemble: MakeEnsemble, dri
     assert (report.version, report.use.n_holders, report.use.n_waiting) == (3, 1, 1)
     tally.release()
     assert ray.get(waiting, timeout=60) is True
-    assert "keeps its later one" in workers[0].stderr()
+    assert report.release == "3"
+    until(lambda: any("has release 3" in note for note in concoord.status("releases").notes))
     assert "concoord.upgrade('tally', Tally, ensemble='releases')" in workers[1].stderr()
 
 

@@ -1,5 +1,6 @@
 """Upgrade an object to another version of its class.
 
+``deployment`` and ``version_rules`` decide whether it applies.
 An ``upgrade`` pickles a group's data, loads them with the new code (``class_replacement``), runs ``migrate`` on that
 copy, and swaps it in, unless the ``upgrade_checks`` refuse it. After a change of Python it starts from the saved bytes.
 

@@ -193,6 +193,41 @@ class Checks:
                     f"loses the rest of its work."
                 )
 
+    def check_background_tasks(self, continuing: Sequence[Any], all_tasks: Sequence[Any]) -> None:
+        """Add a reason for each background task that would go on with code that was edited, perhaps for ever."""
+        if not continuing:  # This executor may not even have imported asyncio.
+            return
+        of_calls = coroutines.with_awaited(task for task in all_tasks if isinstance(task, coroutines.CallTask))
+        for task in continuing:
+            if task not in of_calls and coroutines.stays_in_older_code(task):
+                self._add(
+                    f"A background task of {task.method} is suspended in {task.location}, and would go on with its "
+                    f"old code, which you have edited. Wait until it has ended, or replace it in a migrate function "
+                    f"(--migrate), as in: self.task.cancel(); self.task = asyncio.create_task(self.{task.method}())."
+                )
+
+    def check_field_types(self, rebuild: Rebuild, roots: Sequence[Any]) -> None:
+        """Add a reason for each field whose new type does not fit a value that is stored in ``roots``."""
+        changes = rebuild.changed_types()
+        values = instances_in(roots, {change.cls for change in changes}) if changes else []
+        for change in changes:
+            for name, annotation, value in change.misfits(value for value in values if type(value) is change.cls):
+                wanted = annotation.__name__ if type(annotation) is type else annotation
+                self._add(
+                    f"The field {name} of {change.cls.__qualname__} now has the type {wanted}, but a stored value has "
+                    f"a {type(value).__name__} there that does not fit. An upgrade converts no values, so convert "
+                    f"them in a migrate function (--migrate). {_ONLY_IF_MISSING}"
+                )
+
+    def report_lost_results(self, functions: Iterable[str]) -> None:
+        """Add a reason for each of these functions, as "module:function", whose cached results would be dropped."""
+        for function in functions:
+            self._add(
+                f"The upgrade would drop the cached results of {function.replace(':', '.')}, since the new code has "
+                f"another cache for it. If they can be computed again, rename the function. If one must stay the same, "
+                f"such as a generated key, keep it in an attribute of self, and let migrate set that."
+            )
+
     def check_timers(self, targets: Iterable[Any], upgraded: Mapping[int, Before]) -> None:
         """Add a reason for each pending timer among ``targets`` whose callback is gone or rejects its arguments.
 

@@ -35,7 +35,7 @@ from concoord_ray.runtime.class_members import functions_in, nested_code
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.coroutines.source import is_imported
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
-from concoord_ray.runtime.pickling.class_versions.code_digests import digest
+from concoord_ray.runtime.pickling.class_versions.code_digests import FULL_BUDGET, digest
 from concoord_ray.runtime.pickling.class_versions.code_versions import fields_of, is_beartype_wrapper, is_dispatcher
 from concoord_ray.runtime.pickling.class_versions.pydantic_models import default_factories, has_schema, is_adapter
 from concoord_ray.runtime.pickling.class_versions.schema_evolution import constructor_fields
@@ -50,7 +50,6 @@ from concoord_ray.runtime.started_iterators import reduce_iterator
 
 #: A variable is compared with its initial value by a digest. The digest looks at no more than this many values.
 _BUDGET = 20_000
-_FULL_BUDGET = 200_000
 #: Items inside a variable's lists, tuples and dicts get their own names, down to this many levels of nesting.
 _LEVELS = 3
 #: The items of a shared container get a name for each path to them, until this many have been revisited.
@@ -458,7 +457,7 @@ class _SeenItems(NamedTuple):
         return all(map(operator.is_, chain.from_iterable(containers), self.items))
 
 
-def full_digest(value: Any, budget: int = _FULL_BUDGET) -> bytes:
+def full_digest(value: Any, budget: int = FULL_BUDGET) -> bytes:
     """Return a digest that also covers the positions of iterators, such as ``itertools.count``."""
     return digest(value, budget=budget, seed=0, substitute=_position)
 

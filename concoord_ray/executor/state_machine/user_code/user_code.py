@@ -33,6 +33,7 @@ from concoord_ray.executor.state_machine.user_code.inner_values import locations
 from concoord_ray.executor.state_machine.user_code.shared_values import SharedValues
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About
+from concoord_ray.protocol.deployments import Fingerprints
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import clear_class_caches, is_added_method
 from concoord_ray.runtime.context import Primitive
@@ -45,6 +46,7 @@ from concoord_ray.runtime.pickling.class_versions.code_versions import (
     received_version,
     version_of,
 )
+from concoord_ray.runtime.pickling.class_versions.installed_packages import hash_as_imported
 from concoord_ray.runtime.pickling.python_types.set_layouts import load_layouts
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteTask
 from concoord_ray.runtime.pickling.state.state import StatePickler
@@ -80,6 +82,8 @@ class StoredCode(msgspec.Struct, frozen=True):
     installed: tuple[str, ...] = ()
     #: The ``full_digest`` of each of ``Parts.changeable`` when the code arrived. The name is saved in snapshots.
     initial_whole: dict[str, bytes] = {}
+    #: ``Create.fingerprints`` of the object with which the code arrived. An upgrade stores its own in the object.
+    fingerprints: dict[str, Fingerprints] = {}
 
     def find_changed(self, parts: DeepParts) -> tuple[str, ...]:
         """Return the names of the variables that have changed since the code arrived, given its current ``parts``."""
@@ -184,6 +188,10 @@ class Code:
         initial = self.stored.initial_whole | dict.fromkeys(names, b"")  # No value has an empty digest.
         self.stored = msgspec.structs.replace(self.stored, initial_whole=initial)
 
+    def set_fingerprints(self, fingerprints: dict[str, Fingerprints]) -> None:
+        """Record what identifies the code as its author wrote it."""
+        self.stored = msgspec.structs.replace(self.stored, fingerprints=fingerprints)
+
     def all_names(self) -> dict[str, Any]:
         """Return ``names``, plus the classes that were defined inside functions and whose names are unique."""
         local = [(LOCAL + name_of(cls), cls) for cls in self.classes.values() if not version_of(cls).full_name]
@@ -221,6 +229,7 @@ class Code:
     def set(self, cls: type, classes: Iterable[Any]) -> None:
         """Store the unpickled main class ``cls``, and all ``classes`` that were sent by value with it."""
         self.cls = cls
+        hash_as_imported(cls)  # Now, since a library's files may be replaced while this process runs.
         self._variables = self.tasks = None
         self.classes = {version_of(sent).id: sent for sent in classes}
         self.names = {version_of(sent).full_name: sent for sent in reversed(self.classes.values())}
@@ -322,7 +331,9 @@ class Library:
             self._add_classes(code)
         elif known.cls is None and code.cls is not None:
             # ``copies`` are pickles of variables that the data of unloaded groups may still refer to, so keep them.
-            known.stored = msgspec.structs.replace(code.stored, copies=known.stored.copies)
+            known.stored = msgspec.structs.replace(
+                code.stored, copies=known.stored.copies, fingerprints=known.stored.fingerprints
+            )
             known.set(code.cls, code.classes.values())
             self._add_classes(known)
         known.users += 1
@@ -336,7 +347,8 @@ class Library:
         """
         known = self.retain(code)
         stored = code.stored if known.cls is None else known.stored
-        known.stored = msgspec.structs.replace(stored, copies={**known.stored.copies, **code.stored.copies})
+        copies = {**known.stored.copies, **code.stored.copies}
+        known.stored = msgspec.structs.replace(stored, copies=copies, fingerprints=known.stored.fingerprints)
         return known
 
     def release(self, code: Code) -> None:

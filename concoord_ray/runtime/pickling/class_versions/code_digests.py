@@ -25,6 +25,8 @@ from concoord_ray.runtime.pickling.value_parts import (
 from concoord_ray.runtime.safe_repr import type_name
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
+#: The budget with which the initial value of a variable is digested.
+FULL_BUDGET = 200_000
 #: For each array type, a function that returns the array's items as a flat sequence.
 _FLAT_ITEMS: dict[str, Callable[[Any], Any]] = {
     "numpy.ndarray": lambda array: array.flat,

@@ -166,7 +166,7 @@ def _method_identities(code: Any) -> tuple[int, ...]:
 
 def _compute_versions(root: Any) -> None:
     """Compute and cache the versions of a class and of all classes that it uses, keeping any cached versions."""
-    graph = _Graph(root, follows_annotations=True)
+    graph = CodeGraph(root, follows_annotations=True)
     classes = {index: vertex for index, vertex in enumerate(graph.vertices) if type(vertex) is not FunctionType}
     ids = {index: _versions[cls].version.id for index, cls in classes.items() if cls in _versions}
     ids |= {index: graph.id_of(index) for index in classes if index not in ids}
@@ -235,22 +235,19 @@ def _attributes_assigned_by(function: Any) -> tuple[str, ...]:
     return tuple(sorted({step.argval for step in dis.get_instructions(function) if step.opname == "STORE_ATTR"}))
 
 
-class _Graph:
+class CodeGraph:
     """The dependency graph of the by-value classes and functions that one class uses, directly or indirectly.
 
     A version is computed from the set of reachable tokens. So it does not depend on the order in which the vertices
     were found, or on how many copies of a function Ray has made.
     """
 
-    def __init__(
-        self, root: Any, *, is_task: bool = False, follows_annotations: bool = False, hashes_hints: bool = True
-    ) -> None:
+    def __init__(self, root: Any, *, is_task: bool = False, follows_annotations: bool = False) -> None:
         """Discover the vertices breadth-first from ``root``, hash each, and compute the transitive closure.
 
         ``is_task`` says that ``root`` is a Ray task's function. A task gets a separate graph, whose tokens count for
         the version, because replicas do not run it. ``follows_annotations`` adds the classes that annotations name.
         Versions need those, but a graph that lists the code to check omits them, since replicas may never run them.
-        ``hashes_hints=False`` ignores the type hints that beartype checks, to reproduce the ids of release 1.0.0rc3.
         """
         self._is_task = is_task
         self.vertices = [root]
@@ -268,12 +265,12 @@ class _Graph:
         for vertex in self.vertices:  # The loop appends to it.
             seen: dict[int, Any] = {}  # The vertex's successors, which ``substitute`` collects during hashing.
             substitute = functools.partial(self._substitute, seen)
-            content = _content_of(vertex)
+            content = self._content_of(vertex)
             self._uses_pydantic = has_schema(vertex)
             if self._uses_pydantic:
                 complete_model(vertex)  # Make pydantic resolve its forward references.
                 content += declarations_of(vertex)
-            self._has_checked_hints = follows_annotations and hashes_hints and is_beartype_wrapper(vertex)
+            self._has_checked_hints = follows_annotations and is_beartype_wrapper(vertex)
             if self._has_checked_hints:
                 content += annotations_of(vertex).items()
             parts = [digest(part, budget=_BUDGET, seed=0, substitute=substitute) for part in content]
@@ -288,6 +285,12 @@ class _Graph:
             self.reach.append(1 << len(self.reach))  # So far only itself.
         while self._extend_reach(successors):
             pass
+
+    def _content_of(self, vertex: Any) -> list[Any]:
+        return content_of(vertex)
+
+    def _graph_of_task(self, function: Any) -> CodeGraph:
+        return CodeGraph(function, is_task=True)
 
     def _substitute(self, seen: dict[int, Any], value: Any) -> list[Any] | None:
         """Return the values to hash in place of ``value``, or None to hash the value itself.
@@ -315,7 +318,7 @@ class _Graph:
             if self._is_task or not is_code:  # Within a task's graph, other tasks are ordinary vertices.
                 return [function, options]
             # Replicas do not run a task, so its code counts for the hash but stays out of this graph.
-            return [sorted(_Graph(function, is_task=True).reached_by(0)), options]
+            return [sorted(self._graph_of_task(function).reached_by(0)), options]
         if type_name(kind) == "loguru._logger.Core":  # A logger's settings are not code, and differ in each process.
             return []
         if self._has_checked_hints and (parts := _parts_of_hint(value)):  # A type hint that ``@beartype`` enforces.
@@ -354,14 +357,9 @@ class _Graph:
         return {token for token, bit in zip(self.tokens, lowest_bit_first, strict=False) if bit == "1"}
 
 
-def id_without_hints(cls: type) -> bytes:
-    """Return the ``Version.id`` that 1.0.0rc3 gave a class, which ignored the type hints that beartype checks."""
-    return _Graph(cls, follows_annotations=True, hashes_hints=False).id_of(0)
-
-
 def function_version(function: FunctionType) -> bytes:
     """Return a hash of a function, and of all the code that it uses and that is sent by value."""
-    tokens = sorted(_Graph(function).reached_by(0))
+    tokens = sorted(CodeGraph(function).reached_by(0))
     return hashlib.blake2b(b"".join(tokens)).digest()[:16]
 
 
@@ -396,7 +394,7 @@ def behaviour_of(root: Any) -> frozenset[bytes]:
 
 def behaviour_of_globals(code: CodeType, namespace: dict[str, Any]) -> dict[str, frozenset[bytes]]:
     """Return the ``behaviour_of`` each global that bytecode uses."""
-    return {name: behaviour_of(value) for name, value in _used_globals(code, namespace).items()}
+    return {name: behaviour_of(value) for name, value in used_globals(code, namespace).items()}
 
 
 def _behaviour_parts(code: Any) -> list[Any]:
@@ -405,10 +403,10 @@ def _behaviour_parts(code: Any) -> list[Any]:
     if is_dispatcher(code):
         return [dict(code.registry)]
     variables = variables_of(code)
-    return [code.__code__, variables.bound, *_used_globals(code.__code__, code.__globals__).items()]
+    return [code.__code__, variables.bound, *used_globals(code.__code__, code.__globals__).items()]
 
 
-def _used_globals(code: CodeType, namespace: dict[str, Any]) -> dict[str, Any]:
+def used_globals(code: CodeType, namespace: dict[str, Any]) -> dict[str, Any]:
     """Return the globals that bytecode uses. A module that is sent by value becomes the attributes that it names."""
     names = {name for inner in nested_code(code) for name in inner.co_names}
 
@@ -423,14 +421,14 @@ def _used_globals(code: CodeType, namespace: dict[str, Any]) -> dict[str, Any]:
 
 def sent_functions(cls: type) -> list[FunctionType]:
     """Return all functions that are sent by value with a class."""
-    return [vertex for vertex in _Graph(cls).vertices if type(vertex) is FunctionType]
+    return [vertex for vertex in CodeGraph(cls).vertices if type(vertex) is FunctionType]
 
 
 def required_packages(cls: type) -> set[str]:
     """Return the top-level packages that replicas must import to run a class, except this one."""
     modules = {cls.__module__}
     if goes_by_value(cls):
-        graph = _Graph(cls)
+        graph = CodeGraph(cls)
         functions = (vertex for vertex in graph.vertices if type(vertex) is FunctionType)
         modules = graph.installed.union(*(imported_by(function.__code__) for function in functions))
     return {module.partition(".")[0] for module in modules} - {PACKAGE, ""}
@@ -438,27 +436,38 @@ def required_packages(cls: type) -> set[str]:
 
 def code_used_by(code: Any) -> list[Any]:
     """Return a class or function, and all classes and functions that it uses and that are sent by value."""
-    return _Graph(code).vertices
+    return CodeGraph(code).vertices
 
 
 # The parts of a class or function that are hashed for its version.
 
 
-def _content_of(vertex: Any) -> list[Any]:
+def content_of(vertex: Any) -> list[Any]:
     """Return the values to hash for a vertex, which is a function, a TypeVar or a class."""
     if type(vertex) is FunctionType:
         return [vertex.__qualname__, *_function_content(vertex)]
     if issubclass(type(vertex), TypeVar):
         variance = vertex.__covariant__, vertex.__contravariant__
         return [name_of(vertex), vertex.__bound__, vertex.__constraints__, *variance]
-    members = _counted_members(vertex)
-    # A class attribute that a method changes is a counter or a registry, so only its type counts.
-    changed = {name for member in members.values() for code in codes_in(member) for name in changed_by(code)}
-    for name in changed & members.keys():
-        if identity(type(members[name])) not in _CODE:
-            members[name] = type(members[name])
+    members = members_to_hash(vertex)
     names = sorted(members)
     return [name_of(vertex), type(vertex), vertex.__bases__, names, *map(members.__getitem__, names)]
+
+
+def members_to_hash(cls: type) -> dict[str, Any]:
+    """Return a class's attributes. One that a method changes is a counter or a registry, so only its type counts."""
+    members = _counted_members(cls)
+    return members | {name: type(members[name]) for name in _mutated_among(members)}
+
+
+def mutated_members(cls: type) -> list[str]:
+    """Return the names of the attributes that a class's own methods change."""
+    return _mutated_among(_counted_members(cls))
+
+
+def _mutated_among(members: dict[str, Any]) -> list[str]:
+    changed = {name for member in members.values() for code in codes_in(member) for name in changed_by(code)}
+    return [name for name in sorted(changed & members.keys()) if identity(type(members[name])) not in _CODE]
 
 
 def _counted_members(cls: Any) -> dict[str, Any]:

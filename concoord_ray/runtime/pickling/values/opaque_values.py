@@ -91,7 +91,7 @@ class OpaqueValue(Closed):
 
         def resolve(index: int, _: None) -> Any:
             part = self.parts[index]
-            if type(part) is _OpaqueClass:
+            if type(part) is OpaqueClass:
                 return part.pickled  # A getter for the class's pickle. The reader calls it only if it lacks the class.
             return bytearray(part) if copies and type(part) is bytearray else part
 
@@ -105,14 +105,18 @@ class OpaqueValue(Closed):
     @property
     def is_self_contained(self) -> bool:
         """Whether the value contains no replicated object or ref, so that a copy of it keeps nothing alive."""
-        return all(type(part) in (bytes, bytearray, _OpaqueClass) for part in self.parts)
+        return all(type(part) in (bytes, bytearray, OpaqueClass) for part in self.parts)
 
     def versions(self) -> list[Version]:
         """Return the versions of the classes in the bytes, except for those that were sent by name."""
-        return [part.version for part in self.parts if type(part) is _OpaqueClass]
+        return [part.version for part in self.classes()]
+
+    def classes(self) -> list[OpaqueClass]:
+        """Return those classes, still pickled."""
+        return [part for part in self.parts if type(part) is OpaqueClass]
 
 
-class _OpaqueClass:
+class OpaqueClass:
     """A pickled class. Instances are interned, so all opaque values of a process that use the class share one."""
 
     __slots__ = ("__weakref__", "_encoded", "_python", "version")
@@ -132,12 +136,17 @@ class _OpaqueClass:
         return self._encoded
 
 
-_classes: WeakValueDictionary[tuple[Any, ...], _OpaqueClass] = WeakValueDictionary()
+_classes: WeakValueDictionary[tuple[Any, ...], OpaqueClass] = WeakValueDictionary()
+
+
+def has_opaque_classes() -> bool:
+    """Return whether any opaque value in this process has a class that was sent by value."""
+    return bool(_classes)
 
 
 @stored("sealed_class")
-def _opaque_class(version: tuple[Any, ...], encoded: bytes, python: tuple[int, int]) -> _OpaqueClass:
-    return _classes.setdefault((version, encoded, python), _OpaqueClass(Version(*version), encoded, python))
+def _opaque_class(version: tuple[Any, ...], encoded: bytes, python: tuple[int, int]) -> OpaqueClass:
+    return _classes.setdefault((version, encoded, python), OpaqueClass(Version(*version), encoded, python))
 
 
 @stored("sealed_bytecode")
@@ -149,7 +158,7 @@ def _bytecode(python: tuple[int, int], make: Callable[..., CodeType], args: tupl
 
 # Making values opaque.
 
-_PART_TYPES = Reference, ReplicatedRef, OwnedHandle, pickle.PickleBuffer, _OpaqueClass
+_PART_TYPES = Reference, ReplicatedRef, OwnedHandle, pickle.PickleBuffer, OpaqueClass
 #: A cache of (class, reduction) by identity. The values of one argument share it, which halves their pickling time.
 _Reductions = dict[int, tuple[type, Any]]
 

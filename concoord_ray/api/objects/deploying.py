@@ -1,0 +1,97 @@
+"""Complete an ``Upgrade`` for one object, and make the refusals that only the caller can make."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+from msgspec.structs import replace
+from packaging.version import InvalidVersion, Version
+
+from concoord_ray.api.class_checks.library_classes import LIBRARY
+from concoord_ray.api.objects.class_encoding import imports_unchanged
+from concoord_ray.api.objects.versions import describe_deployment, read_versions
+from concoord_ray.errors import ConfigurationError, OtherVersion, UpgradeRefused
+from concoord_ray.on_ray.caller.handle import Handle
+from concoord_ray.protocol.commands import ObjectInfo, Upgrade
+from concoord_ray.protocol.deployments import ObjectVersions, is_lower_release
+from concoord_ray.protocol.reports import UpgradeReport
+from concoord_ray.runtime.pickling.class_versions.installed_packages import hash_installed
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
+from concoord_ray.runtime.pickling.state.state import named
+
+
+def checked_release(release: Any) -> str:
+    """Return a ``release`` as text, or "" for None. Raises ConfigurationError if releases like it have no order."""
+    if release is None:
+        return ""
+    with suppress(InvalidVersion, TypeError):
+        if not isinstance(release, bool):
+            text = str(release if isinstance(release, (str, Version)) else operator.index(release)).strip()
+            Version(text)
+            return text
+    raise ConfigurationError(
+        f'release={release!r:.60}: give a build number such as 41, or a version such as "2.10.0" in a string. Releases '
+        f"must have an order, which a commit's hash lacks: 'git rev-list --count HEAD' gives a number."
+    )
+
+
+def prepare_for(handle: Handle[Any], command: Upgrade, *, cls: type, classes: Sequence[type], migrate: Any) -> Upgrade:
+    """Return a command with the ``deployment`` for one object or shard."""
+    versions = read_versions(handle, with_stored=True)
+    if versions is None:
+        _refuse_if_unsure(handle, command, cls)
+        return command
+    is_old_worker = command.release and versions.release and is_lower_release(command.release, versions.release)
+    if not command.skips_checks and (command.force or not is_old_worker):
+        _refuse_other_package(handle, versions, command, cls)
+    return replace(command, deployment=describe_deployment(handle, versions, cls, classes, migrate))
+
+
+def _refuse_other_package(handle: Handle[Any], versions: ObjectVersions, command: Upgrade, cls: type) -> None:
+    """Raise UpgradeRefused if the replicas have imported other files of a library's class than are installed here."""
+    # ``cls.__base__`` is the library's class. If it is sent by value after all, the upgrade includes any edit.
+    if command.about.module != LIBRARY or goes_by_value(cls.__base__):
+        return
+    package = cls.__module__.partition(".")[0]
+    if versions.imported_packages.get(package) in (None, hash_installed(cls)):
+        return
+    raise UpgradeRefused(
+        f"The files of the installed package {package} differ from those that the replicas have imported, and an "
+        f"upgrade does not send a library's class such as {cls.__qualname__}. Nothing has changed. Install the same "
+        f"files on every node, call concoord.restart({handle.concoord_connection().plan.name!r}), and upgrade again. "
+        f"If the class is your own, put @concoord.replicated on its definition, so that upgrades send its edits. If "
+        f"the difference does not matter, pass check=False (--no-check)."
+    )
+
+
+# An ensemble of 1.0.0rc4 compares only the ids of classes.
+
+
+def _refuse_if_unsure(handle: Handle[Any], command: Upgrade, cls: type) -> None:
+    """Raise OtherVersion if ``migrate`` would run for a class whose source is unchanged."""
+    old, new = handle.concoord_info().about, command.about
+    has_same_source = bool(old.source) and (old.source, old.python) == (new.source, new.python)
+    is_unchanged = has_same_source or imports_unchanged(old, cls)
+    if command.migrate and not command.force and old.class_id != new.class_id and is_unchanged:
+        raise OtherVersion(
+            f"The source of {cls.__name__} is unchanged, and the ensemble's release cannot tell whether migrate would "
+            f"convert its data a second time. Nothing has changed. To update the ensemble, call "
+            f"concoord.restart({handle.concoord_connection().plan.name!r})."
+        )
+
+
+def refuse_if_skipped(info: ObjectInfo, report: UpgradeReport) -> None:
+    """Raise UpgradeRefused if the ensemble has skipped an upgrade to earlier code, or a ``migrate`` that never ran."""
+    if report.keeps_later:
+        raise UpgradeRefused(
+            f"{named(info)} has had this code before, and keeps its later version. To go back, pass force=True "
+            f"(--force). To deploy with release=, first update the ensemble with concoord.restart."
+        )
+    if report.skips_migrate:
+        raise UpgradeRefused(
+            f"This migrate function was skipped, since {named(info)} has this version of its class already. If the "
+            f"data need it, upgrade once with force=True (--force). Otherwise remove migrate."
+        )

@@ -1,0 +1,97 @@
+"""Tell a caller which versions of its code an object has and had, so that it can compare them with its own."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+from concoord_ray.executor.state_machine.core.replies import Answer
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.tables.answers import no_such_id
+from concoord_ray.executor.state_machine.tables.groups import Record
+from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import ListVersions, encode_message
+from concoord_ray.protocol.deployments import OWN_CLASS, HeldClass, ObjectVersions
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.executor_results import TimedNotice
+from concoord_ray.runtime.pickling.class_versions.code_versions import ID_BYTES, received_version
+from concoord_ray.runtime.pickling.class_versions.installed_packages import hash_as_imported
+from concoord_ray.runtime.pickling.state.probe_pickling import instances_in
+from concoord_ray.runtime.pickling.state.state import StatePickler, named
+from concoord_ray.runtime.pickling.values.class_resolution import package_of
+from concoord_ray.runtime.pickling.values.opaque_values import OpaqueClass, has_opaque_classes
+from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
+
+#: The status shows the releases of this many objects.
+_MAX_RELEASES = 20
+
+
+def list_versions(state: ReplicatedState, command: ListVersions) -> bytes | Answer:
+    """Reply with the encoded ``ObjectVersions`` of an object, or of a family."""
+    record = state.objects.record(command.object_id)
+    if record is None:
+        return no_such_id(command.object_id)
+    # For each part, a function for each version that returns its pickle.
+    held: dict[str, dict[bytes, Any]] = {OWN_CLASS: {record.info.about.class_id: partial(_pickled, record.code.cls)}}
+    for member in state.keyed_objects.with_members(command.object_id) if command.with_stored else ():
+        for name, class_id, pickled in _stored_classes(member):
+            held.setdefault(name, {}).setdefault(class_id[:ID_BYTES], pickled)
+    classes = {
+        name: [
+            HeldClass(class_id, (call_or_empty(pickled) or b"") if name in command.pickles else b"")
+            for class_id, pickled in versions.items()
+        ]
+        for name, versions in held.items()
+    }
+    imported = "" if record.code.cls is None else hash_as_imported(record.code.cls)
+    return encode_message(
+        ObjectVersions(
+            current=record.current_fingerprints(),
+            past=record.past_fingerprints(),
+            classes=classes,
+            variables=record.code.stored.initial_whole if command.with_stored else {},
+            release=record.history.release,
+            imported_packages={package_of(record.code.stored.full_name): imported} if imported else {},
+        )
+    )
+
+
+def release_notices(objects: ObjectTable) -> list[TimedNotice]:
+    """Return a status notice with the releases that upgrades have given the oldest objects, if any."""
+    records = [objects[object_id] for object_id in heapq.nsmallest(_MAX_RELEASES, objects.released)]
+    texts = [f"{named(each.info)} has release {each.history.release_of(each.info.version)}" for each in records]
+    if n_more := len(objects.released) - len(records):
+        texts.append(f"'concoord inspect' shows those of {n_more:,} more objects")
+    return [TimedNotice(f"{'; '.join(texts)}.")] if texts else []
+
+
+def _stored_classes(record: Record) -> Iterator[tuple[str, bytes, Any]]:
+    """Yield the name and id of each class that an object was given in values, and a function that pickles it.
+
+    Of several versions of a class, only the first is listed, since arriving values are converted to it.
+    """
+    seen = {record.code.stored.full_name, *record.code.names}
+    for code in record.group.codes:
+        if code.cls is None and code.stored.full_name not in seen:
+            yield code.stored.full_name, code.id, bytes
+        for name, cls in code.names.items():
+            if name not in seen and (version := received_version(cls)) is not None:
+                yield name, version.id, partial(_pickled, cls)
+        seen.update((code.stored.full_name, *code.names))
+    # A container keeps most values as bytes, and records nothing about them, which would slow down its calls.
+    if record.info.about.stores and record.is_usable and has_opaque_classes():
+        mark(record.info.object_id, "__getstate__")
+        for opaque in instances_in([record.instance], {OpaqueClass}):
+            if opaque.version.full_name and opaque.version.full_name not in seen:
+                yield opaque.version.full_name, opaque.version.id, opaque.pickled
+
+
+def _pickled(cls: type | None) -> bytes:
+    if cls is None or received_version(cls) is None:
+        return b""
+    file = ChunkedBytes()
+    StatePickler(file).dump(cls)
+    return bytes(file)

@@ -1,0 +1,66 @@
+"""What an upgrade says about its code, and what an ensemble says about the code that an object has had.
+
+A **part** is a piece of code that is versioned by itself: the object's class, a class of its stored values
+("module:Class"), or the initial value of a variable that its code mutates ("module:NAME"). Two versions of a part are
+the same if they share a **fingerprint** (``code_fingerprints``). A class's id counts as one of its fingerprints.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+Fingerprints = tuple[bytes, ...]
+#: The name of the part that is the object's own class.
+OWN_CLASS = ""
+
+
+class CodePart(msgspec.Struct, frozen=True, array_like=True):
+    """The caller's version of one part. For a class, the first fingerprint is its id."""
+
+    name: str
+    fingerprints: Fingerprints
+    #: The fingerprints of the other versions that the caller has found in the object.
+    replaces: Fingerprints = ()
+    #: The pickle of a stored class.
+    cls: bytes = b""
+    #: Whether this is a variable.
+    is_variable: bool = False
+
+
+class Deployment(msgspec.Struct, frozen=True, array_like=True):
+    """All the code of an upgrade. ``parts`` begins with the object's class."""
+
+    parts: tuple[CodePart, ...]
+    migrate: Fingerprints = ()
+
+
+class HeldClass(msgspec.Struct, frozen=True):
+    """One version of a class that an object has."""
+
+    id: bytes
+    #: Empty unless it was asked for, and the leader can supply it.
+    pickled: bytes = b""
+
+
+class ObjectVersions(msgspec.Struct, frozen=True):
+    """The reply to ``ListVersions``."""
+
+    #: The fingerprints that are recorded for the current version of each part.
+    current: dict[str, Fingerprints]
+    #: Those of all earlier versions.
+    past: Fingerprints
+    #: The versions of the object's class and of its stored classes, by the names of these parts.
+    classes: dict[str, list[HeldClass]]
+    #: The digest of each variable's initial value.
+    variables: dict[str, bytes]
+    #: The user's release; empty if none was ever given.
+    release: str
+    #: For a library's class, the hash of its package's files as the leader has imported them, by the package's name.
+    imported_packages: dict[str, str]
+
+
+def is_lower_release(release: str, other: str) -> bool:
+    """Return whether one release of a user's program comes before another. Both must be valid versions."""
+    from packaging.version import Version  # noqa: PLC0415  # Few processes need it.
+
+    return Version(release) < Version(other)

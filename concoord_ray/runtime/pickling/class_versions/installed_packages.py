@@ -1,0 +1,58 @@
+"""Hash the files of an installed package, whose classes the replicas import instead of receiving them by value."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from weakref import WeakKeyDictionary
+
+from concoord_ray.runtime.pickling.class_versions.code_versions import received_version
+
+#: The class attribute that marks the empty subclass that is replicated in place of a library's class.
+LIBRARY_MARK = "__concoord_library_subclass__"
+#: In the ``About.place`` of such a subclass, this text precedes the hash of its package. ``About`` cannot get a new
+#: field, and 1.0.0rc3 clients would mistake a change of ``About.source`` for an edit.
+PACKAGE_HASH = ", package hash "
+
+_as_imported: WeakKeyDictionary[type, str] = WeakKeyDictionary()
+
+
+def hash_folders(package: str) -> str:
+    """Return a hash of the relative paths and the contents of a package's Python files. A reinstall keeps it."""
+    folders = getattr(sys.modules.get(package), "__path__", ())
+    return _hash_files((Path(folder), file) for folder in folders for file in Path(folder).rglob("*.py"))
+
+
+def hash_installed(cls: type) -> str:
+    """Return a hash of the files that a class's package, or its single module, has now. Empty for Python's own."""
+    package = cls.__module__.partition(".")[0]
+    module = sys.modules.get(package)
+    if package in sys.stdlib_module_names:
+        return ""
+    if hasattr(module, "__path__"):
+        return hash_folders(package)
+    file = getattr(module, "__file__", None)
+    return _hash_files([(Path(file).parent, Path(file))]) if file else ""
+
+
+def hash_as_imported(cls: type) -> str:
+    """Return ``hash_installed`` for the base of an unpickled empty subclass, as of this process's first call for it.
+
+    Return "" for any other class, and if the base was sent by value.
+    """
+    if LIBRARY_MARK not in vars(cls) or received_version(base := cls.__bases__[0]) is not None:
+        return ""
+    if base not in _as_imported:
+        _as_imported[base] = hash_installed(base)
+    return _as_imported[base]
+
+
+def _hash_files(files: Iterable[tuple[Path, Path]]) -> str:
+    hashes = set()
+    for folder, file in files:
+        with suppress(OSError):  # Python cannot import an unreadable file either.
+            hashes.add(sha256(bytes(file.relative_to(folder)) + file.read_bytes()).digest())
+    return sha256(b"".join(sorted(hashes))).hexdigest()[:16]

@@ -1,0 +1,129 @@
+"""An unchanged class is never a new version, and every edit is."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+import concoord_ray as concoord
+from concoord_ray.api.objects.versions import has_had_class
+from concoord_ray.testing import LocalEnsemble
+from tests.api.objects.deploying import Release, release_fixture  # noqa: F401
+
+TILL = """
+    import dataclasses, functools, pydantic, concoord_ray as concoord
+    FEE = 1
+
+    class Price(pydantic.BaseModel):
+        cents: int = 0
+
+    @dataclasses.dataclass(order=False)
+    class Sale:
+        cents: int
+        def is_large(self):
+            if self.cents > 100:
+                return True
+
+    @functools.cache
+    def fee(cents):
+        total = 0
+        for _ in range(2):
+            total += FEE
+        total += 1
+        return total or None
+
+    @concoord.replicated
+    class Till:
+        def __init__(self):
+            self.total = 3
+        def pay(self, euros, unit="euro"):
+            self.total += 100 * euros + fee(Price().cents)
+            self.sale = Sale(sum(each for each in {1, 2}))
+        def read(self):
+            return self.total
+
+    def to_cents(till):
+        till.total *= 100
+"""
+DOCSTRINGS = [
+    ('unit="euro"):', 'unit="euro"):\n        "Take a payment."'),
+    ("def fee(cents):", 'def fee(cents):\n    """The fee.\n\n    In cents."""'),
+    ("def read(self):", 'def read(self):\n        "The total."'),
+    ("def is_large(self):", 'def is_large(self):\n        "Whether it is large."'),
+    ("def to_cents(till):", 'def to_cents(till):\n    "Convert."'),
+]
+EDITS = [
+    ("FEE = 1", "FEE = 2"),
+    ("100 * euros", "100.0 * euros"),
+    ('"euro"', '"pound"'),
+    ("    total += 1\n", "        total += 1\n"),
+    ("order=False", "order=True"),
+    ("cents: int = 0", "cents: int = 1"),
+    ("cents: int\n", "cents: float\n"),
+    ("> 100", ">= 100"),
+    ("{1, 2}", "{1, 3}"),
+    ("euros, unit", "euros, *, unit"),
+]
+#: An object without a name has no fingerprints, like one that an earlier release has created.
+names = pytest.mark.parametrize("name", ["till", None])
+
+
+def _fails(_: Any) -> None:
+    raise AssertionError("migrate has run")
+
+
+@pytest.mark.parametrize("has_file", [True, False])
+@pytest.mark.parametrize("edit", DOCSTRINGS)
+def test_a_docstring_does_not_repeat_a_migration(release: Release, edit: tuple[str, str], *, has_file: bool) -> None:
+    till = release(TILL, "100 * euros", "euros").Till.options(name="till").remote()
+    for edits in ((), edit, ()):
+        shop = release(TILL, *edits, has_file=has_file)
+        concoord.upgrade(till, shop.Till, shop.to_cents, release=2)
+        assert has_had_class(till, shop.Till)
+    assert (till.read(), concoord.inspect("till").version) == (300, 2)
+
+
+@names
+@pytest.mark.parametrize("edit", DOCSTRINGS)
+def test_a_docstring_is_no_edit(
+    release: Release, concoord_local: LocalEnsemble, edit: tuple[str, str], name: str | None
+) -> None:
+    till = release(TILL).Till.options(name=name).remote()
+    till.pay(1)
+    concoord_local.restart()
+    documented = release(TILL, *edit).Till
+    assert has_had_class(till, documented)
+    assert concoord.upgrade(till, documented, _fails).concoord_info().version == 1
+
+
+@names
+@pytest.mark.parametrize("has_file", [True, False])
+@pytest.mark.parametrize("edit", EDITS)
+def test_an_edit_is_a_new_version(release: Release, edit: tuple[str, str], name: str | None, *, has_file: bool) -> None:
+    old = release(TILL, has_file=has_file).Till
+    till = old.options(name=name).remote()
+    edited = release(TILL, *edit, has_file=has_file).Till
+    assert not has_had_class(till, edited)
+    assert concoord.upgrade(till, edited).concoord_info().version == 2
+    assert has_had_class(till, old)
+
+
+def test_another_compiler_makes_no_new_version(release: Release, monkeypatch: pytest.MonkeyPatch) -> None:
+    till = release(TILL).Till.options(name="till").remote()
+    # ``optimize`` stands for a patch of Python: this process compiles the same text to other bytecode.
+    source = TILL.replace("return self.total", "assert self.total\n            return self.total")
+    concoord.upgrade(till, release(source).Till)
+    real = compile
+    monkeypatch.setattr("builtins.compile", lambda *args, **kwargs: real(*args, **kwargs | {"optimize": 1}))
+    recompiled = release(source).Till
+    assert has_had_class(till, recompiled)
+    assert concoord.upgrade(till, recompiled).concoord_info().version == 2
+
+
+@names
+def test_what_pydantic_adds_to_a_model_makes_no_new_version(release: Release, name: str | None) -> None:
+    shop = release(TILL)
+    shop.Price.model_computed_fields = {}  # As releases before 2.10 did.
+    till = shop.Till.options(name=name).remote()
+    assert concoord.upgrade(till, release(TILL).Till, _fails).concoord_info().version == 1
