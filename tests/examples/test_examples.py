@@ -26,6 +26,10 @@ EXPECTED = {
     "data_connection_cap": "1000 rows stored over at most [12] connections",
     "feature_flags": "price: 70.*price: 100",
     "fenced_singleton": "leader writes: True.*successor writes: True.*deposed leader writes: False",
+    "serve_deploys": (
+        "release 2 bills 7.*release 3 bills 14.*has crashed.*replica of release 1 bills 14.*release 4 bills 14.*"
+        r"release 5 bills 10.*[1-9]\d+ requests, each billed by a live release: True"
+    ),
     "serve_rate_limit": "100 requests .* within both limits: True.*quicker than without refunds: True",
     "service_discovery": "routes: 10.0.0.1:80 10.0.0.2:80 10.0.0.3:80.*after the kill: 10.0.0.1:80 10.0.0.3:80",
     "transfer": "alice: 800, bob: 1200",
