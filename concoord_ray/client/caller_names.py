@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Protocol
 from weakref import WeakKeyDictionary
 
+from concoord_ray.client.thread_jobs import future_of_job, is_anyio_worker, task_awaiting
 from concoord_ray.protocol.callers import IN_TASK
 
 
@@ -22,8 +23,11 @@ class _ThreadNames(threading.local):
 _thread = _ThreadNames()
 
 _serials = itertools.count(1)
-#: The number of each asyncio task that has made a call.
-_tasks: WeakKeyDictionary[asyncio.Task[object], int] = WeakKeyDictionary()
+#: The number of each asyncio task that has made a call, itself or through a worker thread.
+_tasks: WeakKeyDictionary[object, int] = WeakKeyDictionary()
+#: By loop, the running task if it is written in Python, as under nest_asyncio. From Python 3.14 on,
+#: ``asyncio.current_task`` does not find such a task.
+_python_tasks: dict[object, asyncio.Task[object]] = getattr(asyncio.tasks, "_current_tasks", {})
 
 
 class WakeSignal(Protocol):
@@ -75,13 +79,27 @@ def is_resident() -> bool:
     return ray_tasks is None or ray_tasks.is_actor
 
 
+def current_task() -> asyncio.Task[object] | None:
+    """Return the running asyncio task, like ``asyncio.current_task``, but also under nest_asyncio."""
+    return asyncio.current_task() or _python_tasks.get(asyncio.get_running_loop())
+
+
+def _number_of(task: object) -> int:
+    return _tasks.get(task) or _tasks.setdefault(task, next(_serials))
+
+
+def _name_thread() -> str:
+    """Return the name of a thread that has no permanent name yet. A worker of anyio takes that of its current task."""
+    if is_anyio_worker() and (future := future_of_job()) is not None:
+        return str(_number_of(task_awaiting(future) or future))
+    _thread.name = str(next(_serials))
+    return _thread.name
+
+
 def _name_of(task: asyncio.Task[object], thread: str) -> str:
     last_task, name = _thread.last_task
     if last_task() is not task:
-        number = _tasks.get(task)
-        if number is None:
-            number = _tasks[task] = next(_serials)
-        name = f"{thread}/{number}"
+        name = f"{thread}/{_number_of(task)}"
         _thread.last_task = weakref.ref(task), name
     return name
 
@@ -94,11 +112,9 @@ def current_owner(*, with_ray_task: bool = True) -> str:
     reused; a number for the asyncio task, if any; and, if ``with_ray_task``, the name of the Ray task, if any (see
     ``ray_private.running_task``). Successive Ray tasks share a worker's thread, but must not share its locks.
     """
-    name = _thread.name
-    if not name:
-        name = _thread.name = str(next(_serials))
+    name = _thread.name or _name_thread()
     loop = asyncio._get_running_loop()
-    if loop is not None and (task := asyncio.current_task(loop)) is not None:
+    if loop is not None and (task := asyncio.current_task(loop) or _python_tasks.get(loop)) is not None:
         name = _name_of(task, name)
     ray_task = ray_tasks.of_caller() if ray_tasks is not None and with_ray_task else ""  # None outside a Ray worker.
     return f"{name}{IN_TASK}{ray_task}" if ray_task else name  # ``IN_TASK`` is the separator.
